@@ -18,6 +18,7 @@ from hansa.core.protocol import View
 from hansa.core.tensor import Tensor
 from hansa.data import FederatedData
 from hansa.plan import Plan
+from hansa.privacy.claims import has_central_noise
 from hansa.simulation.simulate import simulate
 
 Observation = dict[str, npt.NDArray[np.float32]]
@@ -45,7 +46,7 @@ def observe_run(plan: Plan, data: FederatedData, claim: DPClaim) -> Observation:
         outputs[f"round {record.round}"] = metrics | fields
 
     # A server that is trusted to add the noise receives updates without any.
-    is_server_trusted = claim.mechanism.startswith(("central", "DP-FTRL"))
+    is_server_trusted = has_central_noise(claim)
     receivers = [name for name in run.journals if not (is_server_trusted and name in servers)]
     outputs |= _collect_messages({name: run.view(name) for name in receivers})
 

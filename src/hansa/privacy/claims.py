@@ -211,7 +211,13 @@ def _describe_secret_cohorts(claim: DPClaim, release: events.Event) -> str:
     )
 
 
+def has_central_noise(claim: DPClaim) -> bool:
+    """Return whether a claim's noise is added by the aggregator, which is then trusted with the updates."""
+    return claim.mechanism.startswith((phrases.CENTRAL, phrases.DP_FTRL))
+
+
 def _name_mechanism(release: events.Event) -> str:
+    """Return a claim's ``mechanism``. It is stored, and :func:`has_central_noise` reads its first words."""
     match release:
         case events.LocalDPEvent(events.PureDPEvent(epsilon)) | events.PureDPEvent(epsilon):
             return f"local randomizer with ε = {epsilon:g} per round"

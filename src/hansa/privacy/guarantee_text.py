@@ -14,7 +14,7 @@ from hansa.errors import MissingExtra
 from hansa.plan import Plan
 from hansa.privacy import phrases
 from hansa.privacy.accountant import account
-from hansa.privacy.claims import estimate_exposure, list_example_events
+from hansa.privacy.claims import estimate_exposure, has_central_noise, list_example_events
 from hansa.privacy.noise_to_signal import describe_excess_noise
 
 _NO_NOISE: Final = f"No noise is added, so {phrases.NO_DP} holds"
@@ -86,13 +86,13 @@ def describe_visibility(plan: Plan, stages: Sequence[Any], claims: Sequence[DPCl
         return ""
 
     view = _describe_aggregator_view(plan, stages)
-    has_central_noise = any(claim.mechanism.startswith((phrases.CENTRAL, phrases.DP_FTRL)) for claim in claims)
+    aggregator_adds_noise = any(has_central_noise(claim) for claim in claims)
     if plan.aggregation.is_secure or plan.protocol.exposes:
-        if has_central_noise:
+        if aggregator_adds_noise:
             return f"{view}; the aggregating party is trusted to add the noise"
         return view
 
-    if claims and not has_central_noise:
+    if claims and not aggregator_adds_noise:
         return f"{_SEES_UPDATES}, {phrases.SENDER_ADDS_NOISE}"
     return view
 

@@ -212,11 +212,11 @@ class JointPrediction(Protocol):
 
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
-        labels = (
+        warning = (
             "if the guest's table has labels, every node can fetch exact metrics of them, which the label DP of the"
             " training does not cover; omit the target column, or set label_epsilon."
         )
-        return () if self.label_epsilon else (labels,)
+        return () if self.label_epsilon else (warning,)
 
     def requirements(self) -> Requirements:
         return Requirements(data_options=(*ALIGNMENT_OPTIONS, "weight", "event", "split_by", "inputs.model"))
@@ -274,9 +274,9 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
 
     trained_on = get_schema(part)
     table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees))
-    rows = await table.align(protocol.align)
-    x = table.encode(rows.rows)
-    positions = table.positions[rows.rows]
+    aligned = await table.align(protocol.align)
+    x = table.encode(aligned.rows)
+    positions = table.positions[aligned.rows]
     labels = None if isinstance(part, NetworkPart) else read_labels(me, trained_on, part.predicts, positions)
     await check_same_model(me, part, protocol.deadline)
 
@@ -287,10 +287,10 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
 
     metrics = {}
     if labels is not None and not isinstance(part, NetworkPart):
-        metrics = await _evaluate(protocol, me, part.predicts, rows, labels, outputs)
+        metrics = await _evaluate(protocol, me, part.predicts, aligned, labels, outputs)
 
-    await me.send(OBSERVER, Progress(0, {"predicted": float(len(rows)), **metrics}))
-    return collect_predictions(table, rows.rows, outputs, trained_on.classes)
+    await me.send(OBSERVER, Progress(0, {"predicted": float(len(aligned)), **metrics}))
+    return collect_predictions(table, aligned.rows, outputs, trained_on.classes)
 
 
 async def _predict_batch(
@@ -322,20 +322,21 @@ def predict_from_score(part: RegressionPart, score: Array) -> Array:
 
 
 async def _evaluate(
-    protocol: JointPrediction, me: Party, kind: Targets, rows: Aligned, labels: Labels, outputs: Array
+    protocol: JointPrediction, me: Party, kind: Targets, aligned: Aligned, labels: Labels, outputs: Array
 ) -> dict[str, float]:
-    """Return the metrics that the guest publishes."""
+    """Return the metrics that the guest publishes. Only the aligned rows in ``labels.known`` have a label."""
     if protocol.label_epsilon is not None and kind != "classes":
         return {}  # randomized response needs classes
 
-    # Randomized response takes aligned rows, so put the labels into the party's own row order first.
-    classes = outputs.shape[1] if outputs.ndim == 2 else 2
-    y = np.zeros((len(rows.own), *labels.y.shape[1:]), labels.y.dtype)
-    y[rows.rows[labels.known]] = labels.y
-    rows = Aligned(rows.alignment, Examples(rows.own.x, y, ids=rows.own.ids))
-    rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, classes)
+    # Randomized response takes an `Aligned`, which reads the labels from the guest's whole table in its own order.
+    guest_table = aligned.own
+    y = np.zeros((len(guest_table), *labels.y.shape[1:]), labels.y.dtype)
+    y[aligned.rows[labels.known]] = labels.y
+    labelled = Aligned(aligned.alignment, Examples(guest_table.x, y, ids=guest_table.ids))
 
-    return compute_metrics(kind, rows.y[labels.known], outputs[labels.known], labels.weights)
+    n_classes = outputs.shape[1] if outputs.ndim == 2 else 2
+    randomized = await randomize_aligned_labels(me, labelled, protocol.label_epsilon, n_classes)
+    return compute_metrics(kind, randomized.y[labels.known], outputs[labels.known], labels.weights)
 
 
 def unpack_directions(bits: Array, splits: int, rows: int, host: str) -> Array:

@@ -6,6 +6,10 @@ on the other rows, and an unseen category outside the intersection does no harm.
 The rows are encoded in one of two ways. Normally the party's table is parsed again with the training's options, and the
 stored preprocessor encodes it. If the model has no preprocessor, or the dataset already holds encoded features, the
 model's features are selected from the dataset as it was loaded.
+
+The model's schema is ``trained_on``. Its ``preprocessor``, called ``fitted`` here, lists all encoded ``features``, and in
+``columns`` the table column of each. Its ``names`` are the features that the model reads, which are fewer after a
+feature selection. Its ``weighted`` is the weight-of-evidence encoding, if the selection chose one.
 """
 
 from __future__ import annotations
@@ -66,18 +70,21 @@ class NewRows:
 
         # Start with the rows that loading kept. If the table is parsed again, only the model's columns can drop a row.
         dataset = me.data.dataset
-        self.ids = me.data.train.ids
         source = get_source(dataset)
-        all_ids = self.ids if source is None or source.ids is None else source.ids
+        self.ids = me.data.train.ids
+        all_ids = self.ids if source is None or source.ids is None else source.ids  # those of dropped rows too
         self.total = len(all_ids)
-        self.positions: Array = np.arange(self.total) if all_ids is self.ids else dataset.raw.kept
+
+        has_loaded_all_rows = all_ids is self.ids
+        self.positions: Array = np.arange(self.total) if has_loaded_all_rows else dataset.raw.kept
 
         # ``_parsed`` is None if the dataset's features are used as they were loaded.
         self._parsed = _parse(dataset, trained_on)
         if self._parsed is None:
             if dataset is not None and dataset.raw.error:
                 raise DataError(dataset.raw.error)
-            trained_on.chosen(me, me.data.train.x[:0])  # fail before any id is sent
+            no_rows = me.data.train.x[:0]
+            trained_on.chosen(me, no_rows)  # raises for a missing feature before any id is sent
         elif not _reuses_alignment(me):
             self.positions = self._parsed.find_usable_rows()
             self.ids = all_ids if len(self.positions) == self.total else all_ids[self.positions]
@@ -141,6 +148,7 @@ def _reuses_alignment(me: Party) -> bool:
     earlier = me.inputs.get("alignment")
     if isinstance(earlier, Alignment):
         return earlier.ids == fingerprint_ids(me.data.train.ids)
+    # A host's list for unbalanced PSI refers to its rows as they were loaded.
     return "ids" in me.inputs and me.name in me.roster["host"]
 
 
@@ -197,7 +205,7 @@ def _to_table(dataset: Dataset) -> SourceTable:
     """Return a matrix as a table, before standardization."""
     x = dataset.x
     if dataset.raw.float64 is not None and dataset.has_table:
-        x = dataset.raw.float64()[0]
+        x, _ = dataset.raw.float64()  # the unrounded features
 
     columns = {name: NumberCells(x[:, index].astype(np.float64)) for index, name in enumerate(dataset.features)}
     table = RawTable(columns, RowOrigins.of("row", range(len(x))), [dataset.name])

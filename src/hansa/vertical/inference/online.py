@@ -2,7 +2,7 @@
 
 :mod:`hansa.vertical.inference.batch` first runs PSI, which takes several round trips and hides the ids outside the
 intersection. Here the guest sends a digest of each id instead. For a regression with several hosts, the hosts agree on
-pairwise masks while the query is in flight.
+pairwise masks while the query is in flight. A party's ``part`` and its digest ``whole`` are as in that module.
 """
 
 from __future__ import annotations
@@ -175,11 +175,7 @@ async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
     if query.model != part.whole:
         raise DataError(f"model mismatch between the guest and '{me.name}'; use the same run for all parties")
 
-    queried = query.ids.array
-    if queried.dtype != np.uint8 or queried.ndim != 2 or queried.shape[1] != _DIGEST_BYTES or len(queried) > BATCH:
-        raise MessageError(
-            f"malformed query: expected up to {BATCH} 16-byte id digests, got {queried.dtype} of shape {queried.shape}"
-        )
+    queried = _validate_digests(query)
 
     # The answer has an entry for every queried row. Those that this host lacks get features of 0.
     rows = look_up_rows(queried, hash_ids(table.ids, protocol.key))
@@ -193,9 +189,20 @@ async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
         present &= np.isfinite(scores.reshape(len(x), -1)).all(axis=1)  # a row with missing values has no score
         values = _mask_present_scores(me, scores, present, keys)
     else:
-        values = np.packbits(part.sides(x) & present)
+        directions = part.sides(x)  # shape (splits, rows)
+        values = np.packbits(directions & present)
 
     await me.send(me.roster["guest"][0], RowAnswers(_ROUND, known=Tensor(present), values=Tensor(values)))
+
+
+def _validate_digests(query: Question) -> Array:
+    """Return a query's id digests, after checking their dtype, length and number."""
+    queried = query.ids.array
+    if queried.dtype != np.uint8 or queried.ndim != 2 or queried.shape[1] != _DIGEST_BYTES or len(queried) > BATCH:
+        raise MessageError(
+            f"malformed query: expected up to {BATCH} 16-byte id digests, got {queried.dtype} of shape {queried.shape}"
+        )
+    return queried
 
 
 def _mask_present_scores(me: Party, scores: Array, present: Array, keys: Sequence[tuple[bytes, bool]]) -> Array:

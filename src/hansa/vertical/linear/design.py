@@ -4,6 +4,9 @@ The default solvers train on whitened features, Z = X B with Z^T Z / n = I for t
 result back by w = B theta. This is block-Jacobi preconditioning: it removes all correlation within a party, at no
 communication. Directions in which a party's features are collinear, such as the sum of one-hot columns, get no weight,
 which gives the minimum-norm solution.
+
+Only the guest's rows are ``labelled``, and only it has the intercept. An *offset* is a column of the guest that enters
+the linear predictor with the fixed coefficient 1; an *exposure* enters it by its logarithm.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ from hansa.vertical.linear.model import Offset, RegressionPart
 
 _COLLINEAR: Final = 1e-11
 """Eigenvalues of a party's correlation matrix up to this are the rounding error of collinear float32 features."""
+_UNSCALED: Final = (0.0, 1.0)
+"""The mean and standard deviation that leave the targets as they are."""
 
 
 class Settings(Protocol):
@@ -139,18 +144,13 @@ def init_part(settings: Settings, me: Party, train: Aligned) -> RegressionPart:
     n_weights = n_features + 1 if train.labelled else n_features  # the guest has the intercept
     weights = np.zeros(n_weights if settings.classes == 2 else (settings.classes, n_weights))
 
-    target = (0.0, 1.0)
+    target = _UNSCALED
     offset = None
     labels = None
     if train.labelled:
         offset = _find_offset(settings, trained_on, scaling, n_features)
-        offsets = np.zeros(len(train))
-        if offset is not None:
-            # Reading all aligned rows validates them, so that an invalid test row does not fail after the training.
-            offset.read(train.own.x[train.alignment.rows.array])
-            offsets = offset.read(train.x)
-
-        target, intercept = _init_target(settings, Response(train.y, row_weights, offsets))
+        response = Response(train.y, row_weights, _read_offsets(offset, train))
+        target, intercept = _init_target(settings, response)
         weights[..., -1] = intercept
         if settings.label_epsilon is not None:  # a resumed training must keep the same randomized labels
             labels = Tensor(train.y)
@@ -173,7 +173,10 @@ def init_part(settings: Settings, me: Party, train: Aligned) -> RegressionPart:
 
 
 def _find_scaling(me: Party, trained_on: TrainedOn) -> Array | None:
-    """Return :attr:`RegressionPart.scaling`. A weight of evidence has no other unit."""
+    """Return :attr:`RegressionPart.scaling`: the center and scale that loading applied to each feature, shape (2, n).
+
+    It is None if loading applied none, or if the features are weights of evidence, which have no other unit.
+    """
     if not me.data.scaling or trained_on.weighted is not None or not trained_on.names:
         return None
     by_name = dict(zip(me.data.features, me.data.scaling, strict=True))
@@ -204,6 +207,17 @@ def _find_offset(settings: Settings, trained_on: TrainedOn, scaling: Array | Non
 
     center, scale = scaling[:, column].tolist()
     return Offset(column, is_exposure, center, scale)
+
+
+def _read_offsets(offset: Offset | None, train: Aligned) -> Array:
+    """Return the offset of each training row; zeros if the model has none."""
+    if offset is None:
+        return np.zeros(len(train))
+
+    # Reading all aligned rows validates them, so that an invalid test row does not fail after the training.
+    all_aligned_rows = train.own.x[train.alignment.rows.array]
+    offset.read(all_aligned_rows)
+    return offset.read(train.x)
 
 
 def _check_targets(settings: Settings, response: Response) -> None:
@@ -244,7 +258,7 @@ def _init_target(settings: Settings, response: Response) -> tuple[tuple[float, f
         intercept = log_mean_count - response.log_mean_exposure()
     else:
         intercept = -float(response.average(response.offset))
-    return (0.0, 1.0), intercept
+    return _UNSCALED, intercept
 
 
 def _standardize_features(part: RegressionPart, x: Array) -> Array:
@@ -289,11 +303,12 @@ def split_batches(rows: int, size: int | None, columns: int) -> list[slice]:
     Raises:
         ConfigError: a batch has no more rows than the party has features.
     """
-    count = 1 if size is None else max(1, rows // size)
-    ends = [rows * i // count for i in range(count + 1)]
-    if rows // count <= columns:
+    n_batches = 1 if size is None else max(1, rows // size)
+    ends = [rows * i // n_batches for i in range(n_batches + 1)]
+    smallest_batch = rows // n_batches
+    if smallest_batch <= columns:
         raise ConfigError(
-            f"batch too small: with {columns} features and batches of {rows // count} rows, a party could solve its "
+            f"batch too small: with {columns} features and batches of {smallest_batch} rows, a party could solve its "
             "gradient for the residuals; raise batch_size"
         )
 

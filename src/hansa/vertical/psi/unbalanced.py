@@ -219,9 +219,9 @@ async def _publish_list(me: Party, settings: UnbalancedPSI) -> IdKey:
     all_tags = np.concatenate(tags)
     order = await me.compute(argsort_bytes, all_tags)
 
-    parts = split_batches(all_tags[order])
-    for part, batch in enumerate(parts):
-        await me.send(me.roster["guest"][0], ListedIds(part, len(parts), Tensor(batch)))
+    sorted_batches = split_batches(all_tags[order])
+    for number, batch in enumerate(sorted_batches):
+        await me.send(me.roster["guest"][0], ListedIds(number, len(sorted_batches), Tensor(batch)))
 
     return IdKey(
         secret=secret,
@@ -324,27 +324,30 @@ async def answer_lookup(me: Party, state: IdKey, deadline: float) -> Array:
     if fingerprint_ids(me.data.train.ids) != state.ids:
         raise DataError("this party's ids have changed since the PSI setup; run unbalanced_psi again")
 
-    answered: set[int] = set()
+    max_queries = state.most
+    answered_batches: set[int] = set()
     n_queried = 0
-    parts = 1  # The first message gives the true number.
-    while len(answered) < parts:
+    n_batches = 1  # The first message gives the true number.
+    while len(answered_batches) < n_batches:
         guest, message = await expect(me, AskedIds, set(me.roster["guest"]), deadline)
-        parts = message.parts
-        if not 0 <= message.part < parts or not _has_valid_points(message, None):
-            raise MalformedMessage(f"malformed PSI query from '{guest}': batch {message.part} of {parts} is invalid")
-        if message.part in answered:
+        n_batches = message.parts
+        if not 0 <= message.part < n_batches or not _has_valid_points(message, count=None):
+            raise MalformedMessage(
+                f"malformed PSI query from '{guest}': batch {message.part} of {n_batches} is invalid"
+            )
+        if message.part in answered_batches:
             continue
 
-        answered.add(message.part)
+        answered_batches.add(message.part)
         n_queried += len(message.points.array)
-        if state.most and n_queried > state.most:
+        if max_queries and n_queried > max_queries:
             raise DataError(
-                f"'{guest}' queries more than the {state.most} ids that UnbalancedPSI.max_queries allows in one run"
+                f"'{guest}' queries more than the {max_queries} ids that UnbalancedPSI.max_queries allows in one run"
             )
 
-        is_last = False  # The guest needs whole points, not tags, to remove its own scalar.
-        points = await me.compute(ecdh.blind, message.points.array, state.secret, is_last)
-        await me.send(guest, AskedIds(message.part, parts, Tensor(points)))
+        truncate_to_tags = False  # The guest needs whole points to remove its own scalar.
+        points = await me.compute(ecdh.blind, message.points.array, state.secret, truncate_to_tags)
+        await me.send(guest, AskedIds(message.part, n_batches, Tensor(points)))
 
     return state.rows.array
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import numpy as np
 
@@ -42,6 +42,10 @@ _MAX_MASK_BYTES: Final = 1 << 33
 """The limit on the memory that the guest's masks for all hosts may take."""
 _SEED_BYTES: Final = 32
 """The size of the guest's seed, and of a salt."""
+_BYTES_PER_LEAF: Final = 32
+"""The memory for one GGM leaf and for its mask in the current decision tree."""
+_SETUP_ROUND: Final = 0
+"""The sequence number of all setup messages."""
 
 
 class TransferOffer(Numbered, frozen=True):
@@ -89,7 +93,14 @@ TO_HOST: Final = (TransferChoices, SentNumbers)
 
 def mask_memory_bytes(rows: int, bins: FilledBins) -> int:
     """Return the memory that the masks for one host take: the GGM leaves, plus the masks of the current tree."""
-    return rows * bins.trees.leaves * 32
+    return rows * bins.trees.leaves * _BYTES_PER_LEAF
+
+
+class _BaseOTs(NamedTuple):
+    """The guest's result of the base OTs with one host: its random choice bits, and the key that each has selected."""
+
+    keys: Array
+    choices: Array
 
 
 @final
@@ -191,10 +202,10 @@ class OTGuest:
         await guest._run_ot_extension(base_ots, timeout_s)
         return guest
 
-    async def _run_base_ots(self, timeout_s: float) -> dict[str, tuple[Array, Array]]:
-        """Run the base OTs, in which the guest is the receiver. Return its keys and random choice bits for each host."""
+    async def _run_base_ots(self, timeout_s: float) -> dict[str, _BaseOTs]:
+        """Run the base OTs with each host, in which the guest is the receiver."""
         me = self.me
-        offers = await expect_from_each(me, TransferOffer, list(self.senders), timeout_s, 0)
+        offers = await expect_from_each(me, TransferOffer, list(self.senders), timeout_s, _SETUP_ROUND)
 
         base_ots = {}
         for host, offer in offers.items():
@@ -203,20 +214,20 @@ class OTGuest:
             choices = bits.astype(np.bool_)
 
             points, keys = await me.compute(base_ot.choose, seed, choices, offer.point, _base_ot_context(me, host))
-            base_ots[host] = keys, choices
-            await me.send(host, TransferChoices(0, Tensor(points), self.senders[host].salt))
+            base_ots[host] = _BaseOTs(keys, choices)
+            await me.send(host, TransferChoices(_SETUP_ROUND, Tensor(points), self.senders[host].salt))
 
         return base_ots
 
-    async def _run_ot_extension(self, base_ots: Mapping[str, tuple[Array, Array]], timeout_s: float) -> None:
+    async def _run_ot_extension(self, base_ots: Mapping[str, _BaseOTs], timeout_s: float) -> None:
         """Run the OT extension, in which the guest is the sender, with one transfer for each row and GGM level."""
         me = self.me
-        requests = await expect_from_each(me, AskedNumbers, list(self.senders), timeout_s, 0)
+        requests = await expect_from_each(me, AskedNumbers, list(self.senders), timeout_s, _SETUP_ROUND)
 
         for host, request in requests.items():
             sender = self.senders[host]
             n_transfers = sender.rows * sender.bins.trees.levels
-            shape = (ggm_pprf.BASE_OTS, (n_transfers + 7) // 8)
+            shape = (ggm_pprf.BASE_OTS, (n_transfers + 7) // 8)  # one bit per transfer, packed into bytes
             if request.values.dtype != np.uint8 or request.values.shape != shape:
                 raise MessageError(
                     f"invalid OT extension matrix from '{host}': expected uint8 of shape {shape} for {sender.rows} rows, "
@@ -225,7 +236,7 @@ class OTGuest:
 
             keys, choices = base_ots[host]
             response = await me.compute(sender.respond, keys, choices, request.values.array)
-            await me.send(host, SentNumbers(0, Tensor(response)))
+            await me.send(host, SentNumbers(_SETUP_ROUND, Tensor(response)))
 
     @staticmethod
     def restore(me: Party, state: bytes, rows: int, bins: Mapping[str, FilledBins]) -> OTGuest:
@@ -235,7 +246,7 @@ class OTGuest:
 
     async def send_gradients(self, growth: Growth, tree: int, sequence: int) -> None:
         """Mask the gradients and Hessians of a tree and send them to each host as message ``sequence``."""
-        (sampled,) = growth.pending()
+        (sampled,) = growth.pending()  # the only leaf so far is the root, which holds the tree's sample of rows
         self._sampled = sampled
         self._nonce = sequence
         self._sample_index = np.zeros(len(growth.grad_hess), np.intp)
@@ -327,8 +338,8 @@ class OTHost:
 
         # The base OTs, in which the host is the sender.
         secret = me.secret("offer")
-        await me.send(guest, TransferOffer(0, base_ot.make_offer(secret)))
-        _, reply = await expect(me, TransferChoices, [guest], timeout_s, 0)
+        await me.send(guest, TransferOffer(_SETUP_ROUND, base_ot.make_offer(secret)))
+        _, reply = await expect(me, TransferChoices, [guest], timeout_s, _SETUP_ROUND)
         points = reply.points.array
         if points.dtype != np.uint8 or points.shape != (ggm_pprf.BASE_OTS, 32) or len(reply.salt) > _SEED_BYTES:
             raise MessageError(
@@ -339,8 +350,8 @@ class OTHost:
         # The OT extension, in which the host's choices encode the bins of its rows.
         context = _base_ot_context(me, me.name)
         matrix, keys = await me.compute(_build_request, secret, points, context, choices, reply.salt)
-        await me.send(guest, AskedNumbers(0, Tensor(matrix)))
-        _, response = await expect(me, SentNumbers, [guest], timeout_s, 0)
+        await me.send(guest, AskedNumbers(_SETUP_ROUND, Tensor(matrix)))
+        _, response = await expect(me, SentNumbers, [guest], timeout_s, _SETUP_ROUND)
         level_sums = await me.compute(_decrypt_response, response.values.array, keys, choices)
 
         return OTHost(me, Tensor(level_sums), reply.salt, codes, bins)
@@ -375,8 +386,11 @@ class OTHost:
         else:
             sums = await self.me.compute(self._sum_leaves, leaves, self._gradients)
 
-        bins = self.bins.filled.shape[1]
-        counts = [[np.bincount(column, minlength=bins) for column in self._sampled_codes[:, rows]] for rows in leaves]
+        # The row counts are not masked.
+        n_bins = self.bins.filled.shape[1]
+        counts = []
+        for rows in leaves:
+            counts.append([np.bincount(column, minlength=n_bins) for column in self._sampled_codes[:, rows]])
         return BinSums(sequence, Tensor(np.array(counts, np.int32)), Tensor(sums))
 
     def _sum_root(self, gradients: Derivatives) -> Array:
