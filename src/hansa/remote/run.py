@@ -96,7 +96,7 @@ class RemoteRun(Run):
     saved: SavedRun
     _view: RunView
     _tables: Mapping[str, Message]
-    _here: str
+    _local_node: str
     _elsewhere: Sequence[str]
 
     def __init__(
@@ -119,18 +119,7 @@ class RemoteRun(Run):
             is_kept: whether the folder is the user's, rather than a temporary one.
             plan: the plan as submitted, if it is at hand. Otherwise it is parsed from the folder when first read.
         """
-        statement = saved.statement
         seconds = saved.number("seconds") or 0.0
-
-        if statement is None:
-            lineage = Provenance()
-        else:
-            lineage = Provenance(
-                tuple(statement.ancestors),
-                tuple(statement.fingerprints),
-                int(saved.number("parties") or 0) or None,
-                began=saved.number("began") or 0.0,
-            )
 
         # The base class is frozen.
         vars(self).update(
@@ -142,12 +131,12 @@ class RemoteRun(Run):
             seconds=seconds,
             time=seconds,
             baselines={},
-            provenance=lineage,
+            provenance=_read_provenance(saved),
             error=build_error(view) if view.status == "failed" else None,
             folder=saved.folder if is_kept else None,
             _view=view,
             _tables=fetched.tables,
-            _here=fetched.here,
+            _local_node=fetched.here,
             _elsewhere=elsewhere,
         )
         if plan is not None:
@@ -181,7 +170,7 @@ class RemoteRun(Run):
         has_server = any(member.party == "server" for member in self._view.participants)
 
         # Without a server, the fetched model is that of this node's own peer.
-        owner = "server" if has_server else self._here
+        owner = "server" if has_server else self._local_node
         results = {} if result is None else {owner: result}
         return _Results({**results, **self._tables}, self._location)
 
@@ -323,6 +312,20 @@ class RemoteRun(Run):
             return f"<pre>{text(self.summary())}</pre>"
         notes = "".join(f"<p>{text(sentence)}</p>" for sentence in self._elsewhere)
         return render_summary(replace(self.saved, status={**self.saved.status, "name": self._view.name})) + notes
+
+
+def _read_provenance(saved: SavedRun) -> Provenance:
+    """Return what a fetched run derives from, as its privacy statement records it; nothing if it has no statement."""
+    statement = saved.statement
+    if statement is None:
+        return Provenance()
+
+    return Provenance(
+        ancestors=tuple(statement.ancestors),
+        fingerprints=tuple(statement.fingerprints),
+        population=int(saved.number("parties") or 0) or None,
+        began=saved.number("began") or 0.0,
+    )
 
 
 def _is_headline(metric: str) -> bool:

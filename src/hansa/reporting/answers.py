@@ -30,6 +30,8 @@ _INTERCEPT: Final = "(intercept)"
 _MAX_INLINE_CSV: Final = 1 << 20
 """The maximum length of a CSV file that a static page embeds."""
 _MAX_LISTED_ITEMS: Final = 12
+_DASH: Final = "–"
+"""The text of a cell that has no value."""
 
 QUESTIONS: Final[Mapping[str, str]] = {
     "statistics": "What are the count, mean and standard deviation of {columns}?",
@@ -114,7 +116,11 @@ def describe_question(name: str, settings: Mapping[str, Any]) -> str:
 
 
 def format_setting(value: object) -> str:
-    """Format a query's setting for a sentence."""
+    """Format a query's setting for a sentence.
+
+    >>> format_setting(["age"]), format_setting(["age", "chol", "bmi"])
+    ('age', 'age, chol and bmi')
+    """
     if isinstance(value, Mapping):
         return "; ".join(f"{key}: {format_setting(item)}" for key, item in value.items())
 
@@ -123,9 +129,8 @@ def format_setting(value: object) -> str:
         if len(value) > _MAX_LISTED_ITEMS:
             items.append(f"{len(value) - _MAX_LISTED_ITEMS} more")
 
-        *leading, last = items or [""]
-        halves = [", ".join(leading), last]  # "a, b and c"; a list of one item has nothing before the "and"
-        return " and ".join(half for half in halves if half)
+        all_but_last = ", ".join(items[:-1])
+        return " and ".join(part for part in (all_but_last, *items[-1:]) if part)
 
     return f"{value:.12g}" if isinstance(value, float) else str(value)
 
@@ -191,7 +196,7 @@ def _render_table(answer: Answer) -> str:
     rows = list(zip(answer.rows, *columns, strict=True))
 
     notes = []
-    if any("–" in row for row in rows):
+    if any(_DASH in row for row in rows):
         notes.append("A dash marks a value that is suppressed as a small cell, or undefined.")
     if len(rows) > MAX_ROWS:
         notes.append(f"The first {MAX_ROWS} of {len(rows):,} rows; the CSV file has all.")
@@ -203,8 +208,10 @@ def _render_table(answer: Answer) -> str:
 def _format_cell(value: float | None) -> str:
     """Format a number with six significant digits, or a large one in full, and a missing one as a dash."""
     if value is None or math.isnan(value):
-        return "–"
-    return f"{value:,.0f}" if 1e5 <= abs(value) < 1e16 else f"{value:.6g}"
+        return _DASH
+
+    is_large = 1e5 <= abs(value) < 1e16
+    return f"{value:,.0f}" if is_large else f"{value:.6g}"
 
 
 # Each ``_plot_`` function takes an answer and its query's settings, and returns SVG charts; see ``PLOTS``.

@@ -35,21 +35,9 @@ def render_disclosures(run: SavedRun) -> str:
 
     sent = [disclosure for disclosure in statement.disclosures if _was_sent(run, disclosure)]
     possible = [disclosure for disclosure in statement.disclosures if _was_sent(run, disclosure) is None]
-    if started is False:
-        lead = "Nothing has been sent. If the run starts, only these messages can leave a party."
-        verb = "would receive"
-    elif not ended:
-        lead = "Only these messages can leave a party. They are counted when the run ends."
-        verb = "can receive"
-    elif possible:
-        reason = "nodes can exchange messages directly, or sealed" if run.traffic else "the run has no message counts"
-        lead = f"Only these messages could leave a party. Not all are counted: {reason}."
-        verb = "may have received"
-    else:
-        lead = "Only these messages left a party." if sent else "No party sent a message."
-        verb = ""
+    lead, possible_verb = _introduce(run, any_sent=bool(sent), any_possible=bool(possible))
 
-    cards = _render_cards(run, sent, "received") + _render_cards(run, possible, verb)
+    cards = _render_cards(run, sent, "received") + _render_cards(run, possible, possible_verb)
     if cards:
         html = paragraph(f"{lead} Each is described by what its receiver learns.") + f'<div class="cards">{cards}</div>'
     else:
@@ -60,6 +48,20 @@ def render_disclosures(run: SavedRun) -> str:
         html += f'<h3>Aggregation pipeline</h3><ul class="effects">{effects}</ul>'
 
     return html + _render_guarantee(statement, "Guarantee" if started else "Planned guarantee")
+
+
+def _introduce(run: SavedRun, any_sent: bool, any_possible: bool) -> tuple[str, str]:
+    """Return the section's lead, and the verb for the messages that are possible but not known to have been sent."""
+    if facts.has_started(run) is False:
+        return "Nothing has been sent. If the run starts, only these messages can leave a party.", "would receive"
+    if facts.get_status(run) not in facts.ENDED:
+        return "Only these messages can leave a party. They are counted when the run ends.", "can receive"
+    if any_possible:
+        reason = "nodes can exchange messages directly, or sealed" if run.traffic else "the run has no message counts"
+        return f"Only these messages could leave a party. Not all are counted: {reason}.", "may have received"
+
+    lead = "Only these messages left a party." if any_sent else "No party sent a message."
+    return lead, ""
 
 
 def _was_sent(run: SavedRun, disclosure: Disclosure) -> bool | None:

@@ -123,15 +123,12 @@ def _render_placement(run: SavedRun, members: dict[str, str], contributors: list
         if status == "queued":
             return "not asked yet"
 
-        reason = members[party]
-        if reason:
-            return f"left out; {reason}" if is_under_way else reason
+        absence_reason = members[party]
+        if absence_reason:
+            return f"left out; {absence_reason}" if is_under_way else absence_reason
         if contributors is None or status == "waiting":
             return "joined" if is_under_way else "accepted"
-        if party in contributors:
-            return "contributed updates"
-
-        return "joined; no update aggregated"
+        return "contributed updates" if party in contributors else "joined; no update aggregated"
 
     rows = [
         [host, roles.get(party, ""), datasets.get(party, ""), describe_state(party)]

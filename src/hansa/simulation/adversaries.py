@@ -12,7 +12,7 @@ In the shapes below, ``sent`` is the number of coordinates that an attack modifi
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from hashlib import sha256
 from typing import Any, cast, final
@@ -72,18 +72,29 @@ def apply_attacks(
         attack.admit(adversary.cohort, estimate_corrupt_per_round(adversary.cohort, len(names), len(data)))
 
     parties_by_attack = list(zip(attacks, corrupt_parties, strict=True))
-    poison = partial(_poison_examples, parties_by_attack, data, Key.root(plan.seed).child("poison"))
+    poison = partial(_poison_examples, parties_by_attack, data, _make_poison_key(plan))
+    pipeline = _insert_corruption(Corruption(tuple(attacks), corrupt_parties, adversary), plan.aggregation)
+    return TransformedData(data, poison), pipeline
 
-    first, *rest = stages(plan.aggregation)
+
+def _insert_corruption(corruption: Corruption, aggregation: Aggregation[Any, Any]) -> Aggregation[Any, Any]:
+    """Return the pipeline with ``corruption`` at its start, or after client momentum if that is its first stage."""
+    first, *rest = stages(aggregation)
+    pipeline: Aggregation[Any, Any]
     if isinstance(first, SupportsMomentum):
         # The aggregator cannot verify client momentum, so the attack replaces that stage's output, not its input.
-        pipeline = cast(Any, first) | Corruption(tuple(attacks), corrupt_parties, adversary, momentum=first)
+        pipeline = cast(Any, first) | replace(corruption, momentum=first)
         for stage in rest:
             pipeline = pipeline | stage
     else:
-        pipeline = Corruption(tuple(attacks), corrupt_parties, adversary) | plan.aggregation
+        pipeline = corruption | aggregation
 
-    return TransformedData(data, poison), pipeline
+    return pipeline
+
+
+def _make_poison_key(plan: Plan) -> Key:
+    """Return the key of all data poisoning, so that a party's examples are poisoned alike whenever it is repeated."""
+    return Key.root(plan.seed).child("poison")
 
 
 def _poisons_data(attack: Attack) -> bool:
@@ -199,12 +210,14 @@ class Adversary:
         update = run_alone(lambda me: step(me, occasion), name, examples, Key.root(self.plan.seed))
         return update.delta.array[: count_attacked_coordinates(update, occasion.params)].astype(np.float64)
 
-    def updates(self, parties: frozenset[str], turn: StageContext) -> Array:
+    def updates(self, parties: frozenset[str], context: StageContext) -> Array:
         """Return this round's honest updates of ``parties``, shape (parties, sent)."""
-        cache_key = (parties, turn.occasion.binding())
+        cache_key = (parties, context.occasion.binding())
         if self._cache_key != cache_key:
             names = [name for name in self.data.names if name in parties]
-            self._cached_updates = np.array([self.update(name, turn.occasion, self.examples(name)) for name in names])
+            self._cached_updates = np.array(
+                [self.update(name, context.occasion, self.examples(name)) for name in names]
+            )
             self._cache_key = cache_key
             self._trials.clear()
 
@@ -345,8 +358,8 @@ class Corruption(ClientStage[Update, Update]):
             (attack, names if is_active else frozenset[str]())
             for attack, names, is_active in zip(self.attacks, self.parties, active, strict=True)
         ]
-        poison = Key.root(self.adversary.plan.seed).child("poison")
-        examples = _poison_examples(active_attacks, data, poison, data.names.index(name), self.adversary.examples(name))
+        key = _make_poison_key(self.adversary.plan)
+        examples = _poison_examples(active_attacks, data, key, data.names.index(name), self.adversary.examples(name))
 
         delta = self.adversary.update(name, context.occasion, examples)
         if self.momentum is not None:

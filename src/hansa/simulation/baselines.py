@@ -59,7 +59,6 @@ def baselines(
         mean over up to ten models, each trained on one party's rows. Data that each party's own program reads cannot be
         pooled, so it has no ``central``, and each local model is evaluated by all parties.
     """
-    rounds = plan.protocol.terms().rounds or 1
     key = Key.root(plan.seed).child("baselines")
     settings = settings or Simulation()
     n_local = min(MAX_LOCAL_BASELINES, len(data))
@@ -76,26 +75,29 @@ def baselines(
 
     test = _get_test_set(data)
 
-    def train_and_evaluate(examples: Examples, key: Key) -> Mapping[str, float]:
+    def train_and_evaluate(examples: Examples, baseline_key: Key) -> Mapping[str, float]:
         if train is not None:
             return train(examples)
+        return _train_with_learner(plan, initial, Shard(examples, test), key=baseline_key, settings=settings)
 
-        params = initial
-        with open_sites(plan, settings, None, resume=False) as sites:  # each baseline keeps its own state
-            site = None if sites is None else sites.make_site("baseline")
-            if site is not None:
-                examples = attach_site(Shard(examples, test), site).train
-            for round in range(1, rounds + 1):
-                params = _train_round(plan, params, examples, round, key)
-            metrics = plan.learner.evaluate(params, test if site is None else test.at(site))
-
-        scores, _ = split_count(metrics, test)
-        return values(scores)
-
-    alone = [train_and_evaluate(data.shard(index).train, key.child("alone", index)) for index in indices]
+    local_metrics = [train_and_evaluate(data.shard(index).train, key.child("alone", index)) for index in indices]
     central = train_and_evaluate(pool_examples(data), key.child("central"))
-    local_only = {name: float(np.mean([metrics[name] for metrics in alone])) for name in alone[0]}
+    local_only = {name: float(np.mean([metrics[name] for metrics in local_metrics])) for name in local_metrics[0]}
     return {"central": central, "local only": local_only}
+
+
+def _train_with_learner(
+    plan: Plan, initial: Params, shard: Shard, key: Key, settings: Simulation
+) -> Mapping[str, float]:
+    """Train on a shard's training examples, and return the metrics on its test examples."""
+    with open_sites(plan, settings, None, resume=False) as sites:  # each baseline keeps its own state
+        site = None if sites is None else sites.make_site("baseline")
+        train = shard.train if site is None else attach_site(shard, site).train
+        params = _train_all_rounds(plan, initial, train, key)
+        metrics = plan.learner.evaluate(params, shard.test if site is None else shard.test.at(site))
+
+    scores, _ = split_count(metrics, shard.test)
+    return values(scores)
 
 
 def _is_read_by_programs(data: FederatedData) -> bool:
@@ -106,13 +108,11 @@ def _train_program_alone(
     plan: Plan, data: FederatedData, initial: Params, index: int, key: Key, settings: Simulation
 ) -> Mapping[str, float]:
     """Train on one party's data, and return the metrics of all parties' evaluations, weighted by their examples."""
-    rounds = plan.protocol.terms().rounds or 1
-    params = initial
+    rounds = _count_rounds(plan)
     with open_sites(plan, settings, None, resume=False) as sites:
         parties = data if sites is None else SitedData(data, sites)
         train = parties.shard(index).train
-        for round in range(1, rounds + 1):
-            params = _train_round(plan, params, train, round, key.child("alone", index))
+        params = _train_all_rounds(plan, initial, train, key.child("alone", index))
 
         evaluations = []
         for evaluator in range(len(data)):
@@ -173,9 +173,8 @@ def zero_host_features(role_data: Mapping[str, FederatedData]) -> dict[str, Fede
 
 
 def _zero_if_unlabelled(table: Dataset) -> Dataset:
-    if table.y.shape[1:] == (0,):
-        return replace(table, x=np.zeros_like(table.x))
-    return table
+    is_unlabelled = table.y.shape[1:] == (0,)  # each row's target has no elements
+    return replace(table, x=np.zeros_like(table.x)) if is_unlabelled else table
 
 
 def get_test_metrics(run: Run) -> dict[str, float]:
@@ -205,6 +204,19 @@ def pool_examples(data: FederatedData) -> Examples:
     x = np.concatenate([shard.x for shard in shards])
     y = np.concatenate([shard.y for shard in shards])
     return Examples(x, y, weights=weights)
+
+
+def _count_rounds(plan: Plan) -> int:
+    """Return the plan's number of rounds, or 1 if its protocol states none."""
+    return plan.protocol.terms().rounds or 1
+
+
+def _train_all_rounds(plan: Plan, initial: Params, examples: Examples, key: Key) -> Params:
+    """Return the model after one call of the learner's ``fit`` for each round of the plan."""
+    params = initial
+    for round in range(1, _count_rounds(plan) + 1):
+        params = _train_round(plan, params, examples, round, key)
+    return params
 
 
 def _train_round(plan: Plan, params: Params, examples: Examples, round: int, key: Key) -> Params:

@@ -61,7 +61,7 @@ def resolve_inputs(
     for name, path in files.items():
         content = content_of(path)
         pinned = plan.inputs.get(name, "")
-        if pinned.startswith(SCHEME) and pinned != content:
+        if _pins_file(pinned) and pinned != content:
             raise ConfigError(f"[inputs] {name}: {path} does not match the digest in the plan, {pinned}")
         plan = replace(plan, inputs={**plan.inputs, name: content})
         inputs[name] = distribute_model(plan, model_file.load_initial_model(path), role_data)
@@ -70,16 +70,25 @@ def resolve_inputs(
     for name, reference in plan.inputs.items():
         if name in inputs:
             continue
-        if reference.startswith(SCHEME):
+        if _pins_file(reference):
             raise ConfigError(
                 f"[inputs] {name}: no path is known for the file {reference}; pass it, as in inputs={{{name!r}: FILE}}"
             )
 
-        folder = party_states.find_run_folder(runs, reference.removeprefix("run:"))
-        inputs[name] = _read_earlier_run(plan, name, folder, role_data)
+        inputs[name] = _read_earlier_run(plan, name, _find_run_folder(runs, reference), role_data)
 
     plan.protocol.check_inputs([name for name, source in inputs.items() if not isinstance(source, ForgedRun)])
     return plan, inputs
+
+
+def _pins_file(reference: str) -> bool:
+    """Return whether a value of ``[inputs]`` is the content hash of a model file, rather than the name of a run."""
+    return reference.startswith(SCHEME)
+
+
+def _find_run_folder(runs: Path, reference: str) -> Path:
+    """Return the folder of the run that a value of ``[inputs]`` names."""
+    return party_states.find_run_folder(runs, reference.removeprefix("run:"))
 
 
 def _read_earlier_run(plan: Plan, name: str, folder: Path, role_data: Mapping[str, FederatedData]) -> SavedStates:
@@ -156,7 +165,7 @@ def _find_input_signature(
 
     # Otherwise the plan names the run.
     with suppress(ConfigError):  # resolve_inputs reports a missing input
-        return _read_signature(party_states.find_run_folder(runs, plan.inputs[name].removeprefix("run:")))
+        return _read_signature(_find_run_folder(runs, plan.inputs[name]))
 
     return UNKNOWN
 

@@ -151,9 +151,10 @@ def select_form(plan: Plan, data: FederatedData) -> FederatedData:
     """Return ``data`` in the form that the plan reads: lazy, or one of :mod:`hansa.data.forms`."""
     if isinstance(data, DeferredParties):
         data = data.lazy if reads_lazily(plan, data.in_memory) else data.arrays
-    if choose_form(plan) == "float64":  # a DP split hashes the float32 features, as it does at a node
+    form = choose_form(plan)
+    if form == "float64":  # a DP split hashes the float32 features, as it does at a node
         data = split_for_plan(plan, data)
-    return convert_form(data, choose_form(plan))
+    return convert_form(data, form)
 
 
 def check_query_data(plan: Plan, data: FederatedData) -> None:
@@ -244,8 +245,10 @@ def require_stable_preprocessing(plan: Plan, data: FederatedData) -> None:
         else:
             require_independent_clients(step)
     except ConfigError as error:
-        if " inferred from " not in step:
+        can_be_declared = " inferred from " in step
+        if not can_be_declared:
             raise
+
         target = _find_target_column(plan)
         settings = format_declarations(data, format_codebook_key(target) if target else "classes")
         raise ConfigError(f"{error}. If these lists are public, declare them:\n{settings}") from None
@@ -269,15 +272,13 @@ def read_source(
     read: Callable[..., Any] = load,
 ) -> Any:
     """Read a data source, resolving relative paths against the plan's folder."""
-    resolved_options = add_plan_codebook(source, options, plan.codebook)
+    options = add_plan_codebook(source, options, plan.codebook)
     folder = None if plan.data is None else plan.data.folder
     if folder is not None:
-        resolved_source = resolve_source_paths(source, folder)
-        resolved_options = resolve_option_paths(source, resolved_options, folder)
-        source = resolved_source
+        source, options = resolve_source_paths(source, folder), resolve_option_paths(source, options, folder)
 
     if scratch is not None:
-        streamed = parquet_streaming.load(source, resolved_options, scratch)
+        streamed = parquet_streaming.load(source, options, scratch)
         if streamed is not None:
             return streamed
-    return read(source, **resolved_options)
+    return read(source, **options)

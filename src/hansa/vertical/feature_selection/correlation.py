@@ -225,11 +225,11 @@ class JointCorrelation(Protocol):
 
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
-        features = (
+        warning = (
             "the correlations are exact equations in a host's features. With few aligned rows per guest feature, or"
             " sparse features, the guest can solve them for a host's values."
         )
-        return (features,)
+        return (warning,)
 
     def requirements(self) -> Requirements:
         return Requirements(data_options=(*ALIGNMENT_OPTIONS, "weight", "split_by"))
@@ -307,7 +307,7 @@ async def run_guest(protocol: JointCorrelation, me: Party, x: Array, weights: Ar
     decrypted = await _request_products(protocol, me, features, hosts)
 
     # The guest's own pieces take the same form as a host's. It comes first, so it has masked no products.
-    local_block = Tensor(features.T @ features / len(features))
+    local_block = _correlate_locally(features)
     parts = {me.name: HostProducts(own=local_block, masks=[], opened=decrypted.products, key=decrypted.key)}
     for host in hosts:
         _, parts[host] = await expect(me, HostProducts, [host], protocol.deadline)
@@ -334,20 +334,33 @@ async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Arr
     masks, n_earlier = await _multiply_for_earlier(protocol, me, features, [guest, *hosts[:position]])
     decrypted = await _request_products(protocol, me, features, hosts[position + 1 :])
 
-    # The other parties may pool their features, so all count. The check is still in time: their products with this
-    # host's features stay masked until it sends the message below.
-    n_other = n_earlier + decrypted.n_features
-    if len(features) <= n_other + features.shape[1]:
-        others = ", ".join(f"'{name}'" for name in (guest, *hosts) if name != me.name)
-        raise DataError(
-            f"too few aligned rows: with {n_other} features at {others} and {len(features)} rows, the "
-            f"correlations would reveal the values of '{me.name}'; use fewer features or more rows"
-        )
+    # The check is still in time: the products with this host's features stay masked until it sends the message below.
+    _require_enough_rows(me, features, n_other=n_earlier + decrypted.n_features)
 
-    local_block = Tensor(features.T @ features / len(features))
+    local_block = _correlate_locally(features)
     await me.send(guest, HostProducts(own=local_block, masks=masks, opened=decrypted.products, key=decrypted.key))
     _, inflation = await expect(me, Inflation, [guest], protocol.deadline)
     return inflation
+
+
+def _require_enough_rows(me: Party, features: Array, n_other: int) -> None:
+    """Check that there are more rows than features. The other parties may pool their ``n_other``, so all count.
+
+    Raises:
+        DataError: the correlations would reveal this host's values.
+    """
+    n_rows, n_own = features.shape
+    if n_rows <= n_other + n_own:
+        others = ", ".join(f"'{name}'" for name in (*me.roster["guest"], *me.roster["host"]) if name != me.name)
+        raise DataError(
+            f"too few aligned rows: with {n_other} features at {others} and {n_rows} rows, the "
+            f"correlations would reveal the values of '{me.name}'; use fewer features or more rows"
+        )
+
+
+def _correlate_locally(features: Array) -> Tensor:
+    """Return the correlation matrix of a party's own standardized features."""
+    return Tensor(features.T @ features / len(features))
 
 
 async def _multiply_for_earlier(
