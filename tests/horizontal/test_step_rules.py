@@ -130,6 +130,12 @@ def test_a_rule_must_return_a_gradient_of_the_models_shape() -> None:
         MLP.fit(params, EXAMPLES, LocalWork(step_rule=lambda step: step.gradient()[:1]), Key.root(1))
 
 
+def test_a_rule_must_ask_for_a_gradient_at_a_point_of_the_models_shape() -> None:
+    params = MLP.init(Key.root(0), EXAMPLES)
+    with pytest.raises(ConfigError, match=r"shape \(43,\) as 'at', not \(42,\)"):
+        MLP.fit(params, EXAMPLES, LocalWork(step_rule=lambda step: step.gradient(step.params[1:])), Key.root(1))
+
+
 def test_fedsam_passes_its_gradient_to_momentum_and_weight_decay() -> None:
     x = X[:20].astype(np.float64)
     y = x @ np.arange(4.0)

@@ -44,6 +44,12 @@ def test_override_in_a_pass_that_is_not_sent_needs_no_declaration():
     check(Requirements(features={Feature.EPOCHS}), make_hooks)
 
 
+def test_forgotten_round_is_named():
+    protocol = make_protocol(Requirements(), lambda learner: {"work": lambda local: LocalWork()})
+    with pytest.raises(AssertionError, match=r"optimizer\.schedule.*LocalWork\(round=local\.round\)"):
+        check_algorithm(protocol, [LeastSquares()], data=DATA, workers=2)
+
+
 def test_undeclared_request_is_found():
     with pytest.raises(AssertionError, match=r"a proximal term.*Requirements\.features"):
         check(Requirements(), request(proximal=0.1))

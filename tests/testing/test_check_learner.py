@@ -74,6 +74,18 @@ def test_ignored_request_is_named(field, feature):
         check_learner(Altered(build_learner("mlp"), reset(field)), make_data())
 
 
+@pytest.mark.parametrize(
+    ("fields", "message"), [({"delta": np.zeros(3)}, r"Update\(Tensor\(delta\)"), ({"scalars": {}}, "as 'steps'")]
+)
+def test_malformed_update_is_named(fields, message):
+    class Malformed(Altered):
+        def fit(self, params, data, work, rng):
+            return msgspec.structs.replace(super().fit(params, data, work, rng), **fields)
+
+    with pytest.raises(AssertionError, match=message):
+        check_learner(Malformed(), DATA)
+
+
 def test_ignored_steps_are_named():
     with pytest.raises(AssertionError, match=r"LocalWork\.steps"):
         check_learner(Altered(alter_work=reset("steps")), DATA)

@@ -105,6 +105,17 @@ def _check_gradient(gradient: Array, params: Array) -> Array:
     return np.asarray(gradient, params.dtype)
 
 
+def _check_point(at: Array, params: Array) -> Array:
+    """Return the model at which a step rule asks for a gradient or a representation, in the dtype of ``params``.
+
+    Raises:
+        ConfigError: it does not have their shape.
+    """
+    if np.shape(at) != params.shape:
+        raise ConfigError(f"a step rule must pass a flat model of shape {params.shape} as 'at', not {np.shape(at)}")
+    return np.asarray(at, params.dtype)
+
+
 def _make_read_only(array: Array) -> Array:
     """Return a view through which a rule cannot change the loop's own array."""
     view = array.view()
@@ -154,7 +165,7 @@ class _Step:
         return self._runner.representation_vjp(self.params, self._batch, cotangent)
 
     def _choose_model(self, at: Array | None) -> Array:
-        return self.params if at is None else np.asarray(at, self.params.dtype)
+        return self.params if at is None else _check_point(at, self.params)
 
 
 @final
@@ -170,7 +181,7 @@ class _StackedStep:
     def gradient(self, at: Array | None = None) -> Array:
         if at is None:
             return self.first_gradients.copy()
-        return self.compute_gradients(np.asarray(at, self.params.dtype))
+        return self.compute_gradients(_check_point(at, self.params))
 
 
 def _reject_representations() -> ConfigError:

@@ -75,7 +75,8 @@ def check_algorithm(
         learners: dataclasses that the algorithm accepts. By default, those that it accepts of a small ``MLP`` and, if
             PyTorch is installed, a small ``Torch`` network with dropout.
         data: the parties' data. By default it has 4 features and 3 classes, and each party lacks one class.
-        settings: further arguments for :func:`hansa.simulate`.
+        settings: further arguments for :func:`hansa.simulate`. ``workers`` and ``progress`` have no effect, because the
+            check observes the learner in this process.
 
     Raises:
         AssertionError: the algorithm breaks its declaration; the message says how to correct that.
@@ -227,7 +228,8 @@ class _AlgorithmTrial:
 
     def _simulate(self, protocol: Protocol, learner: Learner) -> Run:
         with warnings.catch_warnings(action="ignore"):  # the checks read the conflicts behind them
-            return simulate(Plan(protocol, learner), self.data, workers=1, progress=False, **self.settings)
+            settings = self.settings | {"workers": 1, "progress": False}
+            return simulate(Plan(protocol, learner), self.data, **settings)
 
     def _train(self, learner: Learner) -> Array:
         run = self._simulate(self.protocol, learner)
@@ -313,8 +315,9 @@ class _AlgorithmTrial:
             if failure:
                 raise AssertionError(f"{self.name} accepts {setting} before round 1, but then fails: {failure}")
             raise AssertionError(
-                f"{self.name} ignores {setting}, and the user is not told. Let the learner run the training, or declare"
-                " the setting in Requirements.overrides or Requirements.optimizer."
+                f"{self.name} ignores {setting}, and the user is not told. Let the learner run the training, with"
+                " LocalWork(round=local.round) so that its schedule applies, or declare the setting in"
+                " Requirements.overrides or Requirements.optimizer."
             )
 
     def _is_reported(self, variant: Variant) -> bool:

@@ -35,7 +35,10 @@ def _request_proximal(trial: LearnerTrial) -> dict[str, Any]:
 def _check_proximal_term(trial: LearnerTrial) -> None:
     proximal = _choose_proximal(trial)
     expected = trial.descend(proximal=proximal).model - trial.params.flat
-    meaning = "Each step must add proximal * (w - w0) to the gradient, where w0 is the received model."
+    meaning = (
+        "Each step must add proximal * (w - w0) to the gradient, where w0 is the received model, and must use the learning"
+        " rate that the learner declares."
+    )
     trial.expect_update(expected, meaning, proximal=proximal)
 
 
