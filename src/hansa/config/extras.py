@@ -96,7 +96,7 @@ def require(what: str, needs: Iterable[Need]) -> None:
         MissingExtra: one is missing. The error lists every missing extra, including optional ones.
     """
     missing = [need for need in needs if not need.met]
-    if not all(need.optional for need in missing):
+    if any(not need.optional for need in missing):
         raise MissingExtra(what, *dict.fromkeys(need.extra for need in missing))
 
 
@@ -131,7 +131,8 @@ def plan_needs(table: Mapping[str, Any]) -> Iterator[Need]:
 
     # Without the schema, a nested name may also be that of something else.
     for nested in _walk_tables([protocol, learner, stages]):
-        yield from optional([*part_needs("stages", nested.get("name")), *part_needs("learners", nested.get("name"))])
+        name = nested.get("name")
+        yield from optional([*part_needs("stages", name), *part_needs("learners", name)])
         if any(nested.get(key) for key in _DP_SETTINGS):
             yield _ACCOUNTANT
 
@@ -191,7 +192,8 @@ def part_needs(group: str, name: object) -> Iterator[Need]:
     except ConfigError:
         return
 
-    yield from _RUN_TIME.get(import_path.partition(":")[2], ())
+    _, _, class_name = import_path.partition(":")
+    yield from _RUN_TIME.get(class_name, ())
 
 
 def source_needs(source: object) -> Iterator[Need]:

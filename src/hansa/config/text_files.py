@@ -28,6 +28,7 @@ STRING_OR_COMMENT: Final = re.compile(
 )
 """Matches a TOML string or comment in linear time, even if the string is unterminated."""
 _SMART_QUOTES: Final = "\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
+_TYPOGRAPHIC_DASHES: Final = "\u2013\u2014\u2212"
 
 
 def read_text(path: Path) -> str:
@@ -100,22 +101,29 @@ def explain_syntax_error(text: str, line: int) -> str:
 
     # Any character is valid in a comment or a complete string, so only the rest of the line can hold the cause.
     code = STRING_OR_COMMENT.sub(lambda match: match[0] if _is_unterminated(match[0]) else "", content)
-    prefix = f"; line {line} has"
     for character in code:
-        if character in _SMART_QUOTES:
-            return f'{prefix} a smart quote ({character}): replace it with a straight quote (")'
-        if character in "\u2013\u2014\u2212":
-            return f"{prefix} a typographic dash ({character}): replace it with a minus sign (-)"
-
-        category = unicodedata.category(character)
-        if category == "Zs" and character != " ":  # Unicode's space separators
-            return f"{prefix} a non-breaking space (U+{ord(character):04X}): replace it with a plain space"
-        if category == "Cf":  # Unicode's format characters, such as the zero-width space
-            return f"{prefix} an invisible character (U+{ord(character):04X}): delete it"
+        fault = _describe_faulty_character(character)
+        if fault:
+            return f"; line {line} has {fault}"
 
     has_backslash_in_quotes = re.search(r'"[^"]*\\', content)
     if has_backslash_in_quotes:
         return f"; {_describe_backslash(line)}"
+    return ""
+
+
+def _describe_faulty_character(character: str) -> str:
+    """Describe a character that word processors and web pages substitute for ASCII, with its remedy; empty for any other."""
+    if character in _SMART_QUOTES:
+        return f'a smart quote ({character}): replace it with a straight quote (")'
+    if character in _TYPOGRAPHIC_DASHES:
+        return f"a typographic dash ({character}): replace it with a minus sign (-)"
+
+    category = unicodedata.category(character)
+    if category == "Zs" and character != " ":  # Unicode's space separators
+        return f"a non-breaking space (U+{ord(character):04X}): replace it with a plain space"
+    if category == "Cf":  # Unicode's format characters, such as the zero-width space
+        return f"an invisible character (U+{ord(character):04X}): delete it"
     return ""
 
 
@@ -128,6 +136,7 @@ def reject_escaped_paths(text: str) -> None:
 
 
 def _is_unterminated(token: str) -> bool:
+    """Return whether a match of :data:`STRING_OR_COMMENT` is a string that lacks its closing quote."""
     return not token.startswith("#") and (len(token) < 2 or token[0] != token[-1])
 
 

@@ -12,7 +12,7 @@ from hansa.console.pages import badge, frame, make_run_url, panel
 from hansa.console.run_rows import display_name
 from hansa.reporting import facts, svg_charts
 from hansa.reporting.classification import ROC_AXES, select_result
-from hansa.reporting.compare import compare_runs
+from hansa.reporting.compare import SETTINGS_HEADING, compare_runs
 from hansa.reporting.headline import format_metric, strip_split
 from hansa.reporting.html import collapsible, join_blocks, paragraph, table
 from hansa.reporting.svg_charts import Series, text
@@ -58,7 +58,7 @@ def _render_tables(runs: Sequence[SavedRun], names: Sequence[str]) -> list[str]:
     if not all(run.virtual for run in runs):
         sentences.append("For a networked run, messages and bytes count only what passed through the hub.")
 
-    titles = sorted(sections, key=lambda title: "differ" not in title)
+    titles = sorted(sections, key=lambda title: title != SETTINGS_HEADING.capitalize())
     panels = [panel(title, table(head, sections[title])) for title in titles]
 
     experiment_lines = comparison.experiment_lines()
@@ -103,15 +103,10 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
 
     ``runs`` are the first of ``total`` runs, as many as there are distinct line styles.
     """
-    # The runs' primary metrics come first.
-    primary_metrics = [metric_series.select_primary_metric(run.records, directions=run.directions) for run in runs]
-    all_metrics = [name for run in runs for name in metric_series.list_metric_names(run.records)]
-    metrics = dict.fromkeys([name for name in primary_metrics if name] + all_metrics)
-
     curves = []
     evaluated_once = []
     others = []
-    for metric in metrics:
+    for metric in _list_metrics(runs):
         series = _list_series(runs, names, metric)
         title = metric.replace("_", " ")
         is_curve = any(len(line.points) > 1 for line in series)
@@ -120,9 +115,7 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
         else:
             chart = _draw_single_values(f"{title}, evaluated once", series, metric)
 
-        is_quality = any(metric_series.is_quality_metric(metric, directions=run.directions) for run in runs)
-        is_main = is_quality and not metric.endswith(("_mean", "_median", "_worst_decile"))
-        if not is_main and metric != "epsilon":
+        if not _is_always_in_view(metric, runs):
             others.append(chart)
         elif is_curve:
             curves.append(chart)
@@ -133,6 +126,20 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
     in_view = _arrange([*curves, *_draw_roc(runs, names), *evaluated_once])
     folded = collapsible(f"{len(others)} other metrics", _arrange(others))
     return panel("Metrics", paragraph(note, "faint"), in_view, folded)
+
+
+def _list_metrics(runs: Sequence[SavedRun]) -> list[str]:
+    """Return the metrics that any run has, the runs' primary ones first."""
+    primary_metrics = [metric_series.select_primary_metric(run.records, directions=run.directions) for run in runs]
+    all_metrics = [name for run in runs for name in metric_series.list_metric_names(run.records)]
+    return list(dict.fromkeys([name for name in primary_metrics if name] + all_metrics))
+
+
+def _is_always_in_view(metric: str, runs: Sequence[SavedRun]) -> bool:
+    """Return whether a metric is epsilon, or measures quality and is no summary over the parties."""
+    is_quality = any(metric_series.is_quality_metric(metric, directions=run.directions) for run in runs)
+    is_party_summary = metric.endswith(("_mean", "_median", "_worst_decile"))
+    return metric == "epsilon" or (is_quality and not is_party_summary)
 
 
 def _list_series(runs: Sequence[SavedRun], names: Sequence[str], metric: str) -> list[Series]:

@@ -155,22 +155,22 @@ class Snapshot:
 
     Args:
         run: the run.
-        changes: the page's sections, by name.
+        sections: the page's sections, by name.
         cursor: the snapshot's cursor.
-        levels: the number of the change that last updated the curves' baselines.
-        sent: cached deltas to this snapshot, by starting cursor. Most viewers share one cursor.
+        baselines_change: the number of the change that last updated the curves' baselines.
+        deltas: cached deltas to this snapshot, by starting cursor. Most viewers share one cursor.
     """
 
     run: SavedRun
-    changes: Mapping[str, Section]
+    sections: Mapping[str, Section]
     cursor: Cursor
-    levels: int = 0
-    sent: dict[Cursor, bytes] = field(default_factory=dict, compare=False)
+    baselines_change: int = 0
+    deltas: dict[Cursor, bytes] = field(default_factory=dict, compare=False)
 
     @property
     def parts(self) -> dict[str, str]:
         """The parts of the page, by name."""
-        return {name: section.html for name, section in self.changes.items()}
+        return {name: section.html for name, section in self.sections.items()}
 
 
 @final
@@ -187,7 +187,7 @@ class Feed:
         self._previous: Snapshot | None = None
         self._passes = 0  # The reader's count of restarts when it read the previous snapshot.
         self._page = CachedValue(self._read_snapshot, now)
-        self._details = {name: CachedValue(partial(self._detail, name), now) for name in DETAILS}
+        self._details = {name: CachedValue(partial(self._render_detail, name), now) for name in DETAILS}
 
     @property
     def is_fresh(self) -> bool:
@@ -222,7 +222,7 @@ class Feed:
         self._previous = snapshot
         return snapshot
 
-    def _detail(self, name: str) -> str:
+    def _render_detail(self, name: str) -> str:
         return DETAILS[name].render(self.refresh().run)
 
     def since(self, cursor: Cursor) -> tuple[bytes, Cursor]:
@@ -235,11 +235,11 @@ class Feed:
         if cursor == snapshot.cursor:
             return b"", cursor
 
-        events = snapshot.sent.get(cursor)
+        events = snapshot.deltas.get(cursor)
         if events is None:
             events = _encode_delta(snapshot, cursor)
-            if len(snapshot.sent) < _MAX_CACHED_DELTAS:
-                snapshot.sent[cursor] = events
+            if len(snapshot.deltas) < _MAX_CACHED_DELTAS:
+                snapshot.deltas[cursor] = events
 
         return events, snapshot.cursor
 
@@ -251,12 +251,12 @@ def _encode_delta(snapshot: Snapshot, cursor: Cursor) -> bytes:
     start = cursor if resumable else Cursor()
     events = [
         _encode_event("part", {"name": name, "html": section.html})
-        for name, section in snapshot.changes.items()
+        for name, section in snapshot.sections.items()
         if section.change > start.change
     ]
 
     new_records = snapshot.run.records[cursor.rounds : current.rounds]
-    have_baselines_changed = snapshot.levels > start.change
+    have_baselines_changed = snapshot.baselines_change > start.change
     if not resumable or have_baselines_changed:
         events.append(_encode_event("curves", {}))  # This makes the page fetch all curves again.
     elif new_records:
@@ -278,14 +278,14 @@ def _build_snapshot(run: SavedRun, previous: Snapshot | None) -> Snapshot:
     cursor = Cursor(previous.cursor.feed, previous.cursor.change + 1, len(run.records))
     url = f"{make_run_url(run.folder.name)}/"
 
-    changes = dict(previous.changes)
+    sections = dict(previous.sections)
     for name, html in report.render_sections(run, url).items():
-        if name not in changes or changes[name].html != html:
-            changes[name] = Section(cursor.change, html)
+        if name not in sections or sections[name].html != html:
+            sections[name] = Section(cursor.change, html)
 
     same_baselines = run.table("baselines") == previous.run.table("baselines")
-    baselines_change = previous.levels if same_baselines else cursor.change
-    return Snapshot(run, changes, cursor, levels=baselines_change)
+    baselines_change = previous.baselines_change if same_baselines else cursor.change
+    return Snapshot(run, sections, cursor, baselines_change=baselines_change)
 
 
 def curves(run: SavedRun) -> dict[str, Any]:

@@ -191,11 +191,11 @@ class Member:
         if answer not in ("approve", "reject", "refuse"):  # "refuse" is the former spelling of "reject"
             raise ConfigError("the answer must be 'approve' or 'reject'")
 
+        is_approval = answer == "approve"
         if self._officer is not None:
-            owner_socket.ask(
-                self._home, owner_messages.Decide(run, self._officer, answer == "approve", reason), api.Done
-            )
-        elif answer == "approve":
+            decision = owner_messages.Decide(run, self._officer, approve=is_approval, reason=reason)
+            owner_socket.ask(self._home, decision, api.Done)
+        elif is_approval:
             owner_socket.ask(self._home, owner_messages.Approve(run), owner_messages.Approved)
         else:
             owner_socket.ask(self._home, owner_messages.Refuse(run, reason), api.Done)

@@ -115,7 +115,7 @@ class Server:
 
         self._sessions = Sessions(time.monotonic)
         self._show_link = show_secret
-        self._exclusive = oidc is not None and oidc.settings.exclusive
+        self._is_sso_only = oidc is not None and oidc.settings.exclusive
         console = Console(
             source=source,
             sessions=self._sessions,
@@ -128,6 +128,10 @@ class Server:
             oidc=oidc,
         )
 
+        self._server = uvicorn.Server(self._load_config(console, certificate))
+
+    def _load_config(self, console: Console, certificate: Certificate | None) -> uvicorn.Config:
+        """Return the server's configuration with its certificate loaded. If that fails, close the listening socket."""
         config = uvicorn.Config(
             console.app,
             **_SETTINGS,
@@ -139,14 +143,13 @@ class Server:
         except OSError as error:  # includes ssl.SSLError
             self._listening.close()
             raise ConfigError(f"the console's certificate or key cannot be used: {error.strerror or error}") from None
-
-        self._server = uvicorn.Server(config)
+        return config
 
     def run(self) -> None:
         """Serve until :meth:`stop`, or until a signal asks the process to end."""
         with self._listening:
             self._listening.listen()
-            self._show_link("" if self._exclusive else self._sessions.link())
+            self._show_link("" if self._is_sso_only else self._sessions.link())
             self._server.run(sockets=[self._listening])
 
     def stop(self) -> None:

@@ -31,6 +31,8 @@ from hansa.privacy.lineage import Ancestor, compose, deduplicate
 from hansa.reporting import facts
 from hansa.reporting.svg_charts import shorten
 
+SETTINGS_HEADING: Final = "settings that differ"
+"""The heading of the section of :meth:`Comparison.lines` that lists the settings."""
 MAX_COLUMN_WIDTH = 32
 """Maximum width of a text column; longer values are elided in the middle."""
 MAX_CREDITS: Final = 20
@@ -224,7 +226,7 @@ class Comparison:
                 return []
             return [[], ["the plans have identical settings"]]
 
-        lines = [[], ["settings that differ"]]
+        lines = [[], [SETTINGS_HEADING]]
         for key, values in (self.display_settings or self.settings).items():
             cells = ["-" if value is None else str(value) for value in values]
             lines.append([f"  {key}", *cells])

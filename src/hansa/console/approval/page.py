@@ -207,7 +207,7 @@ def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_toke
         note = paragraph("An approver decides. As an auditor, you can only read this request.")
         return pages.panel("Decision", recap, digest, note, kind="decision", level=3)
 
-    requires_signature = bool(request.text)
+    requires_signature = bool(request.text)  # It is the text that an approver signs.
     if requires_signature:
         approve = (
             f"<p>This node requires signed approvals: <code>hansa approve {text(request.run)} --key FILE</code></p>"

@@ -57,10 +57,15 @@ class HubRows:
         with self._lock:
             views = self._list_views()
             changed = [view for view in views if self._views.get(view.run) != view]
-            summaries = self._summarize([view.run for view in changed])
+            summaries = self._fetch_summaries([view.run for view in changed])
+
+            # After an upgrade of the hub, the summaries cover the unchanged runs too.
+            rows = dict(self._rows)
+            for view in views:
+                if view.run in summaries or self._views.get(view.run) != view:
+                    rows[view.run] = _make_row(view, summaries.get(view.run))
 
             # Runs that are no longer listed drop out here.
-            rows = self._rows | {view.run: _make_row(view, summaries.get(view.run)) for view in changed}
             self._views = {view.run: view for view in views}
             self._rows = {view.run: rows[view.run] for view in views}
             return list(self._rows.values())
@@ -86,11 +91,8 @@ class HubRows:
         all_views, _ = client.list_runs(self._credentials())
         return all_views
 
-    def _summarize(self, runs: Sequence[str]) -> dict[str, RunSummary]:
-        """Return the summaries of some runs, or none from a hub that is too old.
-
-        This also updates ``notice``, and the rows of the known runs that it has summarized.
-        """
+    def _fetch_summaries(self, runs: Sequence[str]) -> dict[str, RunSummary]:
+        """Return the summaries of some runs, or none from a hub that is too old, which ``notice`` then explains."""
         if not runs:
             return {}
 
@@ -110,8 +112,6 @@ class HubRows:
             summaries |= {summary.run: summary for summary in answer.runs}
             runs = runs[max(1, answer.covered) :]  # An answer may cover only the first of the requested runs.
 
-        for run in summaries.keys() & self._views:
-            self._rows[run] = _make_row(self._views[run], summaries[run])
         return summaries
 
 

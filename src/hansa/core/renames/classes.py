@@ -74,27 +74,27 @@ def _add_other_name(kind: type, standard: str, former: str) -> None:
 
         for name, other in ((standard, former), (former, standard)):
             if name in namespace and not isinstance(namespace[name], _OtherName):
-                _define_like(kind, other, parent, name, is_standard=name == standard)
+                _define_like(kind, new_name=other, parent=parent, name=name, is_standard=name == standard)
                 return
 
     if standard in inspect.get_annotations(kind):  # declared, but without a value
         setattr(kind, former, _OtherName(former, standard, _MISSING))
 
 
-def _define_like(kind: type, other: str, parent: type, name: str, *, is_standard: bool) -> None:
-    """Define ``other`` in ``kind`` as ``name`` is defined in ``parent``."""
+def _define_like(kind: type, new_name: str, parent: type, name: str, *, is_standard: bool) -> None:
+    """Define ``new_name`` in ``kind`` as ``name`` is defined in ``parent``. ``is_standard`` says which name ``name`` is."""
     definition = vars(parent)[name]
     is_field = name in inspect.get_annotations(parent)
     is_method_or_property = hasattr(type(definition), "__get__") and not is_field
     if is_method_or_property:
-        setattr(kind, other, definition)
+        setattr(kind, new_name, definition)
         return
 
     # A setting may happen to have the name that a method has now. It must not replace the method under its former name.
     is_setting = definition is not None and not callable(definition)
-    is_unrelated = is_standard and is_setting and inspect.isfunction(getattr(kind, other, None))
+    is_unrelated = is_standard and is_setting and inspect.isfunction(getattr(kind, new_name, None))
     if not is_unrelated:
-        setattr(kind, other, _OtherName(other, name, definition))
+        setattr(kind, new_name, _OtherName(new_name, name, definition))
 
 
 @final
