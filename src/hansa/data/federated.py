@@ -25,6 +25,7 @@ Array = npt.NDArray[Any]
 TRAIN = 0
 TEST = 1
 """The second entry of an example set's ``ref``, after the party's index."""
+_EXAMPLE_ROWS = 8
 
 
 @final
@@ -204,9 +205,15 @@ class Packed(FederatedData):
         return self._central
 
     def with_features(self, x: Array, test_x: Array | None, *, unround_targets: bool = False) -> Packed:
-        """Return the same parties with other features; ``test_x`` holds those of the predefined test set."""
+        """Return the same parties with other features.
+
+        Args:
+            x: the new features, aligned with the rows of the current ``x``.
+            test_x: the new features of the predefined test set; None keeps its current ones.
+            unround_targets: whether to restore the float64 targets, where the source still has them.
+        """
         central = self._central
-        raw = self.origin.raw if unround_targets else RawData()
+        raw = self.origin.raw if unround_targets else RawData()  # An empty `RawData` leaves the targets unchanged.
         y = raw.unround_targets(self.y)
         if central is not None and central.rows is not None:  # pooled from the parties' test rows
             central = Examples(x, y, central.rows, weights=self.weights)
@@ -271,4 +278,5 @@ class Packed(FederatedData):
 
     @cached_property
     def example(self) -> Examples:
-        return Examples(self.x, self.y, self.rows[: min(8, int(self.train[0]))], weights=self.weights)
+        rows = self.rows[: min(_EXAMPLE_ROWS, int(self.train[0]))]
+        return Examples(self.x, self.y, rows, weights=self.weights)

@@ -96,6 +96,13 @@ def _parse_sizes(sizes: int | Sequence[int], n_parties: int) -> npt.NDArray[np.i
     return train_sizes
 
 
+def _score_party_rows(data: Dataset, party_name: str, hash_key: bytes) -> npt.NDArray[np.float64]:
+    """Return the pseudorandom score of each row of one party; see :func:`hansa.data.row_hash.score_rows`."""
+    owner = np.zeros(len(data), np.int64)  # All rows belong to party 0 of a population of one.
+    salts = hash_names(hash_key, [party_name])[owner]
+    return score_rows(key=hash_key, x=data.x, y=data.y, rows=np.arange(len(data)), owner=owner, salts=salts)
+
+
 @final
 class LazyFederatedData(FederatedData):
     """Federated data generated lazily by a function; see :func:`from_function`."""
@@ -175,9 +182,7 @@ class LazyFederatedData(FederatedData):
         else:
             # Each row gets a pseudorandom score, and those below the test fraction are the test rows. With declared
             # sizes, the number of training rows stays as computed above, and they are those with the highest scores.
-            owner = np.zeros(size, np.int64)  # All rows belong to this one party.
-            salts = hash_names(self._hash_key, [self.names[party]])[owner]
-            score = score_rows(key=self._hash_key, x=data.x, y=data.y, rows=np.arange(size), owner=owner, salts=salts)
+            score = _score_party_rows(data, self.names[party], self._hash_key)
             order = np.argsort(-score, kind="stable")
             if self._sizes is None:
                 train_size = max(1, int((score >= self._test).sum()))

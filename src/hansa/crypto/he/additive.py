@@ -38,12 +38,12 @@ from hansa.crypto.he.modular_arithmetic import (
     estimate_seconds,
     inverse,
     is_coprime,
-    multiply_by_bucket,
     power,
     product,
     read_residues,
     write_residues,
 )
+from hansa.crypto.he.multi_exponentiation import multiexp_fixed_base, multiexp_pippenger
 from hansa.crypto.parallel import compute_in_forks
 from hansa.errors import ConfigError, MessageError
 
@@ -162,9 +162,9 @@ class PublicKey(ABC):
         correction = inverse(power(encrypted_sum, shift, modulus), modulus)
 
         if len(matrix) > len(residues):
-            results = _multiexp_fixed_base(residues, matrix + shift, correction, modulus)
+            results = multiexp_fixed_base(residues, matrix + shift, correction, modulus)
         else:
-            results = [_multiexp_pippenger(residues, row, modulus) * correction % modulus for row in matrix + shift]
+            results = [multiexp_pippenger(residues, row, modulus) * correction % modulus for row in matrix + shift]
         return write_residues(results, modulus)
 
     def pack(self, ciphertexts: Array, bits: int, together: int) -> Array:
@@ -384,50 +384,3 @@ def check_range(plaintexts: list[int], bits: int) -> list[int]:
 def _check_unit(ciphertext: int, modulus: int) -> None:
     if not is_coprime(ciphertext, modulus):
         raise MessageError("invalid ciphertext: it is not a unit modulo the key's modulus")
-
-
-def _multiexp_fixed_base(bases: Sequence[int], matrix: Array, start: int, modulus: int) -> list[int]:
-    """Return ``start * prod_j bases[j] ** matrix[i, j]`` for each row i of a non-negative matrix."""
-    exponent_bits = int(matrix.max()).bit_length()
-
-    def cost(window: int) -> int:
-        # Each window costs one multiplication per row, and one per table entry.
-        return math.ceil(exponent_bits / window) * (len(matrix) + 2**window)
-
-    window = min(range(1, 13), key=cost)
-    digit_mask = (1 << window) - 1
-
-    results = [start] * len(matrix)
-    for base, column in zip(bases, matrix.T, strict=True):
-        digits = (column[:, None] >> np.arange(0, exponent_bits, window)) & digit_mask
-        results = FixedBaseTable(base, modulus, window).times(results, digits)
-
-    return results
-
-
-def _multiexp_pippenger(bases: Sequence[int], weights: Array, modulus: int) -> int:
-    """Return ``prod_j bases[j] ** weights[j]`` for non-negative weights, by Pippenger's bucket method."""
-    exponent_bits = int(weights.max()).bit_length()
-
-    def cost(window: int) -> int:
-        # Each window costs one multiplication per entry, and two per bucket.
-        return math.ceil(exponent_bits / window) * (len(weights) + (2 << window))
-
-    window = min(range(1, 17), key=cost)
-    radix = 1 << window
-
-    total = ONE
-    for shift in reversed(range(0, exponent_bits, window)):
-        digits = (weights >> shift) & (radix - 1)
-        buckets = multiply_by_bucket(bases, digits, radix, modulus)
-
-        # Bucket d is part of d running products, so the window's product is prod_d buckets[d] ** d.
-        running = ONE
-        window_product = ONE
-        for bucket in reversed(buckets[1:]):
-            running = running * bucket % modulus
-            window_product = window_product * running % modulus
-
-        total = power(total, radix, modulus) * window_product % modulus
-
-    return total

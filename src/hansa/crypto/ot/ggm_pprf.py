@@ -125,9 +125,9 @@ class GGMForest:
         leaves = np.empty((rows, self.leaves, _WORDS), np.uint64)
         sums = np.empty((rows, self.levels, 2, _WORDS), np.uint64)
         for group in self._groups:
-            width = len(group.columns)
-            group_sums = sums[:, group.levels].reshape(rows, group.depth, width, 2, _WORDS)
-            for chunk in key_blocks(rows, width, width << group.depth):
+            trees = len(group.columns)
+            group_sums = sums[:, group.levels].reshape(rows, group.depth, trees, 2, _WORDS)
+            for chunk in key_blocks(rows, trees, width=trees << group.depth):
                 nodes = roots[None, chunk, group.columns]
                 for level in range(group.depth):
                     nodes = _expand_level(_child_ciphers(salt, group.depth, chunk.start, level), nodes)
@@ -209,6 +209,8 @@ def _expand_punctured(sums: Array, indices: Array, salt: bytes, first_row: int) 
     for level in range(depth):
         nodes = _expand_level(_child_ciphers(salt, depth, first_row, level), nodes)
         blocks = as_blocks(nodes)
+
+        # Bit i of a node's index is the side that it takes at level i, so siblings differ in the bit of this level.
         path = indices % (2 << level)
         sibling = path ^ (1 << level)
 
@@ -305,7 +307,7 @@ def _hash_rows(rows: Array, salt: bytes) -> Array:
     digests = np.zeros_like(blocks)
     digests[:, 0] = np.arange(len(rows), dtype=np.uint64)
 
-    for chunk in key_blocks(len(rows), 1, 1):
+    for chunk in key_blocks(len(rows), trees=1, width=1):
         cipher = _tweaked_aes(b"transfer", 0, salt, chunk.start)
         permuted = _permute(cipher, blocks[chunk])
         digests[chunk] = _permute(cipher, permuted ^ digests[chunk]) ^ permuted

@@ -6,7 +6,8 @@ It uploads, modulo the word size of its arrays,
     y_u = x_u + PRG(b_u) + sum_{v > u} PRG(s_uv) - sum_{v < u} PRG(s_uv)
 
 Each client Shamir-shares b_u and its masking key among its neighbours, encrypted. For unmasking they reveal their
-shares of b_u if y_u is in the sum, or of the masking key if u dropped out, never both.
+shares of b_u if y_u is in the sum, or of the masking key if u dropped out, never both. A client that has sent out its
+shares is a *dealer*, a client that receives them is a *holder*, and a dealer whose y_u is in the sum is a *survivor*.
 
 Up to :data:`MAX_COMPLETE_GRAPH` clients the graph is complete [1]; larger rounds use the sparse graph of SecAgg+ [2].
 In addition to [1], the seeds s_uv are bound to the round, the roster and the model, against model inconsistency
@@ -180,15 +181,15 @@ def check_group(me: str, names: Sequence[str], allowed: Iterable[str], min_size:
     Raises:
         SealError: the list is too short, has a duplicate or an unknown name, or omits ``me``.
     """
-    flaws = {
-        f"fewer than {min_size} parties": len(names) < min_size,
-        "a duplicate name": len(set(names)) < len(names),
-        "parties outside the round": not set(names) <= set(allowed),
-        f"no entry for '{me}'": me not in names,
-    }
-    for flaw, present in flaws.items():
-        if present:
-            raise SealError(f"the aggregator's list of {what} is refused: it has {flaw}")
+    refusal = f"the aggregator's list of {what} is refused"
+    if len(names) < min_size:
+        raise SealError(f"{refusal}: it has fewer than {min_size} parties")
+    if len(set(names)) < len(names):
+        raise SealError(f"{refusal}: it has a duplicate name")
+    if not set(names) <= set(allowed):
+        raise SealError(f"{refusal}: it has parties outside the round")
+    if me not in names:
+        raise SealError(f"{refusal}: it has no entry for '{me}'")
 
 
 def deal_shares(group: MaskingGroup, me: str, secrets: Secrets) -> DealtShares:
@@ -235,7 +236,7 @@ def decrypt_shares(
 
 def mask(group: MaskingGroup, me: str, secrets: Secrets, dealers: Iterable[str], arrays: Sequence[Array]) -> None:
     """Add the self mask, and the pairwise masks with ``dealers``, to unsigned integer arrays in place."""
-    self_mask = (secrets.self_seed, False)
+    self_mask = (secrets.self_seed, False)  # a seed, and whether its mask is subtracted
     pairwise_masks = _derive_pairwise_seeds(group, secrets.masking, me, dealers)
     add_keystreams(arrays, [self_mask, *pairwise_masks])
 
@@ -254,7 +255,7 @@ class RevealedShares:
     """The revealed shares that the aggregator collects to unmask one sum.
 
     Args:
-        circle: the clients and their masking graph.
+        group: the clients and their masking graph.
         dealt: what each dealer sent.
         survivors: the dealers whose vectors are in the sum.
     """
@@ -282,6 +283,7 @@ class RevealedShares:
         """
         needed = self.shares.keys() & shares.keys()
         for name in needed:
+            # The dealer published the digest of the key share, followed by the digest of the seed share.
             digests = self._dealt[name].digests.get(holder, b"")
             expected = digests[_DIGEST_BYTES:] if name in self._alive else digests[:_DIGEST_BYTES]
             if not compare_digest(_digest(shares[name]), expected):
@@ -303,7 +305,7 @@ def unmask(
     """Reconstruct the masks and return the sum of the survivors' vectors without them.
 
     Args:
-        circle: the clients and their masking graph.
+        group: the clients and their masking graph.
         arrays: the sum of the masked vectors.
         survivors: the clients whose vectors are in the sum.
         shares: the shares of a complete :class:`RevealedShares`, by dealer and holder.

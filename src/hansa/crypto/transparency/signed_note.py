@@ -33,9 +33,13 @@ from hansa.errors import AuditError
 MAX_NOTE: Final = 1 << 16
 """The maximum length of a note in characters."""
 
-# C2SP signature type bytes
-_NOTE = b"\x01"
-_COSIGNATURE = b"\x04"
+# The bytes by which C2SP identifies the type of a signature.
+_NOTE = b"\x01"  # an Ed25519 signature of the note's text
+_COSIGNATURE = b"\x04"  # an Ed25519 signature of a timestamp and the note's text
+
+_KEY_ID_BYTES: Final = 4
+_PUBLIC_KEY_BYTES: Final = 32
+_TIMESTAMP_BYTES: Final = 8
 _SIZE: Final = re.compile(r"0|[1-9][0-9]{0,18}")
 _SIGNATURE: Final = re.compile(r"— (\S+) ([A-Za-z0-9+/]+={0,2})")
 _KEY: Final = re.compile(r"([^\s+\ud800-\udfff]{1,255})\+([0-9a-f]{8})\+([A-Za-z0-9+/]+={0,2})")
@@ -92,14 +96,14 @@ def read_key(text: str, *, witness: bool = False) -> tuple[str, Ed25519PublicKey
         raise malformed
     name, key_id, encoded = parsed.groups()
 
-    # The encoded key is one byte for the signature type, and then the 32 bytes of an Ed25519 key.
+    # The encoded key is one byte for the signature type, followed by the Ed25519 key.
     raw = decode_base64(encoded)
-    if len(raw) > 32 and raw[:1] != kind:
+    if len(raw) > _PUBLIC_KEY_BYTES and raw[:1] != kind:
         raise AuditError(
             f"invalid {role} verifier key: its signature type is 0x{raw[0]:02x}, and only Ed25519 (0x{kind.hex()}) is "
             f"supported for a {role}"
         )
-    if len(raw) != 33:
+    if len(raw) != 1 + _PUBLIC_KEY_BYTES:
         raise malformed
 
     key = Ed25519PublicKey.from_public_bytes(raw[1:])
@@ -150,9 +154,9 @@ def open_checkpoint(note: str, key: Ed25519PublicKey) -> Checkpoint:
     """
     text, signatures = _parse_note(note)
     checkpoint = _parse_checkpoint(text)
-    for name, raw in signatures:
-        if raw[:4] == _key_id(name, _NOTE, key):
-            _verify(key, raw[4:], text, name)
+    for name, key_id, signature in signatures:
+        if key_id == _key_id(name, _NOTE, key):
+            _verify(key, signature, text, name)
             return checkpoint
 
     raise AuditError(f"the note is not signed by the key that is trusted for {checkpoint.origin!a}")
@@ -165,8 +169,8 @@ def find_key_name(note: str, key: Ed25519PublicKey) -> str:
         AuditError: the note is malformed.
     """
     _, signatures = _parse_note(note)
-    for name, raw in signatures:
-        if raw[:4] == _key_id(name, _NOTE, key):
+    for name, key_id, _signature in signatures:
+        if key_id == _key_id(name, _NOTE, key):
             return name
     return ""
 
@@ -205,7 +209,7 @@ def cosign(note: str, name: str, key: Ed25519PrivateKey, time: int) -> str:
         AuditError: note and line together would exceed :data:`MAX_NOTE`, so the witness could not read them back.
     """
     text, _ = _parse_note(note)
-    signature = time.to_bytes(8, "big") + key.sign(_cosigned_message(text, time).encode())
+    signature = time.to_bytes(_TIMESTAMP_BYTES, "big") + key.sign(_cosigned_message(text, time).encode())
     line = _format_signature(name, key, _COSIGNATURE, signature)
     if len(note) + len(line) > MAX_NOTE:
         raise AuditError(
@@ -233,15 +237,16 @@ def verify_cosignature(note: str, name: str, key: Ed25519PublicKey) -> int:
         AuditError: the note lacks a valid cosignature by this witness.
     """
     text, signature = _find_signature(note, name, key, _COSIGNATURE)
-    time = int.from_bytes(signature[:8], "big")
+    time = int.from_bytes(signature[:_TIMESTAMP_BYTES], "big")
     if time > _MAX_TIMESTAMP:
         raise AuditError(f"the cosignature of {name!a} has an invalid timestamp {time}")
 
-    _verify(key, signature[8:], _cosigned_message(text, time), name)
+    _verify(key, signature[_TIMESTAMP_BYTES:], _cosigned_message(text, time), name)
     return time
 
 
 def _cosigned_message(text: str, time: int) -> str:
+    """Return what a witness signs: a header with the timestamp, followed by the checkpoint's text."""
     return f"cosignature/v1\ntime {time}\n{text}"
 
 
@@ -260,23 +265,23 @@ def _signature_line(name: str, raw: bytes) -> str:
 
 
 def _key_id(name: str, kind: bytes, key: Ed25519PublicKey) -> bytes:
-    """Return the 4 bytes that precede each signature by this key."""
-    return hashlib.sha256(name.encode() + b"\n" + kind + key.public_bytes_raw()).digest()[:4]
+    """Return the key ID, which precedes each signature by this key."""
+    return hashlib.sha256(name.encode() + b"\n" + kind + key.public_bytes_raw()).digest()[:_KEY_ID_BYTES]
 
 
 def _find_signature(note: str, name: str, key: Ed25519PublicKey, kind: bytes) -> tuple[str, bytes]:
     """Return a note's text and this key's signature, without the key ID."""
     text, signatures = _parse_note(note)
-    key_id = _key_id(name, kind, key)
-    for signer, raw in signatures:
-        if signer == name and raw[:4] == key_id:
-            return text, raw[4:]
+    expected_id = _key_id(name, kind, key)
+    for signer, key_id, signature in signatures:
+        if signer == name and key_id == expected_id:
+            return text, signature
 
     raise AuditError(f"the note is not signed by the key that is trusted for {name!a}")
 
 
-def _parse_note(note: str) -> tuple[str, list[tuple[str, bytes]]]:
-    """Split a note into its text and its (key name, signature) pairs."""
+def _parse_note(note: str) -> tuple[str, list[tuple[str, bytes, bytes]]]:
+    """Split a note into its text and the (key name, key ID, signature) of each signature line."""
     text, separator, signature_block = note.rpartition("\n\n")
     if (
         len(note) > MAX_NOTE
@@ -291,7 +296,10 @@ def _parse_note(note: str) -> tuple[str, list[tuple[str, bytes]]]:
         parsed = _SIGNATURE.fullmatch(line)
         if parsed is None:
             raise AuditError("malformed signed note: a signature line needs a key name and a base64 signature")
-        signatures.append((parsed[1], decode_base64(parsed[2])))
+
+        name, encoded = parsed.groups()
+        raw = decode_base64(encoded)
+        signatures.append((name, raw[:_KEY_ID_BYTES], raw[_KEY_ID_BYTES:]))
 
     return text + "\n", signatures
 
