@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from html import escape
+from itertools import pairwise
 from typing import Any, final
 
 import numpy as np
@@ -233,14 +234,20 @@ def _count_labels(
         return np.zeros((len(targets), 0), np.int64), ()
 
     if targets[0].dtype.kind == "f":
-        edges = np.unique(np.quantile(np.concatenate(targets), np.arange(1, BINS) / BINS))
-        targets = [np.searchsorted(edges, y, side="right") for y in targets]
-        bounds = [f"{edge:.4g}" for edge in edges]
-        classes = tuple(f"{low} to {high}" for low, high in zip(["-inf", *bounds], [*bounds, "inf"], strict=True))
+        targets, classes = _bin_targets(targets)
 
     n_labels = max(len(classes), 1 + max(int(y.max(initial=0)) for y in targets))
     counts = np.stack([np.bincount(y, minlength=n_labels) for y in targets])
-    return counts, classes + tuple(str(i) for i in range(len(classes), n_labels))
+    unnamed_labels = tuple(str(label) for label in range(len(classes), n_labels))
+    return counts, classes + unnamed_labels
+
+
+def _bin_targets(targets: list[npt.NDArray[Any]]) -> tuple[list[npt.NDArray[Any]], tuple[str, ...]]:
+    """Return each party's regression targets as indices of pooled quantile bins, and the bins' names."""
+    edges = np.unique(np.quantile(np.concatenate(targets), np.arange(1, BINS) / BINS))
+    bounds = ["-inf", *(f"{edge:.4g}" for edge in edges), "inf"]
+    names = tuple(f"{low} to {high}" for low, high in pairwise(bounds))
+    return [np.searchsorted(edges, y, side="right") for y in targets], names
 
 
 def _entropy(p: Floats) -> Floats:

@@ -170,11 +170,13 @@ def _rank_groups(values: Array, column: str, key: Key) -> IntArray:
     return np.array([ranks[name] for name in names], dtype=np.int64)
 
 
-def _require_no_group_leakage(rows: Array, offsets: IntArray, train: IntArray, groups: Array, column: str) -> None:
+def _require_no_group_leakage(
+    rows: Array, offsets: IntArray, train_sizes: IntArray, groups: Array, column: str
+) -> None:
     """Reject a group that has training rows at one party and test rows at another."""
     sizes = np.diff(offsets)
     position_in_party = np.arange(len(rows)) - np.repeat(offsets[:-1], sizes)
-    is_test = position_in_party >= np.repeat(train, sizes)
+    is_test = position_in_party >= np.repeat(train_sizes, sizes)
     if len(np.intersect1d(groups[rows[is_test]], groups[rows[~is_test]])):
         raise DataError(
             f"split_by=group:{column}: a group has training rows at one party and test rows at another; "

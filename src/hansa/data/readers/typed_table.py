@@ -38,28 +38,18 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
         table, options: the source.
         parsed: the columns that are already parsed. The others are parsed when they are read.
     """
-    hidden = {*options.ids, *options.drop}
+    hidden = _list_hidden(options)
     columns: dict[str, Callable[[], Column]] = {}
-    for name, cells in table.columns.items():
+    for name in table.columns:
         is_unwanted_index = INDEX_COLUMN.fullmatch(name) and name not in options.encoded
-        if name in hidden or is_unwanted_index:
-            continue
-
-        if name in parsed:
-            # The cells are only kept alive for integers that the parsed floats may have rounded.
-            exact_cells = cells if _exceeds_float64(parsed[name]) else ()
-            columns[name] = partial(_convert, parsed[name], exact_cells)
-        else:
-            columns[name] = partial(_parse, name, cells, table.origins, options)
-
-        if isinstance(cells, NumberCells) and cells.values.dtype == np.float32:
-            columns[name] = partial(_read_as_float32, columns[name])
+        if name not in hidden and not is_unwanted_index:
+            columns[name] = _make_reader(table, name, options, parsed.get(name))
 
     is_ordinal = options.categories == "ordinal"
     ordinal = {
-        name: categorical_columns.label_declared(code.categories, options.spelling)
-        for name, code in options.codebook.items()
-        if code.categories and (is_ordinal or name == options.target)
+        name: categorical_columns.label_declared(entry.categories, options.spelling)
+        for name, entry in options.codebook.items()
+        if entry.categories and (is_ordinal or name == options.target)
     }
     auxiliary = {options.party, options.weight, get_split_column(options.split_by)} - {"", options.target}
 
@@ -75,6 +65,28 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
         ids=options.ids,
         outcomes=frozenset({options.event, options.exposure} - {""}),
     )
+
+
+def _list_hidden(options: TableOptions) -> set[str]:
+    """Return the columns that no query may read."""
+    return {*options.ids, *options.drop}
+
+
+def _make_reader(
+    table: RawTable, name: str, options: TableOptions, parsed: column_source.Column | None
+) -> Callable[[], Column]:
+    """Return the function that yields a column for a query; ``parsed`` is None if the column is yet to be parsed."""
+    cells = table.columns[name]
+    if parsed is None:
+        read = partial(_parse, name, cells, table.origins, options)
+    else:
+        # The cells are only kept alive for integers that the parsed floats may have rounded.
+        exact_cells = cells if _exceeds_float64(parsed) else ()
+        read = partial(_convert, parsed, exact_cells)
+
+    if isinstance(cells, NumberCells) and cells.values.dtype == np.float32:
+        return partial(_read_as_float32, read)
+    return read
 
 
 def _read_as_float32(read: Callable[[], Column]) -> Column:
@@ -129,7 +141,7 @@ def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_
     Errors and warnings are left to the query that reads the column.
     """
     parsed: dict[str, column_source.Column] = {}
-    hidden = {*options.ids, *options.drop}
+    hidden = _list_hidden(options)
     for name, cells in table.columns.items():
         if isinstance(cells, NumberCells) or name in hidden:
             continue

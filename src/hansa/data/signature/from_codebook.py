@@ -140,6 +140,6 @@ def _list_orders(candidates: Sequence[Sequence[str]]) -> Iterator[list[str]]:
 
 def _build_recipe(codebook: Mapping[str, CodebookEntry], options: TableOptions) -> dict[str, Any]:
     """Return a recipe that imputes only if the codebook has a value for each numeric column; the hub knows no other."""
-    imputes = all(code.categories or code.fill is not None for code in codebook.values())
+    imputes = all(entry.categories or entry.fill is not None for entry in codebook.values())
     reading = replace(options, missing="mean" if imputes else "error", codebook=codebook)
     return {"columns": list(codebook), "reading": schema.write(reading)}

@@ -17,6 +17,11 @@ YEAR_FIRST: Final = "year-first"
 CENTURY_PIVOT: Final = 30
 """Two-digit years from this one on are 19xx, as in Excel."""
 
+_NAMED_MONTH: Final = "named"
+"""The order of a date that spells out its month, and so leaves no doubt about its fields."""
+_MIN_LENGTH: Final = len("1/2/70")
+_MAX_LENGTH: Final = 60
+_SECONDS_PER_DAY: Final = 86400
 _MONTH_NAMES: Final = (
     "january januar jänner janvier enero gennaio januari janeiro",
     "february februar février febrero febbraio februari fevereiro",
@@ -103,7 +108,7 @@ class DateFields(NamedTuple):
 
         try:
             midnight = datetime(century + int(year), int(month), int(day), tzinfo=UTC)
-            return (midnight + self.time).timestamp() / 86400
+            return (midnight + self.time).timestamp() / _SECONDS_PER_DAY
         except (ValueError, OverflowError):
             return None
 
@@ -114,7 +119,7 @@ def split_date(text: str) -> DateFields | None:
     >>> split_date("02JAN1970:12:00:00").parse(DAY_FIRST), split_date("1/2/70").parse(MONTH_FIRST)
     (1.5, 1.0)
     """
-    if not 6 <= len(text) <= 60:
+    if not _MIN_LENGTH <= len(text) <= _MAX_LENGTH:
         return None
 
     text = " ".join(text.casefold().split())
@@ -144,7 +149,7 @@ def split_date(text: str) -> DateFields | None:
         if match and (match["month"].isdigit() or match["month"] in _MONTHS):
             month = str(_MONTHS.get(match["month"], match["month"]))
             day = match.groupdict().get("day") or "1"
-            order = YEAR_FIRST if match["month"].isdigit() else "named"
+            order = YEAR_FIRST if match["month"].isdigit() else _NAMED_MONTH
             return DateFields((match["year"], month, day), time, order)
 
     return None

@@ -62,6 +62,8 @@ class Evidence:
     declared: Mapping[str, Sequence[str]] = field(default_factory=dict)
     unread: Collection[str] = ()
     recorded: Mapping[str, ColumnFormat] | None = None
+
+    # The results of find_conventions and may_have_decimal_commas, cached by file.
     _conventions: dict[int, frozenset[str]] = field(default_factory=dict)
     _has_commas: dict[int, bool] = field(default_factory=dict)
 
@@ -168,7 +170,7 @@ def _prove_convention(texts: Collection[str], min_cells: int) -> str:
         if len(conventions) == 1:
             votes[conventions[0]] += 1
 
-    proven = [convention for convention, count in votes.items() if count]
-    if len(proven) == 1 and votes[proven[0]] >= min_cells:
-        return proven[0]
+    with_votes = [convention for convention, count in votes.items() if count]
+    if len(with_votes) == 1 and votes[with_votes[0]] >= min_cells:
+        return with_votes[0]
     return ""

@@ -107,22 +107,24 @@ def split_quantity(text: str) -> Quantity | None:
     if not match:
         return None
 
-    outer, prefix, inner, digits, close, suffix = match.groups("")
+    outer_sign, prefix, inner_sign, digits, close, suffix = match.groups("")
     unit = canonicalize_unit(prefix) + canonicalize_unit(suffix)
 
     # Parentheses must be balanced, and the sign may be written in only one way.
-    if (inner == "(") != (close == ")"):
+    if (inner_sign == "(") != (close == ")"):
         return None
-    sign_notations = [is_enclosed, outer != "", inner != "", close == "-"]
+    has_trailing_minus = close == "-"
+    sign_notations = [is_enclosed, outer_sign != "", inner_sign != "", has_trailing_minus]
     if sign_notations.count(True) > 1:
         return None
 
     if digits == "-":  # the accounting format's zero
         return Quantity(1, "0", unit) if is_currency(unit) else None
-    if close == "-" and digits.isdigit():  # a grade such as 2-; ERP exports with a trailing minus have decimals
+    if has_trailing_minus and digits.isdigit():  # a grade such as 2-; ERP exports with a trailing minus have decimals
         return None
 
-    is_negative = is_enclosed or close != "" or "-" in (outer, inner)
+    has_parentheses = is_enclosed or inner_sign == "("
+    is_negative = has_parentheses or has_trailing_minus or "-" in (outer_sign, inner_sign)
     sign = -1 if is_negative else 1
     return Quantity(sign, digits, unit)
 

@@ -31,11 +31,11 @@ def build_matrix(blocks: Sequence[EncodedColumn], dtype: npt.DTypeLike) -> Array
     Raises:
         DataError: one-hot encoding exceeds a limit.
     """
-    size = len(blocks[0].values)
+    n_rows = len(blocks[0].values)
     widths = [len(block.features) for block in blocks]
-    limits.check_one_hot_size(size, {block.column: len(block.features) for block in blocks}, np.dtype(dtype).itemsize)
+    limits.check_one_hot_size(n_rows, {block.column: len(block.features) for block in blocks}, np.dtype(dtype).itemsize)
 
-    x = np.empty((size, sum(widths)), dtype)
+    x = np.empty((n_rows, sum(widths)), dtype)
     starts = np.cumsum([0, *widths]).tolist()
     with np.errstate(over="ignore"):
         for first in range(0, len(blocks), _COLUMNS_PER_TILE):
@@ -103,16 +103,23 @@ def require_finite(
     for block in blocks:
         if not block.categories:
             exact = build_matrix([block], np.float64)[:, 0]
-            invalid = np.isinf(exact) if standardized else np.abs(exact) > _FLOAT32_MAX
-            if not allow_nan:
-                invalid |= np.isnan(exact)
-
-            if invalid.any():
-                row = int(invalid.argmax())
-                value = exact[row]
-                hint = ", or set standardize=, because it exceeds the range of float32" if np.isfinite(value) else ""
-                raise DataError(f"feature '{block.column}' is {value} ({origins[row]}); correct or drop it{hint}")
-
+            _require_finite_column(block.column, exact, origins, allow_nan=allow_nan, standardized=standardized)
             if x.dtype == np.float32:
                 x[:, start] = np.clip(exact, -_FLOAT32_MAX, _FLOAT32_MAX)
         start += len(block.features)
+
+
+def _require_finite_column(
+    name: str, values: Array, origins: RowOrigins, *, allow_nan: bool, standardized: bool
+) -> None:
+    """Name the first of a column's float64 ``values`` that :func:`require_finite` rejects, if there is one."""
+    invalid = np.isinf(values) if standardized else np.abs(values) > _FLOAT32_MAX
+    if not allow_nan:
+        invalid |= np.isnan(values)
+    if not invalid.any():
+        return
+
+    row = int(invalid.argmax())
+    value = values[row]
+    hint = ", or set standardize=, because it exceeds the range of float32" if np.isfinite(value) else ""
+    raise DataError(f"feature '{name}' is {value} ({origins[row]}); correct or drop it{hint}")

@@ -36,7 +36,7 @@ def _read_csv(path: Path, options: TableOptions, layout: CsvDialect | None = Non
     """
     table = drop_extra_rows(read_csv(path, layout or CsvDialect(), wanted=list_named_columns(options)))
     columns = {unescape_cell(name): cells for name, cells in table.columns.items()}
-    categorical = [name for name, code in options.codebook.items() if code.categories]
+    categorical = [name for name, entry in options.codebook.items() if entry.categories]
     for name in {*options.ids, *categorical} & columns.keys():
         if any(cell.startswith("'") for cell in columns[name]):
             columns[name] = list(map(unescape_cell, columns[name]))
@@ -55,6 +55,9 @@ _READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
     "sql": read_sqlite,
     **{scheme: partial(read_statistics_file, scheme=scheme) for scheme in ("sas", "spss", "stata")},
 }
+"""The reader of one file for each scheme. LIBSVM is absent, because its reader takes all files at once."""
+_UNSET_VALUES: Final = ("", 0, (), "auto")
+"""The defaults of the readers' options, which do not count as set."""
 
 
 def detect_scheme(path: Path, declared: str) -> str:
@@ -79,9 +82,8 @@ def adapt_options(
     if scheme in schemes:
         return scheme, reader_options
 
-    # Options that have their default values do not count as set.
     settings = asdict(reader_options["layout"]) if scheme == "csv" else reader_options
-    settings = {key: value for key, value in settings.items() if value not in ("", 0, (), "auto")}
+    settings = {key: value for key, value in settings.items() if value not in _UNSET_VALUES}
 
     actual = schemes[0]
     reader = read_libsvm if actual == "libsvm" else _READERS[actual]

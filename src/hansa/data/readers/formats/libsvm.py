@@ -46,26 +46,32 @@ def read_libsvm(
     """Read files as tables of one width. Index ``i`` becomes column ``fi``, so the base never shifts a feature."""
     files = [_parse(path) for path in paths]
     width = parse_count("n_features", n_features)
-    declared = [int(name[1:]) for name in options.codebook if re.fullmatch(r"f\d+", name)]
-    if is_screening() and not (width or declared):
+    declared_indices = [int(name[1:]) for name in options.codebook if re.fullmatch(r"f\d+", name)]
+
+    # With differential privacy, only the options and the codebook may say which indices occur.
+    if is_screening() and not (width or declared_indices):
         raise DataError(f"{paths[0]}: with differential privacy, one row must not set the width; set n_features=")
+    known_indices = declared_indices if is_screening() else declared_indices + _list_extreme_indices(files)
 
-    # With differential privacy, only the codebook may say which indices occur.
-    known_indices = list(declared)
-    if not is_screening():
-        for file in files:
-            if file.indices:
-                known_indices += [min(file.indices), max(file.indices)]
-
-    if zero_based == "auto":
-        is_zero_based = 0 in known_indices
-    else:
-        is_zero_based = parse_flag("zero_based", zero_based)
-    first = 0 if is_zero_based else 1
-    width = width or max(known_indices, default=0) + 1 - first
-
-    indices = range(first, first + width)
+    indices = _choose_indices(known_indices, width, zero_based)
     return [_densify(path, file, indices, options) for path, file in zip(paths, files, strict=True)]
+
+
+def _list_extreme_indices(files: Sequence[_Entries]) -> list[int]:
+    """Return the smallest and the largest feature index of each file that has any."""
+    extremes = []
+    for file in files:
+        if file.indices:
+            extremes += [min(file.indices), max(file.indices)]
+    return extremes
+
+
+def _choose_indices(known_indices: Sequence[int], width: int, zero_based: str | bool) -> range:
+    """Return the feature indices that become columns. A ``width`` of 0 extends them to the largest known index."""
+    is_zero_based = 0 in known_indices if zero_based == "auto" else parse_flag("zero_based", zero_based)
+    first = 0 if is_zero_based else 1
+    end = first + width if width else max(known_indices, default=0) + 1
+    return range(first, end)
 
 
 def _parse(path: Path) -> _Entries:
@@ -104,18 +110,18 @@ def _densify(path: Path, entries: _Entries, indices: range, options: TableOption
     check_dense_size(path, len(entries.lines), len(indices))
     rows = np.array(entries.rows, np.intp)
     columns = np.array(entries.indices, np.intp) - indices.start
-    inside = (columns >= 0) & (columns < len(indices))
-    if not inside.all() and not is_screening():
-        entry = int(inside.argmin())
+    is_in_range = (columns >= 0) & (columns < len(indices))
+    if not is_in_range.all() and not is_screening():
+        entry = int(is_in_range.argmin())
         raise DataError(
             f"{path}, line {entries.lines[rows[entry]]}: index {entries.indices[entry]} is outside {indices.start} to "
             f"{indices.stop - 1}; correct n_features= or zero_based="
         )
 
     dense = np.zeros((len(indices), len(entries.lines)))
-    dense[columns[inside], rows[inside]] = np.array(entries.values)[inside]
+    dense[columns[is_in_range], rows[is_in_range]] = np.array(entries.values)[is_in_range]
     labels = np.array(entries.labels)
-    labels[rows[~inside]] = np.nan  # row screening then skips the row
+    labels[rows[~is_in_range]] = np.nan  # row screening then skips the row
 
     table = {options.target or LABEL: labels}
     for index, values in zip(indices, dense, strict=True):

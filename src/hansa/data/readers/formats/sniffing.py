@@ -8,13 +8,21 @@ import gzip
 import lzma
 import re
 import zipfile
-import zlib
 from pathlib import Path
 from typing import Any, Final
 
+from hansa.data.readers.tokenizing.decompression import (
+    BZIP2_MAGIC,
+    DECOMPRESSION_ERRORS,
+    GZIP_MAGIC,
+    XZ_MAGIC,
+    ZIP_MAGIC,
+    list_members,
+)
 from hansa.errors import DataError
 
 _HEAD_BYTES: Final = 1 << 16
+_HEAD_LINES: Final = 50
 _SIGNATURES: Final = (
     (rb"PAR1", "parquet"),
     (rb"ARROW1|FEA1|\xff\xff\xff\xff", "feather"),
@@ -24,7 +32,8 @@ _SIGNATURES: Final = (
     (rb"\$FL[23]@|.{0,200}ASCII SPSS PORT FILE|.{200,520}SPSSPORT", "spss"),
     (rb"<stata_dta>|[\x68\x69\x6c\x6e-\x73][\x01\x02]\x01", "stata"),
 )
-_DECOMPRESSORS: Final[tuple[tuple[bytes, Any], ...]] = ((b"\x1f\x8b", gzip), (b"BZh", bz2), (b"\xfd7zXZ\x00", lzma))
+"""The pattern of each binary format's first bytes, with its scheme."""
+_DECOMPRESSORS: Final[tuple[tuple[bytes, Any], ...]] = ((GZIP_MAGIC, gzip), (BZIP2_MAGIC, bz2), (XZ_MAGIC, lzma))
 _WORKBOOK_MEMBERS: Final = frozenset({"xl/workbook.xml", "xl/workbook.bin", "content.xml"})
 _JSON: Final = re.compile(r'\s*(?:\[\s*)?\{\s*"(?:[^"\\\n]|\\.)*"\s*:')
 _LIBSVM: Final = re.compile(r"[-+]?[\d.]+(?:[eE][-+]?\d+)?(?:[ \t]+qid:\d+)?(?:[ \t]+\d+:[-+.\w]+)*[ \t]*")
@@ -47,9 +56,9 @@ def sniff_scheme(path: Path) -> str:
             return scheme
 
     try:
-        if head.startswith(b"PK\x03\x04"):  # a zip archive: either a workbook, or one compressed table
+        if head.startswith(ZIP_MAGIC):  # either a workbook, or one compressed table
             with zipfile.ZipFile(path) as archive:
-                members = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
+                members = list_members(archive)
                 if _WORKBOOK_MEMBERS.intersection(members):
                     return "excel"
                 if len(members) == 1:
@@ -60,7 +69,7 @@ def sniff_scheme(path: Path) -> str:
             if head.startswith(magic):
                 with module.open(path) as file:
                     head = file.read(_HEAD_BYTES)
-    except (OSError, EOFError, ValueError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile):
+    except DECOMPRESSION_ERRORS:
         return ""  # the reader reports the damage
 
     is_utf16 = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -72,7 +81,7 @@ def _sniff_text(text: str) -> str:
     if _JSON.match(text):
         return "jsonl"
 
-    uncommented = [line.partition("#")[0].strip() for line in text.splitlines()[:50]]
+    uncommented = [line.partition("#")[0].strip() for line in text.splitlines()[:_HEAD_LINES]]
     lines = [line for line in uncommented if line]
 
     # If the text is only the head of the file, its last entry may be cut off. UTF-16 takes two bytes per character.

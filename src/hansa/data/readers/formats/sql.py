@@ -81,11 +81,13 @@ def read_sqlite(path: Path, options: TableOptions, *, query: str = "", sort: boo
     """Run a query on a SQLite file; without one, read its only table."""
     import sqlite3  # slow to import, and few simulations need it
 
-    reads = {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
+    read_actions = {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as connection:
             # mode=ro alone still lets ATTACH and VACUUM INTO create files.
-            connection.set_authorizer(lambda action, *_: sqlite3.SQLITE_OK if action in reads else sqlite3.SQLITE_DENY)
+            connection.set_authorizer(
+                lambda action, *_: sqlite3.SQLITE_OK if action in read_actions else sqlite3.SQLITE_DENY
+            )
             if not query:
                 listing = "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite_%'"
                 tables = [name for (name,) in connection.execute(listing)]
@@ -110,16 +112,7 @@ def read_postgresql(
         raise DataError(f"{name} needs query=, query_file= or table=")
 
     psycopg = import_library("psycopg", f"source {name}", "sql")
-    try:
-        parameters = psycopg.conninfo.conninfo_to_dict(_POSTGRESQL_URL.sub("postgresql://", connection_string, 1))
-    except (psycopg.Error, ValueError):
-        parameters = None  # libpq's message quotes the string
-
-    # libpq takes the rest of a password with an unescaped @ or / for the host, port or database, and would report it.
-    if parameters is None or any("@" in str(parameters.get(key, ""))[1:] for key in ("host", "port", "dbname")):
-        raise DataError(f"{name}: invalid connection string; percent-encode special characters in the password")
-
-    parameters = {"connect_timeout": _CONNECT_TIMEOUT_SECONDS, **parameters}
+    parameters = {"connect_timeout": _CONNECT_TIMEOUT_SECONDS, **_parse_connection(psycopg, connection_string, name)}
     try:
         with closing(psycopg.connect(**parameters)) as connection:
             connection.read_only = True
@@ -132,6 +125,20 @@ def read_postgresql(
         return _build(result, query, options, name=name, stem="query", sort=sort)
 
     raise DataError(f"{name}: the PostgreSQL query failed: {reason}")  # outside the handler, so that it has no context
+
+
+def _parse_connection(psycopg: Any, connection_string: str, name: str) -> dict[str, Any]:
+    """Return the parameters in a PostgreSQL connection string, or raise a ``DataError`` that does not quote it."""
+    parameters: dict[str, Any] | None
+    try:
+        parameters = psycopg.conninfo.conninfo_to_dict(_POSTGRESQL_URL.sub("postgresql://", connection_string, 1))
+    except (psycopg.Error, ValueError):
+        parameters = None  # libpq's message quotes the string
+
+    # libpq takes the rest of a password with an unescaped @ or / for the host, port or database, and would report it.
+    if parameters is None or any("@" in str(parameters.get(key, ""))[1:] for key in ("host", "port", "dbname")):
+        raise DataError(f"{name}: invalid connection string; percent-encode special characters in the password")
+    return parameters
 
 
 def _describe_error(error: Exception, password: str) -> str:

@@ -16,6 +16,21 @@ from typing import Any, Final
 from hansa.data.readers import limits
 from hansa.errors import DataError
 
+GZIP_MAGIC: Final = b"\x1f\x8b"
+BZIP2_MAGIC: Final = b"BZh"
+XZ_MAGIC: Final = b"\xfd7zXZ\x00"
+ZIP_MAGIC: Final = b"PK\x03\x04"
+DECOMPRESSION_ERRORS: Final = (
+    OSError,
+    EOFError,
+    ValueError,
+    RuntimeError,
+    zlib.error,
+    lzma.LZMAError,
+    zipfile.BadZipFile,
+)
+"""What the standard library raises for a compressed file that it cannot read."""
+
 _CHUNK_BYTES: Final = 1 << 18
 _PROBE_BYTES: Final = 1 << 24
 """The number of decompressed bytes after which the compression ratio is trusted."""
@@ -70,7 +85,7 @@ def _iter_chunks(path: Path, file: BufferedReader, only_compressed: bool = False
                 yield size, chunk
     except DataError:
         raise
-    except (OSError, EOFError, ValueError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile) as error:
+    except DECOMPRESSION_ERRORS as error:
         raise DataError(f"{path} cannot be decompressed: {error}") from error
 
 
@@ -81,24 +96,28 @@ def _open_stream(path: Path, file: BufferedReader, stack: ExitStack) -> Any:
         if start.startswith(magic):
             raise DataError(f"{path} is {description}")
 
-    if start.startswith(b"\x1f\x8b"):
+    if start.startswith(GZIP_MAGIC):
         return stack.enter_context(gzip.GzipFile(fileobj=file))
-    if start.startswith(b"BZh"):
+    if start.startswith(BZIP2_MAGIC):
         return stack.enter_context(bz2.BZ2File(file))
-    if start.startswith(b"\xfd7zXZ\x00"):
+    if start.startswith(XZ_MAGIC):
         return stack.enter_context(lzma.LZMAFile(file))
-    is_zip = start.startswith(b"PK\x03\x04")
-    if not is_zip:
+    if not start.startswith(ZIP_MAGIC):
         return file
 
     archive = stack.enter_context(zipfile.ZipFile(file))
-    members = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
+    members = list_members(archive)
     if "[Content_Types].xml" in members:
         raise DataError(f"{path} is an Excel workbook; save the sheet as CSV")
     if len(members) != 1:
         raise DataError(f"{path} holds {len(members)} files; extract it and load one of them")
 
     return _open_member(archive, archive.getinfo(members[0]), file, stack)
+
+
+def list_members(archive: zipfile.ZipFile) -> list[str]:
+    """Return the names of a zip archive's files, without folders and the metadata that macOS adds."""
+    return [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
 
 
 def _open_member(archive: zipfile.ZipFile, member: zipfile.ZipInfo, file: BufferedReader, stack: ExitStack) -> Any:
