@@ -56,7 +56,7 @@ def test_concurrent_streams_from_one_peer_leave_one_open(tmp_path: Path, monkeyp
             1 << 20, Log("node"), lambda: 0.0,
         )  # fmt: skip
         caller = SimpleNamespace(identity=SimpleNamespace(name="peer"))
-        monkeypatch.setattr(peers, "_caller", lambda _: caller)
+        monkeypatch.setattr(peers, "_authenticate", lambda _: caller)
         serve, served, max_served = Link.serve, 0, 0
 
         async def counting_serve(
@@ -72,12 +72,12 @@ def test_concurrent_streams_from_one_peer_leave_one_open(tmp_path: Path, monkeyp
 
         monkeypatch.setattr(Link, "serve", counting_serve)
         calls: list[Any] = [FakeStream() for _ in range(5)]
-        tasks = [asyncio.ensure_future(peers._answer(None, call)) for call in calls]
+        tasks = [asyncio.ensure_future(peers._handle_call(None, call)) for call in calls]
         for _ in range(500):  # event loop iterations; each stream needs a few
             await asyncio.sleep(0)
         open_tasks = [task for task in tasks if not task.done()]
         assert (len(open_tasks), served, max_served) == (1, 1, 1)
-        assert peers._link("peer").connected.is_set()
+        assert peers._get_link("peer").connected.is_set()
         await peers.close()
         await asyncio.gather(*tasks, return_exceptions=True)
         database.close()

@@ -114,7 +114,7 @@ def revoke(
     recall = packets.Recall([name])
     for member in members.all():
         if member.kind == "node" and member.revoked is None:
-            mailbox.put(member.name, "", "", "", packets.control(recall))
+            mailbox.put_control(member.name, packets.control(recall))
 
 
 def adopt(members: MemberTable, audit: AuditLog, certificate: Certificate, authority_pem: bytes) -> None:
@@ -152,8 +152,9 @@ def adopt(members: MemberTable, audit: AuditLog, certificate: Certificate, autho
         )
 
     # Timestamps have whole seconds. On a tie the unknown certificate is the later one, or the backup would list it.
-    newer = certificate.not_before >= previous.not_before
-    members.adopt(identity.name, certificate.serial, certificate.pem if newer else None)
+    is_newer = certificate.not_before >= previous.not_before
+    replacement_pem = certificate.pem if is_newer else None  # None keeps the member's stored certificate
+    members.adopt(identity.name, certificate.serial, replacement_pem)
     audit.append("adopted", name=identity.name, member=identity.kind, serial=f"{certificate.serial:x}")
 
 

@@ -80,6 +80,17 @@ class RequiredEvidence:
     gpu: Mapping[str, tuple[str, ...]] | None = None
 
     def __post_init__(self) -> None:
+        self._check_platform_settings()
+        if self.platform is None:
+            return
+
+        # The policies validate their values when they are built.
+        self._build_policy()
+        if self.gpu is not None:
+            GpuPolicy(_parse_indices(self.gpu))
+
+    def _check_platform_settings(self) -> None:
+        """Check that the settings that are given are those that the platform requires or allows."""
         # The fields are stored under their former names, whereas the tables above and the errors use the standard ones.
         names = [renames_of(type(self)).standard(setting.name) for setting in fields(self)]
         settings = {name: getattr(self, name) for name in names if name != "platform"}
@@ -100,11 +111,6 @@ class RequiredEvidence:
         unexpected = sorted(provided - allowed)
         if unexpected:
             raise ConfigError(f"platform {self.platform!r} does not support {' or '.join(unexpected)}")
-
-        # The policies validate their values when they are built.
-        self._build_policy()
-        if self.gpu is not None:
-            GpuPolicy(_parse_indices(self.gpu))
 
     def verify(self, evidence: Evidence, data: bytes, at: datetime) -> None:
         """Verify attestation evidence against this policy.

@@ -144,7 +144,8 @@ def _unpack_all(file: Path, folder: Path) -> Manifest:
         with file.open("rb") as stream, tarfile.open(fileobj=stream, mode="r:") as archive:
             manifest = _read_manifest(file, archive)
             for part in manifest.files:
-                _unpack(file, archive, _next_member(file, archive, part.name), part, folder)
+                member = _next_member(file, archive, part.name)
+                _unpack_member(file, archive, member, part, folder)
 
             extra = archive.next()
             if extra is not None:
@@ -222,7 +223,7 @@ def _next_member(file: Path, archive: tarfile.TarFile, name: str) -> tarfile.Tar
     return member
 
 
-def _unpack(file: Path, archive: tarfile.TarFile, member: tarfile.TarInfo, part: Part, folder: Path) -> None:
+def _unpack_member(file: Path, archive: tarfile.TarFile, member: tarfile.TarInfo, part: Part, folder: Path) -> None:
     """Write a member durably below ``folder``, and check its size and digest against ``part``, its manifest entry."""
     if member.size != part.size:
         _refuse(file, f"size mismatch: {part.name} has {member.size} bytes, but the manifest says {part.size}")

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias, final
 
@@ -132,7 +133,7 @@ class DirectLinks:
         max_connections = rpc.reserve_connections(MAX_PEERS)
         server = grpc.aio.server(options=rpc.server_options(max_connections))
         self._idle_connections = IdleConnections(max_connections)
-        method: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(self._answer)
+        method: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(self._handle_call)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("hansa.Peer", {"Link": method}),))
 
         port = self._bind(server, Address(address.host, address.port or _read_port(port_file)))
@@ -213,8 +214,8 @@ class DirectLinks:
                         method=_PEER,
                         address=address,
                         instance=self._instance,
-                        link=self._link(peer_name),
-                        accept=self._accept(peer_name),
+                        link=self._get_link(peer_name),
+                        accept=partial(self._accept_welcome, peer_name),
                     )
                 backoff = INITIAL_BACKOFF
             except HansaError as error:
@@ -227,27 +228,24 @@ class DirectLinks:
             await asyncio.sleep(backoff * jitter)
             backoff = min(MAX_BACKOFF, backoff * 2)
 
-    def _accept(self, peer_name: str) -> Callable[[Welcome], None]:
-        """Return the function that checks a dialled peer's ``Welcome``."""
-
-        def accept(welcome: Welcome) -> None:
-            if welcome.federation != self._credentials().identity.federation:
-                raise IdentityError(f"federation mismatch: peer '{peer_name}' belongs to '{welcome.federation}'")
-            self._greet(self._link(peer_name), welcome.epoch)
-            self._log.info("connected directly", peer=peer_name)
-
-        return accept
+    def _accept_welcome(self, peer_name: str, answer: Welcome) -> None:
+        """Check the ``Welcome`` of a peer that this node has dialled."""
+        if answer.federation != self._credentials().identity.federation:
+            raise IdentityError(f"federation mismatch: peer '{peer_name}' belongs to '{answer.federation}'")
+        self._greet(self._get_link(peer_name), answer.epoch)
+        self._log.info("connected directly", peer=peer_name)
 
     def _greet(self, link: Link, epoch: str) -> None:
         """Tell a link its peer's epoch, from either side of a handshake."""
         # The hub reports which runs the peer lost; here we only reset the link's sequence numbers.
-        if link.greet(epoch, self._runs_with(link.peer, epoch)):
+        has_new_epoch = link.greet(epoch, keep=self._runs_with(link.peer, epoch))
+        if has_new_epoch:
             self._log.warning("peer was restored from a backup", peer=link.peer)
 
-    async def _answer(self, _: object, context: Context) -> None:
+    async def _handle_call(self, _: object, context: Context) -> None:
         """Serve an incoming stream from a peer, in place of any earlier stream from it."""
         try:
-            peer_name = self._caller(context).identity.name
+            peer_name = self._authenticate(context).identity.name
             reader = rpc.reader(context.read)
             hello = await read_hello(reader)
 
@@ -270,7 +268,7 @@ class DirectLinks:
 
     async def _serve_stream(self, peer_name: str, hello: Hello, reader: Read, context: Context) -> str:
         """Welcome a peer, and exchange messages with it until the stream ends."""
-        link = self._link(peer_name)
+        link = self._get_link(peer_name)
         self._greet(link, hello.epoch)
         answer = welcome(self._credentials().identity.federation, self._clock(), link, protocol=hello.protocol)
         await context.write(encode(answer))
@@ -296,7 +294,7 @@ class DirectLinks:
             if self._streams.get(peer_name) is serving:
                 del self._streams[peer_name]
 
-    def _caller(self, context: Context) -> Certificate:
+    def _authenticate(self, context: Context) -> Certificate:
         """Authenticate the calling peer, and return its certificate.
 
         Raises:
@@ -315,7 +313,7 @@ class DirectLinks:
             raise IdentityError(f"{identity} shares no run with this node")
         return certificate
 
-    def _link(self, peer_name: str) -> Link:
+    def _get_link(self, peer_name: str) -> Link:
         """Return the link with a peer, which is created on first use."""
         link = self._links.get(peer_name)
         if link is None:

@@ -188,9 +188,11 @@ def _read_signature(stored: owner_messages.KeptList) -> Signature | None:
 def _build_personal_model(stored: owner_messages.KeptList, folder: Path, spool: Spool) -> Params | None:
     """Build the party's personalized model from the node's state and the run's folder, or return None."""
     plan, roles = _load_accepted_plan(stored)
-    name = type(plan.protocol).__name__
+    protocol_name = type(plan.protocol).__name__
     role = roles[stored.role]
-    if role.tuned is None and (role.personal is None or stored.state is None):
+    can_combine = role.personal is not None and stored.state is not None
+    can_fine_tune = role.tuned is not None
+    if not can_combine and not can_fine_tune:
         return None
 
     global_model = _read_global_model(folder)
@@ -203,7 +205,7 @@ def _build_personal_model(stored: owner_messages.KeptList, folder: Path, spool: 
             personal_model = role.personal(global_model, state)
         except (KeyError, ValueError):  # server state that was not fetched with the model, or frozen parameters
             raise ConfigError(
-                f"{name}: cannot build a personalized model: the global model does not match the party's saved state"
+                f"{protocol_name}: cannot build a personalized model: the global model does not match the party's saved state"
             ) from None
 
     if personal_model is not None or global_model is None or role.tuned is None:
@@ -212,10 +214,10 @@ def _build_personal_model(stored: owner_messages.KeptList, folder: Path, spool: 
     # The others fine-tune the global model on the party's data.
     if not stored.data:
         raise ConfigError(
-            f"{name} fine-tunes the global model on the party's data, but node.toml no longer binds that dataset"
+            f"{protocol_name} fine-tunes the global model on the party's data, but node.toml no longer binds that dataset"
         )
 
-    shard = binding.load_serialized(add_plan_entries(stored.data, plan), many=True)
+    shard = binding.load_serialized(add_plan_entries(stored.data, plan), many=True)  # as a data owner loads it
     return role.tuned(global_model, shard.train, public_rng(plan.seed, stored.party, "tune", global_model.round))
 
 

@@ -176,15 +176,18 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
     Raises:
         PolicyRefused: the policy forbids the run.
     """
-    # Placeholders let the policy count the unnamed data owners; they are not valid party names.
-    placeholders = [f"({number})" for number in range(sum(roster.others.values()))]
-    data_owners = (*_list_data_owners(plan, roster), *placeholders)
+    data_owners = (*_list_data_owners(plan, roster), *make_placeholders(roster))
 
     # The policy is checked for each machine that runs a server, or once without one if the plan has none.
-    servers = {offer.hosts[role] for role, kind in plan.roles.items() if not kind.owns and not kind.many}
+    servers = {offer.hosts[name] for name, role in plan.roles.items() if not role.owns and not role.many}
     for server in servers or {""}:
         request = RunRequest(offer.run, offer.digest, offer.submitter, offer.data, data_owners, server)
         check(policy, plan.summary, request)
+
+
+def make_placeholders(roster: Offer | Start) -> list[str]:
+    """Return a name for each party that a roster only counts, so that a policy counts it too. None is a valid party name."""
+    return [f"({number})" for number in range(sum(roster.others.values()))]
 
 
 def _list_data_owners(plan: Described, roster: Offer | Start) -> list[str]:
@@ -225,6 +228,7 @@ def require_listed_peers(
     if not policy.peers:
         return
 
+    # The hub need not be listed as a relay or a server, but it must be if it would count as a data owner.
     hub_owns_data = any(offer.hosts[party] == HUB for party in _list_data_owners(plan, offer))
     exempt = {me} if hub_owns_data else {me, HUB}
     certificates = {name: pem for name, pem in offer.certificates.items() if name not in exempt}

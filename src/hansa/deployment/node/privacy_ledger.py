@@ -22,6 +22,7 @@ from hansa.core.privacy.relation import Relation
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.machine.policy import Policy, check_privacy, check_question
 from hansa.deployment.machine.supervisor import RunSpec
+from hansa.deployment.node.offer_checks import make_placeholders
 from hansa.deployment.store import Database, ExpenseTable, NodeRunTable, QuestionTable, ServedRowsTable
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.plan_summary import Answered, PlanSummary
@@ -125,7 +126,7 @@ class DataBudgets:
             PolicyRefused: the budget would be exceeded, or the query is not allowed.
         """
         check_privacy(self._policy(), plan, offer.data, self._table.of(offer.data, but=offer.run))
-        self._require_query_allowed(offer, offer, plan)
+        self._require_query_allowed(offer, roster=offer, plan=plan)
 
     def begin(self, offer: Offer, start: Start, plan: PlanSummary) -> None:
         """Record a starting run's query and its actual parties, which may be fewer than were offered.
@@ -133,7 +134,7 @@ class DataBudgets:
         Raises:
             PolicyRefused: combined with earlier answers, this one would reveal too much.
         """
-        self._require_query_allowed(offer, start, plan)
+        self._require_query_allowed(offer, roster=start, plan=plan)
         self._table.mark_started(offer.run)
         if plan.expense is None:
             self._table.add_unbudgeted(offer.run, offer.data)
@@ -177,16 +178,25 @@ class DataBudgets:
     def count(self, spec: RunSpec, round: int, rows: int) -> str:
         """Count an answer that is about to be released. Return the reason to withhold it, or an empty string."""
         if rows and spec.run in self._daily_row_limits:
-            data, daily_limit = self._daily_row_limits[spec.run]
-            now = self._clock()
-            served = self._served.of(data, now)
-            if served + rows > daily_limit:
-                usage = f"served {served:,} of at most {daily_limit:,} rows of this dataset in 24 hours"
-                return f"daily row quota exceeded: {usage}"
-            self._served.add(data, now, rows)
+            refusal = self._count_rows(spec.run, rows)
+            if refusal:
+                return refusal
 
-        if self._table.data(spec.run):
+        has_reservation = bool(self._table.data(spec.run))
+        if has_reservation:
             return self._count_privacy(spec, round)
+        return ""
+
+    def _count_rows(self, run: str, rows: int) -> str:
+        """Charge an answer's rows to the dataset's daily quota, or return why the answer must be withheld."""
+        data, daily_limit = self._daily_row_limits[run]
+        now = self._clock()
+        served = self._served.of(data, now)
+        if served + rows > daily_limit:
+            usage = f"served {served:,} of at most {daily_limit:,} rows of this dataset in 24 hours"
+            return f"daily row quota exceeded: {usage}"
+
+        self._served.add(data, now, rows)
         return ""
 
     def _count_privacy(self, spec: RunSpec, round: int) -> str:
@@ -262,7 +272,6 @@ class DataBudgets:
 
 
 def _party_names(roster: Offer | Start) -> tuple[str, ...]:
-    """Return a run's party names, with placeholders that are not valid names for parties that are only counted."""
+    """Return a run's party names, followed by placeholders for the parties that are only counted."""
     named = sorted(chain.from_iterable(roster.roles.values()))
-    placeholders = [f"({number})" for number in range(sum(roster.others.values()))]
-    return (*named, *placeholders)
+    return (*named, *make_placeholders(roster))

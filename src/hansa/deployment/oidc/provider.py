@@ -160,15 +160,7 @@ class Provider:
         """Redeem a code at the token endpoint, and return its answer: the tokens, or an OAuth error."""
         metadata = self.discover()
         secret = self.settings.read_secret(self._home)
-        supported = metadata.get("token_endpoint_auth_methods_supported") or ["client_secret_basic"]
-        if not secret:
-            method = "none"
-        elif "client_secret_basic" in supported:
-            method = "client_secret_basic"
-        else:
-            method = "client_secret_post"
-
-        client = ClientAuth(self.settings.client_id, secret, method)
+        client = ClientAuth(self.settings.client_id, secret, _choose_auth_method(metadata, has_secret=bool(secret)))
         url, headers, body = client.prepare(
             "POST",
             metadata["token_endpoint"],
@@ -215,7 +207,8 @@ class Provider:
         lacks_groups = find_claim(claims, settings.groups_claim) is None
         lacks_submitter = bool(settings.submitters) and settings.submitter_claim not in claims
         is_required = lacks_groups or lacks_submitter
-        if not url or (not is_required and find_display_name(claims)):
+        is_useful = is_required or not find_display_name(claims)
+        if not url or not is_useful:
             return {}
 
         try:
@@ -232,6 +225,15 @@ class Provider:
     def _get_json(self, what: str, url: str, headers: Mapping[str, str] = {}) -> dict[str, Any]:
         headers = {"Accept": "application/json", **headers}
         return _parse_json(what, http_client.request("GET", url, headers=headers, timeout=TIMEOUT, route=self._route))
+
+
+def _choose_auth_method(metadata: Mapping[str, Any], *, has_secret: bool) -> str:
+    """Return how the client authenticates at the token endpoint. A provider that lists no method supports HTTP Basic."""
+    if not has_secret:
+        return "none"
+
+    supported = metadata.get("token_endpoint_auth_methods_supported") or ["client_secret_basic"]
+    return "client_secret_basic" if "client_secret_basic" in supported else "client_secret_post"
 
 
 def _validate_metadata(metadata: Mapping[str, Any], issuer: str) -> None:

@@ -40,7 +40,8 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
     covers_earlier_runs = True
     for guarantee in statement.model_guarantees:
         text = as_sentence(str(guarantee))
-        if guarantee.voided_by or guarantee.not_covered:
+        has_gap = bool(guarantee.voided_by or guarantee.not_covered)
+        if has_gap:
             covers_earlier_runs = False
             items.append(Item("With earlier runs", text, tone="bad"))
         else:
@@ -54,6 +55,7 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
         items.append(Item("This site's contribution", _name_aggregator(statement.visibility, facts)))
     items += _describe_threats(statement)
 
+    # The statement's own table says which cryptographic constructions the plan uses, and where they are specified.
     for label, text in statement.rows():
         if label.strip() in ("Constructions", "specified in"):
             items.append(Item(label.strip().capitalize(), text, is_detail=True))

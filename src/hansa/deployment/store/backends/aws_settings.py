@@ -74,7 +74,7 @@ def read_aws_settings(bucket: str) -> AwsSettings:
 
     # Static keys also go through a provider, because obstore would mix its configuration with a stray AWS_SESSION_TOKEN.
     keys = _read_keys(profile)
-    static_provider = keys.copy if keys else None
+    static_provider = keys.copy if keys else None  # a function that returns the keys
     return AwsSettings(config, ca_bundle, static_provider)
 
 
