@@ -18,9 +18,7 @@ def is_plain(value: object) -> bool:
         return all(map(is_plain, value))
     if isinstance(value, str) and value == sys.executable:
         return False
-    if isinstance(value, int):  # a subclass counts if it reads as the number, as LearnerDefault does
-        return isinstance(value, bool) or repr(value) == repr(int(value))
-    return value is None or type(value) in (float, str, bytes)
+    return value is None or type(value) in (bool, int, float, str, bytes)
 
 
 def describe_signature(signature: inspect.Signature, is_bound: bool) -> list[str]:

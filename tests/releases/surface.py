@@ -18,9 +18,6 @@ from tests.releases.signatures import compare_calls
 WIDER: Final = {"int": "float"}
 """Types that may replace another without a break."""
 
-NOT_SERIES: Final = frozenset({"hansa_corrected_version"})
-"""Private attribute names that a release's scan recorded as Prometheus series, because they begin with ``hansa_``."""
-
 
 def check_surface(release: Path, breaks: Breaks) -> None:
     """Compare names, commands, settings, routes and messages with those of a release."""
@@ -243,7 +240,7 @@ def compare_words(old: Table) -> Iterator[str]:
     new = snapshot.describe_words()
     for kind, words in old.items():
         for word in words:
-            if word not in new[kind] and word not in NOT_SERIES:
+            if word not in new[kind]:
                 yield f"{kind}: {word}: gone"
 
 

@@ -13,13 +13,16 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from traceback import walk_stack
 from types import FrameType
-from typing import Any, final
+from typing import Any, Final, final
 
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from hansa.client.round_spec import RoundSpec
 from hansa.client.torch.sgd_trace import SGDTrace
+
+_CORRECTED_VERSION: Final = "hansa_corrected_version"
+"""The attribute in which a gradient records its version, PyTorch's count of in-place changes, just after it received the terms."""
 
 
 @final
@@ -223,13 +226,27 @@ class GradientHook:
     def _correct_step(self, optimizer: Optimizer, names: list[str]) -> None:
         # GradScaler leaves the unscaling to a fused optimizer, so the terms must be scaled like the gradients.
         scale = getattr(optimizer, "grad_scale", None)
-        self._add_terms([name for name in names if name not in self._corrected_early], scale)
+        pending = [name for name in names if not self._is_corrected(name)]
+        self._add_terms(pending, scale)
         self._corrected_early.difference_update(names)
 
-        for (
-            parameter
-        ) in self._frozen:  # DDP gives them a gradient of zeros, on which weight decay and momentum would act
+        # The marks are set only now, because the gradients in one of DDP's buckets share their version.
+        for name in names:
+            gradient = self.parameters[name].grad
+            if gradient is not None:
+                setattr(gradient, _CORRECTED_VERSION, gradient._version)
+
+        # DDP gives frozen parameters a gradient of zeros, on which weight decay and momentum would act.
+        for parameter in self._frozen:
             parameter.grad = None
+
+    def _is_corrected(self, name: str) -> bool:
+        """Return whether a gradient has the terms already: from :meth:`correct`, or from another optimizer's step on it."""
+        if name in self._corrected_early:
+            return True
+
+        gradient = self.parameters[name].grad
+        return gradient is not None and getattr(gradient, _CORRECTED_VERSION, None) == gradient._version
 
     @torch.no_grad()
     def _add_terms(self, names: list[str], scale: torch.Tensor | None = None) -> None:
