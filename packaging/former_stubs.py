@@ -14,6 +14,10 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 _HEADER = "# A former import path, generated from the tables of hansa._compat."
 
 _OTHER_IMPORTS = {
+    "hansa.learner": [
+        "from hansa._compat.former_checks import SupportsPartialTraining, require_plain as require_plain",
+        "TrainsParts = SupportsPartialTraining",
+    ],
     "hansa.horizontal.rounds": ["from hansa.horizontal.engine.round import *"],
     "hansa.plan_folder": ["from hansa.config.source_strings import FILE_OPTIONS as FILE_OPTIONS"],
 }

@@ -30,7 +30,6 @@ A step rule maps a :class:`StepContext` to the step's gradient, in NumPy. A loss
 scalar PyTorch tensor.
 """
 
-from hansa.config.settings import LearnerDefault
 from hansa.core.capabilities import (
     Capabilities,
     ClientWeights,
@@ -65,7 +64,7 @@ from hansa.horizontal.engine.algorithm import (
 )
 from hansa.horizontal.engine.label_counts import count_labels, count_logits
 from hansa.horizontal.engine.layer_names import match_tensors, select_batch_norm, select_head
-from hansa.horizontal.engine.local_settings import get_overrides, select_changed
+from hansa.horizontal.engine.local_settings import defers_to_learner, get_overrides, select_changed
 from hansa.horizontal.engine.logit_adjustment import to_output_offsets
 from hansa.horizontal.engine.server import Synchronous
 
@@ -112,7 +111,7 @@ __all__ = [
     "count_labels",
     "count_logits",
     "to_output_offsets",
-    "LearnerDefault",
+    "defers_to_learner",
     "get_overrides",
     "select_changed",
     "match_tensors",

@@ -107,9 +107,7 @@ def write(value: Any, defaults: bool = False, *, spelling: spellings.Spelling = 
         return {str(key): write(item, defaults, spelling=spelling) for key, item in value.items()}
     if isinstance(value, tuple | list):
         return [write(item, defaults, spelling=spelling) for item in value]
-    if isinstance(value, int) and not isinstance(value, bool):
-        return int(value)  # encoders reject a subclass, such as LearnerDefault
-    if value is None or isinstance(value, str | float | bool):
+    if value is None or isinstance(value, str | int | float | bool):
         return value
     if callable(value) and getattr(value, "__qualname__", None):
         return f"{value.__module__}:{value.__qualname__}"

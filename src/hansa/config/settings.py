@@ -14,7 +14,7 @@ import typing
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Annotated, Any, Final, Literal, NamedTuple, Self, Union, final, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, NamedTuple, Union, final, get_args, get_origin
 
 import numpy as np
 
@@ -44,28 +44,6 @@ _SCALARS: Final[Mapping[Any, _Scalar]] = {
     float: _Scalar(int | float, np.floating | np.integer, "a number"),
     str: _Scalar(str, np.str_, "a string"),
 }
-
-
-@final
-class LearnerDefault(int):
-    """The default of an algorithm's setting that stands in for one of the learner's, such as its own number of epochs.
-
-    It is an ordinary integer, whose type shows that the user has not given the setting.
-
-    >>> LearnerDefault(10, "steps") == 10
-    True
-
-    Args:
-        value: the default.
-        setting: the learner's setting: ``"epochs"``, ``"steps"`` or ``"batch_size"``.
-    """
-
-    setting: str
-
-    def __new__(cls, value: int, setting: str = "") -> Self:  # copying and pickling pass only the value
-        default = super().__new__(cls, value)
-        default.setting = setting
-        return default
 
 
 @final
@@ -221,8 +199,7 @@ def _coerce_scalar(hint: type, value: Any) -> Any:
     is_boolean_for_number = hint is not bool and isinstance(value, bool | np.bool_)  # bool is a subclass of int
     if is_boolean_for_number or not isinstance(value, python_type | numpy_type):
         raise _TypeMismatch(expected)
-    is_coerced = type(value) is hint or (hint is int and isinstance(value, LearnerDefault))
-    return value if is_coerced else hint(value)
+    return value if type(value) is hint else hint(value)
 
 
 def _coerce_mapping(value_hint: Any, value: Any) -> Any:
@@ -288,9 +265,7 @@ def _hints(kind: Hashable) -> tuple[tuple[str, Any], ...]:
 
 
 def _get_default(field: dataclasses.Field[Any]) -> Any:
-    """Return a field's default as a plain value, or :data:`REQUIRED` if it has none."""
-    if isinstance(field.default, LearnerDefault):
-        return int(field.default)
+    """Return a field's default, or :data:`REQUIRED` if it has none."""
     if field.default_factory is dataclasses.MISSING:
         return field.default
     return field.default_factory()

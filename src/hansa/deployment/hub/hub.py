@@ -99,6 +99,8 @@ class Hub:
         StoreError: the home is in use or corrupt.
     """
 
+    database: Database
+
     def __init__(
         self,
         home: Path,

@@ -1,46 +1,87 @@
 """How an algorithm's own ``epochs``, ``local_steps`` or ``batch_size`` combine with the learner's.
 
-Such a field has a :class:`~hansa.config.settings.LearnerDefault`. A plan omits every setting that has its default value, so the
-other machines of a run cannot know whether the user wrote that value out. It therefore always counts as not set, and a user who did
-write it out is warned if the learner's setting applies instead.
+A plan omits every setting that has its default value, so the other machines of a run cannot know whether the user wrote that value out.
+A default therefore always counts as not set, and a user who did write it out is warned if the learner's setting applies instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable
 from dataclasses import fields
-from typing import Any
+from functools import wraps
+from typing import Any, NamedTuple, TypeVar
 
-from hansa.config.settings import LearnerDefault
 from hansa.core.capabilities import Requirements, get_capabilities
 from hansa.core.capabilities.setting_conflicts import resolve_overrides
 from hansa.core.learner import Learner
 
+Kind = TypeVar("Kind", bound=type)
+
+
+class _StandIn(NamedTuple):
+    """A field of an algorithm that stands in for a setting of the learner."""
+
+    field: str
+    default: int
+    setting: str
+
+
+def defers_to_learner(**settings: str) -> Callable[[Kind], Kind]:
+    """Return a decorator for an algorithm with fields that yield to the learner's settings while they have their defaults.
+
+    Place it directly above ``@dataclass``, and declare :func:`select_changed` as the ``overrides`` of the requirements.
+
+    Args:
+        settings: by field, the learner's setting that it stands in for: ``"epochs"``, ``"steps"`` or ``"batch_size"``.
+    """
+
+    def decorate(kind: Any) -> Any:
+        stand_ins = [_StandIn(name, getattr(kind, name), setting) for name, setting in settings.items()]
+        field_count = sum(field.init for field in fields(kind))
+        generated_init = kind.__init__
+
+        @wraps(generated_init)
+        def init(self: Any, *args: Any, **kwargs: Any) -> None:
+            generated_init(self, *args, **kwargs)
+
+            # dataclasses.replace passes every field, whether or not the user wrote it.
+            is_copy = len(kwargs) == field_count
+            object.__setattr__(self, "_written_fields", frozenset(() if is_copy else kwargs))
+
+        kind.__init__ = init
+        kind._stand_ins = stand_ins
+        return kind
+
+    return decorate
+
 
 def select_changed(protocol: Any) -> dict[str, Any]:
-    """Return the values that differ from their :class:`LearnerDefault`, by the learner's names, for ``Requirements.overrides``.
+    """Return the fields of :func:`defers_to_learner` that differ from their defaults, by the learner's names.
 
     >>> from hansa import PerFedAvg
     >>> select_changed(PerFedAvg(rounds=1, cohort=1, local_steps=3))
     {'steps': 3}
     """
-    return {default.setting: value for default, value in _list_settings(protocol) if value != default}
+    changed = {}
+    for field, default, setting in protocol._stand_ins:
+        value = getattr(protocol, field)
+        if value != default:
+            changed[setting] = value
+
+    return changed
 
 
 def select_restated(protocol: Any) -> dict[str, Any]:
-    """Return the values that the user gave although they equal their :class:`LearnerDefault`, by the learner's names."""
+    """Return the fields of :func:`defers_to_learner` whose default the user wrote out, by the learner's names."""
+    written = getattr(protocol, "_written_fields", ())
+    if not written:
+        return {}
+
     return {
-        default.setting: value
-        for default, value in _list_settings(protocol)
-        if value == default and not isinstance(value, LearnerDefault)
+        setting: default
+        for field, default, setting in protocol._stand_ins
+        if field in written and getattr(protocol, field) == default
     }
-
-
-def _list_settings(protocol: Any) -> Iterator[tuple[LearnerDefault, Any]]:
-    """Yield the default and the value of each field that stands in for a setting of the learner."""
-    for field in fields(protocol):
-        if isinstance(field.default, LearnerDefault):
-            yield field.default, getattr(protocol, field.name)
 
 
 def get_overrides(requirements: Requirements, learner: Learner) -> dict[str, Any]:

@@ -17,12 +17,12 @@ from hansa.algorithms import (
     ClientRound,
     Feature,
     Learner,
-    LearnerDefault,
     LocalWork,
     Requirements,
     StepContext,
     Synchronous,
     ThreatModel,
+    defers_to_learner,
     fedavg_step,
     get_overrides,
     select_changed,
@@ -33,6 +33,7 @@ THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
 
 @final
+@defers_to_learner(epochs="epochs", batch_size="batch_size")
 @dataclass(frozen=True, kw_only=True)
 class FedSAM(Synchronous):
     """FedSAM: each local step follows ``g(w + rho * g(w) / ||g(w)||)``, with both gradients ``g`` on one minibatch.
@@ -57,8 +58,8 @@ class FedSAM(Synchronous):
     """
 
     rho: float = 0.05
-    epochs: int = LearnerDefault(1, "epochs")
-    batch_size: int = LearnerDefault(32, "batch_size")
+    epochs: int = 1
+    batch_size: int = 32
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)

@@ -20,7 +20,6 @@ from hansa.algorithms import (
     ClientRound,
     Feature,
     Learner,
-    LearnerDefault,
     LocalWork,
     Requirements,
     Slots,
@@ -28,6 +27,7 @@ from hansa.algorithms import (
     Synchronous,
     ThreatModel,
     Update,
+    defers_to_learner,
     fedavg_step,
     get_overrides,
     select_changed,
@@ -43,6 +43,7 @@ _PREVIOUS_MODEL: Final = "last model"
 
 
 @final
+@defers_to_learner(epochs="epochs", batch_size="batch_size")
 @dataclass(frozen=True, kw_only=True)
 class MOON(Synchronous):
     """MOON: each client minimizes its loss plus a model-contrastive loss, with the learner's optimizer.
@@ -75,8 +76,8 @@ class MOON(Synchronous):
 
     mu: float = 1.0
     temperature: float = 0.5
-    epochs: int = LearnerDefault(1, "epochs")
-    batch_size: int = LearnerDefault(32, "batch_size")
+    epochs: int = 1
+    batch_size: int = 32
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)

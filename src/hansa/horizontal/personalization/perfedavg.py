@@ -21,7 +21,6 @@ from hansa.algorithms import (
     ClientWeights,
     Feature,
     Learner,
-    LearnerDefault,
     LocalWork,
     Requirements,
     Slots,
@@ -29,6 +28,7 @@ from hansa.algorithms import (
     Synchronous,
     ThreatModel,
     Update,
+    defers_to_learner,
     fedavg_step,
     get_optimizer,
     get_overrides,
@@ -43,6 +43,7 @@ _HVP_DELTA: Final = 1e-3
 
 
 @final
+@defers_to_learner(local_steps="steps", batch_size="batch_size")
 @dataclass(frozen=True, kw_only=True)
 class PerFedAvg(Synchronous):
     """Per-FedAvg: each local step follows ``g(w - inner_learning_rate * g(w; D1); D2)``, on two disjoint minibatches.
@@ -73,8 +74,8 @@ class PerFedAvg(Synchronous):
     """
 
     inner_learning_rate: float = 0.01
-    local_steps: int = LearnerDefault(10, "steps")
-    batch_size: int = LearnerDefault(20, "batch_size")
+    local_steps: int = 10
+    batch_size: int = 20
     approximation: Literal["first_order", "hessian_free"] = "first_order"
     weights: Literal["uniform", "examples"] = "uniform"
 

@@ -15,7 +15,6 @@ from hansa.algorithms import (
     ClientWeights,
     Feature,
     Learner,
-    LearnerDefault,
     LocalWork,
     Mean,
     Params,
@@ -26,6 +25,7 @@ from hansa.algorithms import (
     ThreatModel,
     Update,
     VectorizedRule,
+    defers_to_learner,
     get_optimizer,
     get_overrides,
     select_changed,
@@ -40,6 +40,7 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
+@defers_to_learner(local_steps="steps", batch_size="batch_size")
 @dataclass(frozen=True, kw_only=True)
 class PFedMe(Synchronous):
     """pFedMe: clients descend the Moreau envelope of their loss, whose proximal point is the personalized model.
@@ -76,9 +77,9 @@ class PFedMe(Synchronous):
 
     lam: float = 15.0
     local_learning_rate: float = 0.005
-    local_steps: int = LearnerDefault(20, "steps")
+    local_steps: int = 20
     inner_steps: int = 5
-    batch_size: int = LearnerDefault(20, "batch_size")
+    batch_size: int = 20
     server_learning_rate: float = 1.0
 
     def __post_init__(self) -> None:
