@@ -66,7 +66,7 @@ def assert_cache_matches(engine: Engine) -> None:
     assert isinstance(engine, PostgreSQL)
     with engine._lease.server.connect() as other:
         for name in CACHED_TABLES:
-            cursor = engine._copy.execute(f"SELECT * FROM {name} ORDER BY rowid")
+            cursor = engine._cache.execute(f"SELECT * FROM {name} ORDER BY rowid")
             columns = ", ".join(column for column, *_ in cursor.description)
             order = "number" if name in ("deliveries", "steps") else "rowid"
             assert cursor.fetchall() == other.execute(f"SELECT {columns} FROM {name} ORDER BY {order}").fetchall(), name

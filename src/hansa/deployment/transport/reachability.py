@@ -29,10 +29,15 @@ STEP_TIMEOUT: Final = 5.0
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 """What an HTTP/2 client sends first: the connection preface, and an empty SETTINGS frame."""
-_EXPIRED = 10
+_FEDERATION_CA_PREFIX: Final = "CN=authority,O="
+"""How the distinguished name of every federation's CA begins."""
+
+# These are OpenSSL's codes for a failed certificate verification (x509_vfy.h).
 _NOT_YET_VALID = 9
+_EXPIRED = 10
 _HOSTNAME_MISMATCH = 62
-"""OpenSSL's codes for a certificate that has expired, is not valid yet, or has another name (x509_vfy.h)."""
+
+# These are the TLS alerts that reject a client certificate, by the end of OpenSSL's name for them.
 _ALERTS: Final = {
     "CERTIFICATE_EXPIRED": "the hub rejected our certificate: it has expired",
     "CERTIFICATE_REVOKED": "the hub rejected our certificate: it was revoked",
@@ -68,10 +73,10 @@ async def diagnose_connection(
     try:
         dialer = Dialer(address, route)
         certificate = read_undated(certificate_pem, authority_pem)
-        context = _context(authority_pem, certificate_pem, key_pem)
+        context = _make_tls_context(authority_pem, certificate_pem, key_pem)
         async with dialer.connect(step_timeout) as stream:
             secure = await _handshake(context, stream, dialer, step_timeout)
-            diagnosis = await _probe(secure, certificate, dialer, step_timeout)
+            diagnosis = await _probe_acceptance(secure, certificate, dialer, step_timeout)
         async with dialer.connect(step_timeout):  # tell a hub that just went down from a rejected certificate
             return diagnosis
     except HansaError as error:
@@ -97,7 +102,7 @@ async def shown_certificate(
         HansaError: one of the errors that :func:`diagnose_connection` returns.
     """
     dialer = Dialer(address, route)
-    context = _context(authority_pem, certificate_pem, key_pem)
+    context = _make_tls_context(authority_pem, certificate_pem, key_pem)
     async with dialer.connect() as stream:
         secure = await _handshake(context, stream, dialer, STEP_TIMEOUT)
         der = secure.peer_certificate
@@ -106,7 +111,7 @@ async def shown_certificate(
     return read_undated(pem, authority_pem)
 
 
-def _context(authority_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ssl.SSLContext:
+def _make_tls_context(authority_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols(["h2"])
@@ -133,23 +138,11 @@ async def _handshake(context: ssl.SSLContext, stream: Stream, dialer: Dialer, se
         async with asyncio.timeout(seconds):
             await secure.handshake()
     except ssl.SSLCertVerificationError as error:
-        if error.verify_code in (_EXPIRED, _NOT_YET_VALID):
-            problem = "has expired" if error.verify_code == _EXPIRED else "is not valid yet"
-            raise Unreachable(
-                f"the certificate of the hub at {dialer} {problem} (local time: {date(time.time())}): probable "
-                "clock skew; sync both clocks with NTP"
-            ) from None
-
-        if error.verify_code == _HOSTNAME_MISMATCH:
-            raise IdentityError(
-                f"the server at {dialer} is not a hub: its certificate belongs to another member"
-            ) from None
-
-        raise await _explain_unknown_ca(dialer, seconds) from None
+        raise await _explain_untrusted_certificate(error.verify_code, dialer, seconds) from None
     except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
         raise _closed_error(dialer) from None
     except ssl.SSLError as error:
-        alert = _alert(error)
+        alert = _describe_alert(error)
         if alert:
             raise IdentityError(f"{alert}, at {dialer}") from None
         raise Unreachable(
@@ -161,6 +154,21 @@ async def _handshake(context: ssl.SSLContext, stream: Stream, dialer: Dialer, se
         raise _closed_error(dialer) from None
 
     return secure
+
+
+async def _explain_untrusted_certificate(verify_code: int, dialer: Dialer, seconds: float) -> HansaError:
+    """Return the error for a server certificate that OpenSSL rejected with ``verify_code``."""
+    if verify_code in (_EXPIRED, _NOT_YET_VALID):
+        problem = "has expired" if verify_code == _EXPIRED else "is not valid yet"
+        return Unreachable(
+            f"the certificate of the hub at {dialer} {problem} (local time: {date(time.time())}): probable "
+            "clock skew; sync both clocks with NTP"
+        )
+
+    if verify_code == _HOSTNAME_MISMATCH:
+        return IdentityError(f"the server at {dialer} is not a hub: its certificate belongs to another member")
+
+    return await _explain_unknown_ca(dialer, seconds)
 
 
 async def _explain_unknown_ca(dialer: Dialer, seconds: float) -> IdentityError:
@@ -198,7 +206,7 @@ async def _read_foreign_issuer(dialer: Dialer, seconds: float) -> str:
     except (HansaError, OSError, *PARSE_ERRORS):
         return ""
 
-    return "" if issuer.startswith("CN=authority,O=") else printable(issuer, 120)
+    return "" if issuer.startswith(_FEDERATION_CA_PREFIX) else printable(issuer, 120)
 
 
 def _suggest_tunnel(dialer: Dialer) -> str:
@@ -215,7 +223,7 @@ def _closed_error(dialer: Dialer) -> Unreachable:
     )
 
 
-async def _probe(secure: TlsStream, certificate: Certificate, dialer: Dialer, seconds: float) -> HansaError:
+async def _probe_acceptance(secure: TlsStream, certificate: Certificate, dialer: Dialer, seconds: float) -> HansaError:
     """Find out whether the hub accepts the client certificate, which TLS 1.3 checks after the client has finished."""
     try:
         secure.write(_PREFACE)
@@ -226,7 +234,7 @@ async def _probe(secure: TlsStream, certificate: Certificate, dialer: Dialer, se
             f"the hub at {dialer} accepts connections but does not respond; it may be overloaded or paused"
         )
     except ssl.SSLError as error:
-        alert = _alert(error)
+        alert = _describe_alert(error)
         if alert:
             return IdentityError(f"{alert}, at {dialer}")
         return Unreachable(f"the hub at {dialer} closed the connection")
@@ -236,6 +244,7 @@ async def _probe(secure: TlsStream, certificate: Certificate, dialer: Dialer, se
     if response:
         return Unreachable(f"the hub at {dialer} was unreachable, but accepts connections now; try again")
 
+    # The hub closed the connection without an alert, so check here whether it had a reason to reject the certificate.
     try:
         certificate.require_valid(time.time())
     except HansaError as error:
@@ -248,7 +257,7 @@ async def _probe(secure: TlsStream, certificate: Certificate, dialer: Dialer, se
     )
 
 
-def _alert(error: ssl.SSLError) -> str:
+def _describe_alert(error: ssl.SSLError) -> str:
     """Describe the TLS alert with which the hub rejected our certificate; "" if the error is no such alert."""
     reason = error.reason or ""
     for name, description in _ALERTS.items():

@@ -61,15 +61,15 @@ def describe_schema(binding: Binding) -> DatasetEntry:
         columns = [ColumnEntry(name, _find_type(table, name), _find_role(table, name)) for name in names]
 
     if table.threshold is None:
-        declared = table.ordinal.get(table.target, ())
+        declared_classes = table.ordinal.get(table.target, ())
     else:
-        declared = name_threshold_classes(table.threshold)
+        declared_classes = name_threshold_classes(table.threshold)
 
     id_columns = [ColumnEntry(name, "unknown", "id") for name in table.ids]
     return DatasetEntry(
         "",
         columns=(*id_columns, *columns),
-        classes=_limit_classes(binding.classes or declared),
+        classes=_limit_classes(binding.classes or declared_classes),
         hides_columns=bool(options.get("drop")) or len(names) < len(table.names),
         has_codebook="codebook" in options,
     )
@@ -102,8 +102,10 @@ def _find_type(table: Table, name: str) -> ColumnType:
     except DataError:
         return "unknown"
 
+    if column.kind == "date":
+        return "date"
     if column.kind != "string":
-        return "date" if column.kind == "date" else "number"  # one row can turn integers into reals
+        return "number"  # Integers are not told from reals, because one row can turn them into reals.
     if column.categories and {text.lower() for text in column.categories} <= {"false", "true"}:
         return "boolean"
 
@@ -124,8 +126,8 @@ def _require_header(table: Table) -> None:
     for name in table.names:
         column_type = _find_type(table, name)
         if column_type in ("number", "date"):
-            is_value = not any(map(str.isalpha, name))
+            looks_like_a_cell = not any(map(str.isalpha, name))
         else:
-            is_value = column_type != "unknown" and name in table[name].categories
-        if is_value:
+            looks_like_a_cell = column_type != "unknown" and name in table[name].categories
+        if looks_like_a_cell:
             raise DataError("its first line looks like a row of data; name the columns with header=, or set target=")

@@ -93,8 +93,8 @@ async def run_histogram_client(
         return
 
     assert isinstance(task, BinTask | LeafTask | RiskTask | MedianTask)
-    if not isinstance(task, BinTask) and isinstance(me.saved, RowScores) and task.number < me.saved.number:
-        await me.send(server, Withdraw(task.round, "MessageError"))  # a delayed duplicate of an earlier round's task
+    if not isinstance(task, BinTask) and _is_past_round(me, task.number):
+        await me.send(server, Withdraw(task.round, "MessageError"))  # The task is a delayed duplicate.
         return
 
     try:
@@ -104,6 +104,11 @@ async def run_histogram_client(
         # Withdraw so that the server stops waiting. The runtime keeps the traceback for the client's owner.
         await me.send(server, Withdraw(task.round, type(error).__name__))
         raise
+
+
+def _is_past_round(me: Party, boosting_round: int) -> bool:
+    """Return whether the client's scores have already advanced beyond a boosting round."""
+    return isinstance(me.saved, RowScores) and boosting_round < me.saved.number
 
 
 async def _compute_local_sums(
@@ -175,10 +180,11 @@ def _add_trees(learner: BoostedTrees, data: Examples, state: RowScores | None, n
 async def _add_noise(noise: HistogramNoise, me: Party, state: RowScores, task: LeafTask, sums: Array) -> Array:
     """Return the client's histograms with DP noise, rounded to fixed-point units."""
     units = task.units  # those of the gradient, the Hessian and the count
-    noise.require_allowed(task.round, state.answered, task.leaves.array, units[:2])
+    leaves = task.leaves.array  # a tree and a node per row
+    noise.require_allowed(task.round, state.answered, leaves, units[:2])
     await me.save(replaced(state, answered=task.round))  # before the release, so that no request is answered twice
 
-    n_trees = len(np.unique(task.leaves.array[:, 0]))
+    n_trees = len(np.unique(leaves[:, 0]))
     return np.rint(noise.add_noise(me, sums * units, task.round, n_trees) / units)
 
 
@@ -195,7 +201,9 @@ def build_histograms(learner: BoostedTrees, data: Examples, state: RowScores, ta
         in_tree = np.flatnonzero(tree_indices == tree)
         row_leaves = _route_sample(learner, growing, tree, codes, rng)
         rows = [np.flatnonzero(row_leaves == node) for node in nodes[in_tree]]
-        output = tree % len(growing.start)
+        output = tree % len(
+            growing.start
+        )  # There is one base score per output, and the trees take the outputs in turn.
         histograms[in_tree] = grower.build_histograms(codes, rows, grad_hess[:, output], growing.bins.count)
 
     return histograms

@@ -38,7 +38,7 @@ from hansa.learners.boosting.losses import LOSSES, compute_log_mean
 TIME_BINS: Final = 256
 """The number of bins of survival times. Times in one bin count as tied."""
 SETUP_KEYS: Final = ("setup/scalars", "setup/times", "setup/bin rows")
-_MAX: Final = float(np.finfo(np.float64).max)
+_MAX_FLOAT: Final = float(np.finfo(np.float64).max)
 _SUM_BITS: Final = 40
 """The fixed-point size of a sum over all rows at the start of training; it may grow to 52 bits."""
 _MAX_ROUNDS: Final = 40
@@ -124,7 +124,7 @@ def count_up_to(column: Array, thresholds: Array, weights: Array | None) -> Arra
     order = None if weights is None else np.argsort(column)
     ordered = np.sort(column) if order is None else column[order]
     values = ordered.astype(np.float64, copy=False)
-    ranks = np.searchsorted(np.clip(values, -_MAX, _MAX, out=values), thresholds, side="right")
+    ranks = np.searchsorted(np.clip(values, -_MAX_FLOAT, _MAX_FLOAT, out=values), thresholds, side="right")
     if weights is None:
         return ranks[:, None]
 
@@ -195,6 +195,11 @@ class BinSearch:
         return float(self._target_sums[1] / self._weight)
 
     @property
+    def _target_grid(self) -> ValueGrid:
+        """The grid of the target, which exists only with a loss in ``_SEARCHES_TARGET``."""
+        return self._grids[-1]
+
+    @property
     def _ends(self) -> Array:
         """The end offset of each column's thresholds."""
         return np.cumsum([len(thresholds) for thresholds in self._thresholds])
@@ -219,6 +224,17 @@ class BinSearch:
 
         row_counts, limbs, counts = np.split(np.rint(total), [_ROW_COUNTS, self._summary_size])
         self._rows, weighted_rows = row_counts
+        self._read_weighted_sums(limbs)
+
+        if weighted_rows and not self._weight_step:  # repeat the first round with weights, now that their unit is known
+            self._weight_step = _choose_step(self._weight)
+            return
+
+        self._refine_grids(counts)
+        self._propose_thresholds()
+
+    def _read_weighted_sums(self, limbs: Array) -> None:
+        """Take the total weight and the target sums from the second part of the pooled answer."""
         sums = from_limbs(limbs)
         self._weight = float(sums[0])
         self._target_sums = sums[1:]
@@ -227,13 +243,6 @@ class BinSearch:
 
         if self._learner.numbers:
             self._centre = float(self._target_sums[0] / self._weight)
-
-        if weighted_rows and not self._weight_step:  # repeat the first round with weights, now that their unit is known
-            self._weight_step = _choose_step(self._weight)
-            return
-
-        self._refine_grids(counts)
-        self._propose_thresholds()
 
     def _refine_grids(self, counts: Array) -> None:
         """Add the pooled row count and weight up to each threshold to the grids. Without weights the two are equal."""
@@ -249,21 +258,21 @@ class BinSearch:
         feature_grids = self._grids[: self._columns]
         self._thresholds = [grid.propose_thresholds(self._model.bins.count - 1) for grid in feature_grids]
         if self._learner.loss == "cox":
-            self._thresholds.append(self._grids[-1].propose_thresholds(TIME_BINS))
+            self._thresholds.append(self._target_grid.propose_thresholds(TIME_BINS))
         elif self._learner.loss == "absolute_error":
             tolerance = self._mean_deviation * _MEDIAN_TOLERANCE if self._rounds > 1 else 0.0
-            self._thresholds.append(self._grids[-1].propose_median_thresholds(tolerance))
+            self._thresholds.append(self._target_grid.propose_median_thresholds(tolerance))
 
     def finish(self) -> tuple[Trees, float, Setup]:
-        """Return the model with its bins and base score, the fixed-point unit of the gradients, and the rest."""
+        """Return the model with its bins and base score, the fixed-point unit of the gradients, and the setup."""
         count = self._model.bins.count
         edges = [grid.choose_edges(count - 1) for grid in self._grids[: self._columns]]
         bin_rows = self._count_bin_rows(edges)
-        start, step, hessian_step = self._choose_start_and_steps()
+        start, gradient_step, hessian_step = self._choose_start_and_steps()
 
         times = np.zeros(0)
         if self._learner.loss == "cox":
-            times = np.append(self._grids[-1].choose_edges(TIME_BINS), _MAX)
+            times = np.append(self._target_grid.choose_edges(TIME_BINS), _MAX_FLOAT)
 
         spread = self._mean_deviation if self._learner.numbers else 0.0
         setup = Setup(
@@ -273,7 +282,7 @@ class BinSearch:
             times=Tensor(times),
             bin_rows=Tensor(bin_rows),
         )
-        return replace(self._model, bins=Bins(count, tuple(edges)), start=start), step, setup
+        return replace(self._model, bins=Bins(count, tuple(edges)), start=start), gradient_step, setup
 
     def _count_bin_rows(self, edges: Sequence[Array]) -> Array:
         """Return the pooled number of rows per feature and bin, shape (columns, bins), given each feature's edges."""
@@ -293,7 +302,8 @@ class BinSearch:
         step = _choose_step(self._weight)
         if loss == "squared_error":  # the gradients are the residuals, so they have the target's unit
             total_deviation = self._target_sums[1]
-            return np.array([self._centre]), _choose_step(total_deviation or self._weight), step
+            gradient_step = _choose_step(total_deviation or self._weight)
+            return np.array([self._centre]), gradient_step, step
 
         if loss == "poisson":
             start = compute_log_mean(self._centre)
@@ -303,7 +313,7 @@ class BinSearch:
         if loss == "cox":
             return np.array([0.0]), step, step
         if loss == "absolute_error":
-            return np.array([self._grids[-1].median]), step, step
+            return np.array([self._target_grid.median]), step, step
 
         # Classification. The class weights are rescaled to add up to the number of rows.
         class_weights = self._target_sums * (self._rows / self._weight)

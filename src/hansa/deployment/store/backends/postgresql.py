@@ -86,18 +86,18 @@ class PostgreSQL:
         self.on_loss: Callable[[StoreError], None] | None = None
         self._lease = lease
         self._failures = lease.server.failures
-        self._copy = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-        self._statements: dict[str, _Statement] = {}
+        self._cache = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        self._translations: dict[str, _Statement] = {}
 
         # The fencing token forms the high bits, so IDs are unique and increase across lease holders.
-        self._numbers = itertools.count((lease.fence << 32) + 1)
+        self._row_ids = itertools.count((lease.fence << 32) + 1)
         self._changes: list[tuple[str, Sequence[Any]]] = []  # the statements of the open transaction
-        self._sent = 0  # how many of them the server has
+        self._sent_count = 0  # how many of them the server has
         self._sent_at = 0.0
 
-        created = [match for script in migrations.MIGRATIONS for match in _CREATE_TABLE.findall(script)]
-        self._tables = frozenset(name for name, _ in created)
-        self._numbered_tables = frozenset(name for name, id_column in created if id_column)
+        created_tables = [match for script in migrations.MIGRATIONS for match in _CREATE_TABLE.findall(script)]
+        self._tables = frozenset(name for name, _ in created_tables)
+        self._numbered_tables = frozenset(name for name, id_column in created_tables if id_column)
 
         with contextlib.ExitStack() as stack:
             stack.callback(lease.close)
@@ -105,7 +105,7 @@ class PostgreSQL:
             self._batch = Batch(self._connection)
 
             with self._failures():
-                self._server_start = self._connection.execute(_SERVER_START).fetchall()
+                self._server_start = self._connection.execute(_SERVER_START).fetchall()  # to detect a restart
                 self._migrate()
                 if before is not None and before.exists():
                     self._import_sqlite(before)
@@ -121,9 +121,9 @@ class PostgreSQL:
 
     def read(self, statement: str, values: Sequence[Any]) -> list[tuple[Any, ...]]:
         """Return the rows of a query."""
-        translated = self._translate_cached(statement)
+        translated = self._translate_once(statement)
         if translated.sqlite:
-            return self._copy.execute(translated.sqlite, values).fetchall()
+            return self._cache.execute(translated.sqlite, values).fetchall()
 
         with self._failures():
             self._send()
@@ -131,20 +131,20 @@ class PostgreSQL:
 
     def begin(self) -> None:
         """Open a transaction."""
-        self._copy.execute("BEGIN")
+        self._cache.execute("BEGIN")
         self._changes = [("BEGIN", ())]
 
     def write(self, statement: str, values: Sequence[Any]) -> int:
         """Execute a write; return the ID of an inserted row."""
-        translated = self._translate_cached(statement)
+        translated = self._translate_once(statement)
         number = 0
         if translated.numbered:
-            number = next(self._numbers)
+            number = next(self._row_ids)
             values = (number, *values)
 
         if translated.sqlite:
             try:
-                self._copy.execute(translated.sqlite, values)
+                self._cache.execute(translated.sqlite, values)
             except sqlite3.Error as error:
                 raise StoreError(f"{self.name}: {error}") from None
 
@@ -158,18 +158,18 @@ class PostgreSQL:
             self._send()
 
         self._changes = []
-        self._sent = 0
-        self._copy.execute("COMMIT")
+        self._sent_count = 0
+        self._cache.execute("COMMIT")
 
     def rollback(self) -> None:
         """Discard the transaction."""
         self._changes = []
-        self._sent = 0
+        self._sent_count = 0
         with contextlib.suppress(psycopg.Error):
             self._connection.execute("ROLLBACK")
 
         with contextlib.suppress(sqlite3.Error):
-            self._copy.execute("ROLLBACK")
+            self._cache.execute("ROLLBACK")
 
     def scrub(self) -> bool:
         """Report that deleted rows need no purge: PostgreSQL's autovacuum removes them."""
@@ -178,12 +178,12 @@ class PostgreSQL:
     def close(self) -> None:
         """Close the connection and release the lease."""
         self._connection.close()
-        self._copy.close()
+        self._cache.close()
         self._lease.close()
 
     def _send(self) -> None:
         """Flush the buffered writes in one round trip."""
-        may_have_timed_out = self._sent > 0 and time.monotonic() - self._sent_at > IDLE_SECONDS / 3
+        may_have_timed_out = self._sent_count > 0 and time.monotonic() - self._sent_at > IDLE_SECONDS / 3
         if may_have_timed_out:
             # Probe first: if a batch with COMMIT fails, it is unknown whether it took effect.
             try:
@@ -193,8 +193,8 @@ class PostgreSQL:
                     raise
                 self._reconnect()
 
-        changes = self._changes[self._sent :]
-        self._sent = len(self._changes)
+        changes = self._changes[self._sent_count :]
+        self._sent_count = len(self._changes)
         self._sent_at = time.monotonic()
         if changes:
             self._batch.run(changes)
@@ -216,14 +216,14 @@ class PostgreSQL:
             stack.pop_all()
 
         self._batch = Batch(self._connection)
-        self._sent = 0
+        self._sent_count = 0
 
-    def _translate_cached(self, statement: str) -> _Statement:
+    def _translate_once(self, statement: str) -> _Statement:
         """Return a statement's translation, which is computed once."""
-        translated = self._statements.get(statement)
+        translated = self._translations.get(statement)
         if translated is None:
             translated = self._translate(statement)
-            self._statements[statement] = translated
+            self._translations[statement] = translated
         return translated
 
     def _translate(self, statement: str) -> _Statement:
@@ -265,7 +265,7 @@ class PostgreSQL:
     def _import_sqlite(self, file: Path) -> None:
         """Import an SQLite file atomically, then rename it with the suffix ``.moved``."""
         source = SQLite(file)
-        epoch_query = "SELECT epoch FROM epochs WHERE peer = ''"
+        epoch_query = "SELECT epoch FROM epochs WHERE peer = ''"  # the database's own epoch
         try:
             # With equal epochs, an earlier import has committed, and only the rename is left.
             is_imported = source.read(epoch_query, ()) == self._connection.execute(epoch_query).fetchall()
@@ -291,16 +291,16 @@ class PostgreSQL:
 
     def _load_cache(self) -> None:
         """Load the cached tables from PostgreSQL."""
-        migrate(self._copy)
-        fill(self._copy, self._connection, self._tables - _UNCACHED_TABLES)
+        migrate(self._cache)
+        _copy_tables(self._cache, self._connection, self._tables - _UNCACHED_TABLES)
 
 
 def translate(script: str) -> str:
-    """Return a migration in PostgreSQL's dialect. Tables without a counter get a ``rowid``, which SQLite has built in."""
+    """Return a migration in PostgreSQL's dialect. A table without an ID column gets SQLite's built-in ``rowid``."""
     rowids = "".join(
         f"ALTER TABLE {name} ADD COLUMN rowid BIGINT GENERATED ALWAYS AS IDENTITY;"
-        for name, counter in _CREATE_TABLE.findall(script)
-        if not counter
+        for name, id_column in _CREATE_TABLE.findall(script)
+        if not id_column
     )
     for sqlite_term, pg_term in _DIALECT_MAP:
         script = re.sub(rf"(?<!\w){re.escape(sqlite_term)}(?!\w)", pg_term, script)
@@ -327,10 +327,12 @@ def snapshot(server: Server, target: Path) -> None:
 
         migrate(copy)
         tables = {name for script in migrations.MIGRATIONS for name, _ in _CREATE_TABLE.findall(script)}
-        fill(copy, connection, tables)
+        _copy_tables(copy, connection, tables)
 
 
-def fill(copy: sqlite3.Connection, source: psycopg.Connection[tuple[Any, ...]], tables: Collection[str]) -> None:
+def _copy_tables(
+    copy: sqlite3.Connection, source: psycopg.Connection[tuple[Any, ...]], tables: Collection[str]
+) -> None:
     """Copy tables from PostgreSQL into SQLite in insertion order, replacing their rows."""
     copy.execute("BEGIN")
     for table in sorted(tables):
