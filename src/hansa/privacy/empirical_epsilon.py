@@ -106,9 +106,9 @@ def audit_mechanism(
     if draws < 10 or not 0 < confidence < 1:
         raise ConfigError("audit_mechanism: draws must be at least 10, and confidence lie between 0 and 1")
 
-    release = get_noise_event(pipeline)
-    claim = account(SelfComposed(release, _ROUNDS), delta)
-    scores_a, scores_b = _run_trials(pipeline, release, draws, Key.root(seed))
+    event = get_noise_event(pipeline)
+    claim = account(SelfComposed(event, _ROUNDS), delta)
+    scores_a, scores_b = _run_trials(pipeline, event, draws, Key.root(seed))
     return check_claim(two_sample_bound(scores_a, scores_b, delta, confidence), claim, confidence, _BLIND_SPOTS)
 
 
@@ -207,7 +207,7 @@ def _p_value(canaries: int, guesses: int, correct: int, epsilon: float, delta: f
     return min(1.0, float(tail + 2 * canaries * delta * window_means.max()))
 
 
-def _run_trials(pipeline: Aggregation[Any, Any], release: Event, draws: int, key: Key) -> tuple[Floats, Floats]:
+def _run_trials(pipeline: Aggregation[Any, Any], event: Event, draws: int, key: Key) -> tuple[Floats, Floats]:
     """Return the attack scores for each of two adjacent cohorts, shape (draws,) each.
 
     The audited party's update opposes the others', and all updates flip sign in the second round. In the difference
@@ -217,17 +217,17 @@ def _run_trials(pipeline: Aggregation[Any, Any], release: Event, draws: int, key
     updates = _UPDATE_NORM * np.outer([1.0, -1.0], direction)  # shape (rounds, size)
 
     # Under local DP the two cohorts differ in the audited party's data, and otherwise in whether it takes part.
-    if isinstance(release, LocalDPEvent):
+    if isinstance(event, LocalDPEvent):
         cohorts = ({"audited": updates}, {"audited": -updates})
     else:
         n_others = 3 if pipeline.is_secure else 1  # secure aggregation needs at least three parties
         others = {f"other-{number}": updates for number in range(n_others)}
         cohorts = (others | {"audited": -updates}, others)
 
-    size = max(map(len, cohorts))
+    cohort_size = max(map(len, cohorts))
 
     def score(cohort: int, draw: int) -> float:
-        first, second = run_pipeline(pipeline, cohorts[cohort], size, key.child("draw", cohort, draw))
+        first, second = run_pipeline(pipeline, cohorts[cohort], cohort_size, key.child("draw", cohort, draw))
         return float((first.astype(np.float64) - second) @ direction)
 
     scores_a = np.array([score(0, draw) for draw in range(draws)])
@@ -253,27 +253,15 @@ def two_sample_bound(one: Floats, other: Floats, delta: float = 0.1, confidence:
     Raises:
         MissingExtra: the extra ``privacy`` is not installed.
     """
-    split = len(one) // 4
     alpha = (1 - confidence) / 2  # the two rates share the probability of error
+    n_selection = len(one) // 4
 
     # Either input can be the positive class, and either tail can reveal it.
     candidates = ((one, other), (other, one), (-one, -other), (-other, -one))
-    attacks = []
-    for positives, negatives in candidates:
-        thresholds = np.sort(negatives[:split])
-        bounds = _bound_epsilon(positives[:split], negatives[:split], thresholds, delta, alpha)
-        best = int(bounds.argmax())
-        attacks.append(
-            _Attack(
-                selection_bound=float(bounds[best]),
-                threshold=thresholds[best : best + 1],
-                positives=positives[split:],
-                negatives=negatives[split:],
-            )
-        )
+    attacks = [_fit_attack(positives, negatives, n_selection, delta, alpha) for positives, negatives in candidates]
 
-    attack = max(attacks, key=lambda attack: attack.selection_bound)
-    (bound,) = _bound_epsilon(attack.positives, attack.negatives, attack.threshold, delta, alpha)
+    best = max(attacks, key=lambda attack: attack.selection_bound)
+    (bound,) = _bound_epsilon(best.positives, best.negatives, best.threshold, delta, alpha)
     return float(bound)
 
 
@@ -284,6 +272,19 @@ class _Attack(NamedTuple):
     threshold: Floats
     positives: Floats
     negatives: Floats
+
+
+def _fit_attack(positives: Floats, negatives: Floats, n_selection: int, delta: float, alpha: float) -> _Attack:
+    """Choose the threshold with the largest bound on the first ``n_selection`` scores, and hold out the others."""
+    thresholds = np.sort(negatives[:n_selection])
+    bounds = _bound_epsilon(positives[:n_selection], negatives[:n_selection], thresholds, delta, alpha)
+    best = int(bounds.argmax())
+    return _Attack(
+        selection_bound=float(bounds[best]),
+        threshold=thresholds[best : best + 1],
+        positives=positives[n_selection:],
+        negatives=negatives[n_selection:],
+    )
 
 
 def _bound_epsilon(positives: Floats, negatives: Floats, thresholds: Floats, delta: float, alpha: float) -> Floats:

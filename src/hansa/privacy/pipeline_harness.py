@@ -49,8 +49,8 @@ def run_pipeline(pipeline: Aggregation[Any, Any], changes: Mapping[str, Array], 
         pipeline = replace(pipeline, terms=None)  # the audit's cohort is smaller than the plan's terms allow
 
     network = _Network(key, {"server": (_AGGREGATOR,), "client": tuple(changes)})
-    members = {name: _LocalParty(name, network) for name in (_AGGREGATOR, *changes)}
-    states: dict[str, StageState] = dict.fromkeys(members, NOTHING)
+    parties = {name: _LocalParty(name, network) for name in (_AGGREGATOR, *changes)}
+    states: dict[str, StageState] = dict.fromkeys(parties, NOTHING)
 
     updates_by_round = np.stack(list(changes.values()), axis=1)  # shape (rounds, parties, size)
     aggregates = []
@@ -67,7 +67,7 @@ def run_pipeline(pipeline: Aggregation[Any, Any], changes: Mapping[str, Array], 
             cohort=cohort,
         )
         update_by_party = dict(zip(changes, updates, strict=True))
-        aggregates.append(_run_round(pipeline, context, members, update_by_party, cohort, states))
+        aggregates.append(_run_round(pipeline, context, parties, update_by_party, cohort, states))
 
     return np.stack(aggregates)
 
@@ -96,8 +96,8 @@ def run_alone(program: Callable[[Party], Coroutine[Any, Any, R]], name: str, exa
 def _run_round(
     pipeline: Aggregation[Any, Any],
     context: RoundContext,
-    members: Mapping[str, _LocalParty],
-    changes: Mapping[str, Array],
+    parties: Mapping[str, _LocalParty],
+    updates: Mapping[str, Array],
     cohort: int,
     states: dict[str, StageState],
 ) -> Array:
@@ -105,28 +105,28 @@ def _run_round(
     aggregates: list[Mean[Any] | Noised] = []
 
     async def contribute(name: str) -> None:
-        update = Update(Tensor(changes[name].astype(np.float32)), 1.0, {})
-        states[name] = await pipeline.contribute(members[name], _AGGREGATOR, context, update, states[name])
+        update = Update(Tensor(updates[name].astype(np.float32)), 1.0, {})
+        states[name] = await pipeline.contribute(parties[name], _AGGREGATOR, context, update, states[name])
 
     async def collect() -> None:
-        invited = dict.fromkeys(changes, context.round)
+        invited = dict.fromkeys(updates, context.round)
         request = CollectRequest(
             invited=invited,
             deadline=_TIMEOUT,
             quorum=context.quorum,
-            enough=len(changes),
+            enough=len(updates),
             size=context.params.size,
             dtype="float32",
             occasion=context,
             cohort=cohort,
         )
-        collected = await pipeline.collect(members[_AGGREGATOR], request, states[_AGGREGATOR])
+        collected = await pipeline.collect(parties[_AGGREGATOR], request, states[_AGGREGATOR])
         states[_AGGREGATOR] = collected.memory
         aggregates.append(collected.value)
 
-    programs = [contribute(name) for name in changes]
+    programs = [contribute(name) for name in updates]
     programs.append(collect())
-    _run(programs, members[_AGGREGATOR].network)
+    _run(programs, parties[_AGGREGATOR].network)
 
     (aggregate,) = aggregates
     mean = aggregate.mean if isinstance(aggregate, Noised) else aggregate
@@ -167,7 +167,7 @@ def _run(programs: list[Coroutine[Any, Any, None]], network: _Network) -> None:
         while programs:
             # A pass in which no message is received and no program ends would repeat forever.
             received_before = network.received
-            blocked = [program for program in programs if not _step_until_blocked(program)]
+            blocked = [program for program in programs if _blocks_when_resumed(program)]
             is_stuck = network.received == received_before and len(blocked) == len(programs)
             programs = blocked
             if is_stuck:
@@ -177,13 +177,13 @@ def _run(programs: list[Coroutine[Any, Any, None]], network: _Network) -> None:
             program.close()
 
 
-def _step_until_blocked(program: Coroutine[Any, Any, None]) -> bool:
-    """Run a program until it waits for a message, and return whether it has finished instead."""
+def _blocks_when_resumed(program: Coroutine[Any, Any, None]) -> bool:
+    """Resume a program; return True once it waits for a message, or False if it finishes."""
     try:
         program.send(None)
     except StopIteration:
-        return True
-    return False
+        return False
+    return True
 
 
 @final

@@ -144,16 +144,23 @@ def list_datasets(run: SavedRun) -> dict[str, list[str]]:
 
     Each has the machines or parties that hold it, unless it is the only one.
     """
+    holders = _list_simulated_sources(run) if run.virtual else _list_requested_datasets(run)
+    return {name: [] for name in holders} if len(holders) == 1 else holders
+
+
+def _list_requested_datasets(run: SavedRun) -> dict[str, list[str]]:
+    """Return each dataset that a networked run asked for, with the machines that were asked."""
+    hosts = get_placement(run, "hosts")
     holders: dict[str, list[str]] = {}
+    for party, dataset in get_placement(run, "datasets").items():
+        holders.setdefault(dataset, []).append(hosts.get(party, party))
+    return holders
 
-    # A networked run records the name of the dataset that each party was asked for.
-    if not run.virtual:
-        hosts = get_placement(run, "hosts")
-        for party, dataset in get_placement(run, "datasets").items():
-            holders.setdefault(dataset, []).append(hosts.get(party, party))
 
-    # A simulation names its sources in the plan's [data]: one per role or party, or one for all.
+def _list_simulated_sources(run: SavedRun) -> dict[str, list[str]]:
+    """Return each source in a simulation's ``[data]``, with its parties; a source for all parties lists none."""
     data = get_table(read_settings(run), "data")
+    holders: dict[str, list[str]] = {}
     for role, sources in get_table(data, "roles").items():
         sources_by_party = sources if isinstance(sources, Mapping) else {role: sources}
         for party, source in sources_by_party.items():
@@ -161,8 +168,7 @@ def list_datasets(run: SavedRun) -> dict[str, list[str]]:
 
     if data.get("source"):
         holders[str(data["source"])] = []
-
-    return {name: [] for name in holders} if len(holders) == 1 else holders
+    return holders
 
 
 def describe_data(run: SavedRun) -> str:

@@ -30,6 +30,13 @@ _NAMES: Final = dict.fromkeys(("roc_auc", "pooled_roc_auc"), "area under the ROC
 _PARTY_BASELINES: Final = {"local": LOCAL_ONLY, "common": GLOBAL_MODEL}
 _BASELINES: Final = {"local only": LOCAL_ONLY, "guest alone": GUEST_ONLY, "central": CENTRALIZED}
 _BAR_ORDER: Final = (LOCAL_ONLY, GUEST_ONLY, GLOBAL_MODEL, FEDERATED, CENTRALIZED)
+_BASELINE_PHRASES: Final = {
+    LOCAL_ONLY: "local-only training",
+    GUEST_ONLY: "training on the guest's features only",
+    GLOBAL_MODEL: "the global model",
+    CENTRALIZED: "centralized training",
+}
+"""What a sentence calls each baseline, in the order in which it mentions them."""
 _TIE_TOLERANCE: Final = 0.02
 """The relative difference up to which two results count as equally good."""
 
@@ -180,13 +187,7 @@ def describe_result(result: float, initial: float | None, baselines: Mapping[str
     if initial is not None and _describe_difference(result, initial, minimize) == "worse than":
         return "That is worse than before training."
 
-    labels = (
-        (LOCAL_ONLY, "local-only training"),
-        (GUEST_ONLY, "training on the guest's features only"),
-        (GLOBAL_MODEL, "the global model"),
-        (CENTRALIZED, "centralized training"),
-    )
-    compared = [(baselines[label], description) for label, description in labels if label in baselines]
+    compared = [(baselines[label], phrase) for label, phrase in _BASELINE_PHRASES.items() if label in baselines]
     if not compared:
         return ""
 
@@ -195,7 +196,7 @@ def describe_result(result: float, initial: float | None, baselines: Mapping[str
         # A repeated verdict keeps only its last word: "better than one, and than the other".
         verdicts[1] = verdicts[1].split()[-1]
 
-    clauses = [f"{verdict} {description}" for verdict, (_, description) in zip(verdicts, compared, strict=True)]
+    clauses = [f"{verdict} {phrase}" for verdict, (_, phrase) in zip(verdicts, compared, strict=True)]
     return f"That is {', and '.join(clauses)}."
 
 

@@ -71,6 +71,13 @@ class Simulation:
         for name, program in self.programs.items():
             read_program(name, program)
 
+        self._check_workers()
+        self._check_checkpoints()
+        if self.on_failure not in ("continue", "stop"):
+            raise ConfigError(f"simulation: on_failure must be 'continue' or 'stop', not {self.on_failure!r}")
+
+    def _check_workers(self) -> None:
+        """Check the number of workers, where they run, and their resources."""
         if self.workers < 0:
             raise ConfigError(f"simulation: workers must be 0 (one per core) or more, not {self.workers}")
 
@@ -78,6 +85,7 @@ class Simulation:
         is_ray_cluster = kind == "ray" and address != ""
         if self.backend not in ("", "ray") and not is_ray_cluster:
             raise ConfigError(f"simulation: backend must be 'ray' or 'ray:ADDRESS', not {self.backend!r}")
+
         if not 0 <= self.gpus < float("inf"):
             raise ConfigError(f"simulation: gpus must be 0 or more, not {self.gpus}")
         if self.gpus and not self.backend:
@@ -85,15 +93,14 @@ class Simulation:
         if self.threads < 1:
             raise ConfigError(f"simulation: threads must be at least 1, not {self.threads}")
 
+    def _check_checkpoints(self) -> None:
+        """Check the two intervals. Only a checkpoint that is written can be retained."""
         if self.checkpoint_every < 0:
             raise ConfigError(f"simulation: checkpoint_every must not be negative, not {self.checkpoint_every}")
         if self.keep_checkpoints < 0:
             raise ConfigError(f"simulation: keep_checkpoints must not be negative, not {self.keep_checkpoints}")
         if self.keep_checkpoints and (not self.checkpoint_every or self.keep_checkpoints % self.checkpoint_every):
             raise ConfigError("simulation: keep_checkpoints must be a multiple of checkpoint_every")
-
-        if self.on_failure not in ("continue", "stop"):
-            raise ConfigError(f"simulation: on_failure must be 'continue' or 'stop', not {self.on_failure!r}")
 
     @property
     def processes(self) -> int:

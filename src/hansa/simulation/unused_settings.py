@@ -43,9 +43,9 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     texts += list_accuracy_warnings(plan.aggregation)
     texts += list_size_warnings(plan, size)
     for data in role_data.values():
-        texts += _check_feature_scales(plan, data)
+        texts += _list_scale_warnings(plan, data)
     texts += _check_role_settings(plan)
-    texts += _check_codebook(plan, role_data)
+    texts += _list_codebook_warnings(plan, role_data)
 
     for text in dict.fromkeys(texts):
         warnings.warn(text, stacklevel=3)
@@ -64,7 +64,7 @@ def list_size_warnings(plan: Plan, size: int) -> list[str]:
     return texts
 
 
-def _check_feature_scales(plan: Plan, data: FederatedData) -> list[str]:
+def _list_scale_warnings(plan: Plan, data: FederatedData) -> list[str]:
     """Warn of a column in a unit, such as yen or seconds since 1970, in which gradient descent cannot converge."""
     has_optimizer = "learner" in plan.protocol.uses and get_capabilities(plan.learner).optimizer is not None
     if not (has_optimizer and isinstance(data, Packed) and data.features and data.x.dtype.kind == "f"):
@@ -105,28 +105,12 @@ def _check_role_settings(plan: Plan) -> list[str]:
     ]
 
 
-def _check_codebook(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[str]:
+def _list_codebook_warnings(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[str]:
     """Warn of codebook entries that did not encode the data, as when it was loaded without the plan."""
     if not plan.codebook or plan.protocol.question is not None:
         return []
 
-    # A recipe records how a table's columns were encoded. Vertically partitioned data has one for each party.
-    recipes = []
-    for data in role_data.values():
-        if isinstance(data.example, LocalData):
-            return []
-        if isinstance(data, Columns):
-            recipes += [data.table(party).recipe for party in range(len(data))]
-        else:
-            recipes.append(data.recipe)
-
-    # For each column of the data, the codebook entry with which it was read; empty if it had none.
-    applied = {}
-    for recipe in recipes:
-        codebook = recipe.get("reading", {}).get("codebook", {})
-        for column in recipe.get("columns", ()):
-            applied[column] = codebook.get(column, {})
-
+    applied = _find_applied_entries(role_data)
     for column, entry in plan.codebook.items():
         if column in applied and any(_differs(key, value, applied[column]) for key, value in entry.items()):
             text = (
@@ -135,6 +119,26 @@ def _check_codebook(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[
             )
             return [text]
     return []
+
+
+def _find_applied_entries(role_data: Mapping[str, FederatedData]) -> dict[str, Mapping[str, object]]:
+    """Return the codebook entry with which each column was read, which may be empty; no columns if any data is lazy."""
+    # A recipe records how a table's columns were encoded. Vertically partitioned data has one for each party.
+    recipes = []
+    for data in role_data.values():
+        if isinstance(data.example, LocalData):
+            return {}
+        if isinstance(data, Columns):
+            recipes += [data.table(party).recipe for party in range(len(data))]
+        else:
+            recipes.append(data.recipe)
+
+    applied: dict[str, Mapping[str, object]] = {}
+    for recipe in recipes:
+        codebook = recipe.get("reading", {}).get("codebook", {})
+        for column in recipe.get("columns", ()):
+            applied[column] = codebook.get(column, {})
+    return applied
 
 
 def _differs(key: str, value: object, applied: Mapping[str, object]) -> bool:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
-from typing import final
+from typing import Final, final
 
 import msgspec
 import numpy as np
@@ -15,6 +15,8 @@ from hansa.errors import ConfigError, DataError
 from hansa.learners.boosting.binning import Bins
 from hansa.vertical.engine.checkpoint import Resumable
 from hansa.vertical.engine.preprocessing import PartyPreprocessor, fit_preprocessor
+
+_MAX_LISTED_NAMES: Final = 5
 
 
 @final
@@ -143,10 +145,9 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
         current = TrainedOn.of(me)
         if self.names and current.names != self.names:
             changed = sorted(set(current.names) ^ set(self.names))
-            listed = ", ".join(changed[:5]) or "their order"
-            reason = f"other columns ({listed})"
+            reason = f"other columns ({_list_first(changed) or 'their order'})"
         elif self.classes and current.classes != self.classes:
-            reason = f"other classes ({', '.join(current.classes[:5])}, not {', '.join(self.classes[:5])})"
+            reason = f"other classes ({_list_first(current.classes)}, not {_list_first(self.classes)})"
         elif self.preprocessor is not None and current.columns != self.columns:
             reason = "another encoding or standardization of its columns"
         else:
@@ -175,9 +176,8 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
             ]
             raise DataError(
                 f"the table of '{me.name}' lacks {n_missing} of the {len(self.columns)} columns that its part of the "
-                f"model was trained on, or encodes them differently ({', '.join(differing[:5])}); use the same column "
-                "names, remove standardize=, "
-                "and give both tables the same codebook="
+                f"model was trained on, or encodes them differently ({_list_first(differing)}); use the same column "
+                "names, remove standardize=, and give both tables the same codebook="
             )
 
         if table_columns != self.columns:
@@ -208,6 +208,11 @@ class SelectedColumns(Resumable, frozen=True):
         """Return the index and information value of each of the party's features, and whether it was selected."""
         numbers = np.arange(self.values.shape[0])
         return {"column": numbers, "value": self.values.array, "kept": np.isin(numbers, self.places.array)}
+
+
+def _list_first(names: Sequence[str]) -> str:
+    """Join the first few names, for an error message."""
+    return ", ".join(names[:_MAX_LISTED_NAMES])
 
 
 def get_party_columns(me: Party, columns_by_party: Mapping[str, tuple[int, ...]]) -> tuple[int, ...]:

@@ -106,10 +106,10 @@ class AllEvidence(Message, frozen=True):
 
     def table(self) -> dict[str, Array]:
         """Return each feature's owner, local index and IV."""
-        names = [name for name, part in self.parties.items() for _ in part.values.array]
-        parts = [part.table() for part in self.parties.values()]
-        columns = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
-        return {"party": np.array(names), **columns}
+        owners = [name for name, evidence in self.parties.items() for _ in evidence.values.array]
+        tables = [evidence.table() for evidence in self.parties.values()]
+        columns = {name: np.concatenate([table[name] for table in tables]) for name in tables[0]}
+        return {"party": np.array(owners), **columns}
 
 
 GUEST: Final = sent_by("host", kinds=(LabelSums,))
@@ -192,8 +192,8 @@ class InformationValue(Protocol):
 
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
-        labels = "a host can infer labels from exact information values, which voids the label DP of a later training; set label_epsilon."
-        return () if self.label_epsilon else (labels,)
+        warning = "a host can infer labels from exact information values, which voids the label DP of a later training; set label_epsilon."
+        return () if self.label_epsilon else (warning,)
 
     def requirements(self) -> Requirements:
         return Requirements(data_options=(*ALIGNMENT_OPTIONS, "weight", "split_by"))
@@ -213,9 +213,9 @@ class InformationValue(Protocol):
             rows = await common_rows(me, self.align, missing=True)
             return await run_host(self, me, rows.x)
 
-        responses = alignment_messages.GUEST | GUEST | sent_by("host", kinds=(Withdraw,))
+        guest_receives = alignment_messages.GUEST | GUEST | sent_by("host", kinds=(Withdraw,))
         return {
-            "guest": Role(guest, responses, starts=True, owns_data=True, result=AllEvidence),
+            "guest": Role(guest, guest_receives, starts=True, owns_data=True, result=AllEvidence),
             "host": Role(
                 needed(host),
                 alignment_messages.HOST | HOST,
@@ -321,12 +321,9 @@ def _compute_class_weights(rows: Aligned) -> Array:
 def _check_label_sums(sums: LabelSums, host: str, bins: int) -> None:
     """Check that a host sent int32 counts of shape (1, features, bins), and one flag per feature."""
     counts = sums.counts.array
-    if (
-        counts.dtype != np.int32
-        or counts.ndim != 3
-        or counts.shape != (1, counts.shape[1], bins)
-        or sums.categorical.array.shape != (counts.shape[1],)
-    ):
+    n_features = counts.shape[1] if counts.ndim == 3 else 0
+    are_counts_valid = counts.dtype == np.int32 and counts.shape == (1, n_features, bins)
+    if not are_counts_valid or sums.categorical.array.shape != (n_features,):
         raise MessageError(
             f"malformed label histograms from '{host}': expected int32 counts for {bins} bins per feature"
         )

@@ -56,13 +56,7 @@ def read_labels(me: Party, trained_on: TrainedOn, kind: Targets, positions: Arra
     else:
         return None
 
-    # ``known`` masks the positions that have a label, and ``rows`` holds their indices in ``y``.
-    if labelled_rows is None:
-        known = np.ones(len(positions), bool)
-        rows = positions
-    else:
-        known = np.isin(positions, labelled_rows)
-        rows = np.searchsorted(labelled_rows, positions[known])
+    known, rows = _locate_labels(positions, labelled_rows)
     if not len(rows):
         return None
 
@@ -74,6 +68,15 @@ def read_labels(me: Party, trained_on: TrainedOn, kind: Targets, positions: Arra
         y = _match_classes(y, classes, trained_on.classes, me.name)
 
     return Labels(known, y, None if weights is None else weights[rows])
+
+
+def _locate_labels(positions: Array, labelled_rows: Array | None) -> tuple[Array, Array]:
+    """Return a mask of the ``positions`` that have a label, and the indices of those among the labelled rows."""
+    if labelled_rows is None:
+        return np.ones(len(positions), bool), positions
+
+    known = np.isin(positions, labelled_rows)
+    return known, np.searchsorted(labelled_rows, positions[known])
 
 
 def _read_targets(source: SourceTable, trained_on: TrainedOn, is_numeric: bool, name: str) -> Dataset | None:

@@ -146,17 +146,25 @@ async def evaluate(me: Party, part: RegressionPart, train: Aligned, test: Aligne
         return {}
 
     if part.family == "logistic":
-        # The model is not calibrated yet. Its score estimates linearly by how much the probability exceeds the class
-        # frequency p, so expand the logit around p to first order.
-        response = Response.of(part, train)
-        p = response.average(response.y)
-        if part.basis is None:
-            excess = score / 4 + 0.5 - p
-        else:  # the default solvers train on standardized labels
-            excess = score * np.sqrt(p * (1 - p))
-        score = np.log(p / (1 - p)) + excess / (p * (1 - p))
-
+        score = _approximate_logit(part, train, score)
     return _measure(part, test, score)
+
+
+def _approximate_logit(part: RegressionPart, train: Aligned, score: Array) -> Array:
+    """Convert the joint score of a logistic model that is not calibrated yet to a logit.
+
+    The score estimates linearly by how much the probability exceeds the class frequency p, so the logit is expanded
+    around p to first order.
+    """
+    response = Response.of(part, train)
+    p = response.average(response.y)
+    if part.basis is None:
+        excess = score / 4 + 0.5 - p
+    else:  # the default solvers train on standardized labels
+        excess = score * np.sqrt(p * (1 - p))
+
+    logit: Array = np.log(p / (1 - p)) + excess / (p * (1 - p))
+    return logit
 
 
 def _measure(part: RegressionPart, test: Aligned, score: Array) -> dict[str, float]:
@@ -192,10 +200,7 @@ async def conclude(
     else:
         slope, shift = await me.compute(_calibrate, settings, part, train, test, score, outcome.moments, totals)
 
-    # Convergence is judged by the weights' drift relative to their norm, or by the solver's own measure.
-    norm = max(math.sqrt(totals.squared_norm.sum()), _MIN_NORM)
-    change = max(outcome.change, math.sqrt(totals.squared_drift.sum()) / norm)
-
+    change = _measure_change(outcome, totals)
     _, target_scale = part.target
     fit = Fit(
         converged=change <= _TOLERANCE,
@@ -212,6 +217,12 @@ async def conclude(
     metrics = {} if score is None else _measure(part, test, score * slope + shift)
     note = "; ".join(f"fit: {note}" for note in public_notes)
     return _finish_part(part, fit), Progress(part.epoch, metrics, note=note)
+
+
+def _measure_change(outcome: Outcome, totals: _WeightSums) -> float:
+    """Return the measure of convergence: the weights' drift relative to their norm, or else the solver's own."""
+    norm = max(math.sqrt(totals.squared_norm.sum()), _MIN_NORM)
+    return max(outcome.change, math.sqrt(totals.squared_drift.sum()) / norm)
 
 
 def _compute_intercept(part: RegressionPart, totals: _WeightSums, slope: Array, shift: Array) -> Array:
