@@ -27,7 +27,8 @@ from hansa.monitoring.run_folder import numbered
 from hansa.plan import Plan
 from hansa.vertical import JointPrediction, VerticalRegression
 from hansa.vertical.engine.aligned_rows import count_train_rows
-from hansa.vertical.psi.ids import argsort_bytes, hash_ids
+from hansa.vertical.psi.byte_rows import argsort_bytes
+from hansa.vertical.psi.ids import hash_ids
 
 if TYPE_CHECKING:
     from hansa.deployment.identity import Credentials

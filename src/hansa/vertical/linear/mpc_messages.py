@@ -1,23 +1,14 @@
-"""The messages of :class:`~hansa.vertical.MPCRegression`, and the communication rounds of its online phase.
+"""The messages of :class:`~hansa.vertical.MPCRegression`.
 
 The *offline* phase gives the parties correlated randomness, such as Beaver triples, which does not depend on the data.
-The *online* phase uses it to train on secret shares. :class:`~hansa.vertical.linear.mpc_sgd.SharedSGD` computes the values
-of the online messages, and :class:`Exchange` sends them.
+The *online* phase uses it to train on secret shares; :mod:`hansa.vertical.linear.mpc_exchange` has the order of its messages.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-
 from hansa.core.message import Message
-from hansa.core.party import Party
 from hansa.core.protocol import Numbered
-from hansa.core.tensor import Array, Tensor
-from hansa.errors import MessageError
-from hansa.vertical.engine.receive import expect
-from hansa.vertical.linear.mpc_epoch import EpochParams
-from hansa.vertical.linear.mpc_sgd import SharedSGD
+from hansa.core.tensor import Tensor
 
 
 class OwnColumns(Message, frozen=True, omit_defaults=True):
@@ -185,100 +176,3 @@ class FinalStatistics(SharedNumbers, frozen=True):
         "together with the other shares, the change of the receiver's weights over the last quarter of the epochs and,"
         " in logistic regression, up to three moments of the hosts' summed score"
     )
-
-
-@dataclass(frozen=True)
-class Exchange:
-    """One party's all-to-all communication rounds, bound to one batch of correlated randomness.
-
-    Args:
-        deadline: the timeout for each message, in seconds.
-        deal: the dealer's id of that randomness, which every message must carry; empty without a dealer.
-    """
-
-    me: Party
-    deadline: float
-    deal: bytes = b""
-
-    async def all_to_all(
-        self, kind: type[SharedNumbers], outgoing: Mapping[str, Array], shapes: Mapping[str, tuple[int, ...]], step: int
-    ) -> dict[str, Array]:
-        """Send each other party its array, and return the arrays received.
-
-        Args:
-            kind: the message class.
-            outgoing: the array for each other party.
-            shapes: the shape expected from each other party.
-            step: the index of this round among those of the same message class.
-
-        Raises:
-            QuorumNotReached: a party timed out.
-            MessageError: an array has the wrong dtype or shape, or the sender uses different correlated randomness.
-        """
-        for other, values in outgoing.items():
-            await self.me.send(other, kind(step, self.deal, Tensor(values)))
-
-        incoming: dict[str, Array] = {}
-        while len(incoming) < len(outgoing):
-            waiting = set(outgoing) - set(incoming)
-            sender, message = await expect(self.me, kind, waiting, self.deadline, step, exact=True)
-            received = message.values
-            if received.dtype != outgoing[sender].dtype or received.shape != shapes[sender]:
-                raise MessageError(
-                    f"malformed {kind.__name__} from '{sender}': expected shape {shapes[sender]}, got {received.shape}"
-                )
-            if message.deal != self.deal:
-                raise MessageError(
-                    f"correlated randomness mismatch between '{sender}' and '{self.me.name}'; run the plan again"
-                )
-
-            incoming.setdefault(sender, received.array)
-
-        # Arrival order does not matter: modular sums are exact.
-        return incoming
-
-    async def all_gather(
-        self, kind: type[SharedNumbers], values: Array, others: Sequence[str], step: int
-    ) -> dict[str, Array]:
-        """Broadcast an array and return the others' arrays of the same shape. Raises as :meth:`all_to_all` does."""
-        return await self.all_to_all(kind, dict.fromkeys(others, values), dict.fromkeys(others, values.shape), step)
-
-    async def run_epoch(
-        self, sgd: SharedSGD, descent: EpochParams, others: Sequence[str], row_weights: Array | None
-    ) -> None:
-        """Run the steps of one epoch. At a host, ``others`` begins with the guest, and ``row_weights`` is None."""
-        # The masked features serve all batches of the epoch.
-        rows = descent.ends[-1]
-        masked_features = dict.fromkeys(others, sgd.mask_features())
-        feature_shapes = {name: (rows, descent.columns[name]) for name in others}
-        sgd.receive(await self.all_to_all(HiddenColumns, masked_features, feature_shapes, descent.epoch))
-
-        weight_shapes = dict.fromkeys(others, (descent.columns[self.me.name],))
-        for batch in range(len(descent.ends)):
-            step = descent.step(batch)
-
-            # Compute shares of the scores and, in Poisson regression, of their exponentials.
-            masked_weights = await self.all_to_all(HiddenWeights, sgd.mask_weights(batch), weight_shapes, step)
-            sgd.score(batch, masked_weights)
-            if descent.family == "poisson":
-                sgd.predict(await self.all_gather(HiddenScores, sgd.mask_scores(batch), others, step))
-
-            # Multiply the residuals by the guest's row weights, in two rounds.
-            weighted = None
-            if descent.is_weighted:
-                weighting = sgd.weighting(batch, row_weights)
-                shares = await self.all_gather(WeightedResiduals, weighting.start(), others, 2 * step)
-                shares = await self.all_gather(WeightedResiduals, weighting.mask(shares.values()), others, 2 * step + 1)
-                weighted = weighting.finish([shares[name] for name in others])
-
-            # Compute shares of the gradient step, truncate them, and apply them.
-            masked_residuals = await self.all_gather(HiddenResiduals, sgd.mask_residuals(batch, weighted), others, step)
-            masked_steps = await self.all_gather(HiddenStep, sgd.mask_step(batch, masked_residuals), others, step)
-            sgd.apply_step(batch, masked_steps)
-
-            # Soft-threshold the weights by secure comparison, in two rounds.
-            if descent.l1:
-                shrinkage = sgd.shrinkage(batch)
-                shares = await self.all_gather(ComparedWeights, shrinkage.mask(), others, step)
-                sums = await self.all_gather(ComparisonSums, shrinkage.compare(shares.values()), others, step)
-                sgd.weights = shrinkage.finish(sums.values())

@@ -28,14 +28,8 @@ from hansa.vertical.linear.mpc_epoch import (
     EpochParams,
     EpochRandomness,
 )
-from hansa.vertical.linear.mpc_messages import (
-    DealerTask,
-    DealtNumbers,
-    EncryptedNumbers,
-    Exchange,
-    ProductNumbers,
-    SharedNumbers,
-)
+from hansa.vertical.linear.mpc_exchange import Exchange
+from hansa.vertical.linear.mpc_messages import DealerTask, DealtNumbers, EncryptedNumbers, ProductNumbers, SharedNumbers
 from hansa.vertical.linear.mpc_sgd import SharedSGD
 
 SCHEME: Final = "okamoto-uchiyama"

@@ -33,8 +33,9 @@ from hansa.core.tensor import Array, Tensor
 from hansa.errors import MalformedMessage
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.psi import ecdh
+from hansa.vertical.psi.byte_rows import as_byte_strings
 from hansa.vertical.psi.ecdh import BATCH, POINT_BYTES, TAG_BYTES, split_batches
-from hansa.vertical.psi.ids import as_byte_strings, derive_permutation
+from hansa.vertical.psi.ids import derive_permutation
 from hansa.vertical.psi.messages import Blinded, BlindedX25519, Places
 
 X25519_THRESHOLD: Final = 1000

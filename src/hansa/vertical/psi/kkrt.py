@@ -32,7 +32,8 @@ from hansa.core.party import Party
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MalformedMessage, MissingExtra
 from hansa.vertical.engine.receive import expect
-from hansa.vertical.psi.ids import argsort_bytes, derive_permutation, match_rows
+from hansa.vertical.psi.byte_rows import argsort_bytes, match_rows
+from hansa.vertical.psi.ids import derive_permutation
 
 _MAX_IDS: Final = 1 << 30
 """The bound on the guest's set size; more ids would need wider bin indices."""

@@ -35,6 +35,7 @@ from hansa.vertical.engine import checkpoint
 from hansa.vertical.engine.aligned_rows import Alignment, fingerprint_ids
 from hansa.vertical.engine.checkpoint import resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.receive import expect, needed
+from hansa.vertical.psi.byte_rows import argsort_bytes
 from hansa.vertical.psi.ecdh_ring import (
     Ring,
     RingParty,
@@ -44,7 +45,7 @@ from hansa.vertical.psi.ecdh_ring import (
     validate_positions,
 )
 from hansa.vertical.psi.id_damage import warn_if_zeros_unmatched
-from hansa.vertical.psi.ids import argsort_bytes, check_key, deduplicate, hash_ids
+from hansa.vertical.psi.ids import check_key, deduplicate, hash_ids
 from hansa.vertical.psi.kkrt import Asked, Choices, Offer, Values, run_kkrt_receiver, run_kkrt_sender
 from hansa.vertical.psi.messages import Blinded, BlindedX25519, Common, ListSize, Places
 from hansa.vertical.psi.unbalanced import AskedIds, IdKey, IdLists, answer_lookup, look_up

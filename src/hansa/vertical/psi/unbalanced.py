@@ -47,8 +47,9 @@ from hansa.vertical.engine.aligned_rows import fingerprint_ids
 from hansa.vertical.engine.checkpoint import Resumable, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.psi import ecdh
+from hansa.vertical.psi.byte_rows import argsort_bytes, as_byte_strings, match_rows
 from hansa.vertical.psi.ecdh import POINT_BYTES, TAG_BYTES, split_batches
-from hansa.vertical.psi.ids import argsort_bytes, as_byte_strings, check_key, deduplicate, hash_ids, match_rows
+from hansa.vertical.psi.ids import check_key, deduplicate, hash_ids
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The guest learns the size of each host's set and, in each later run, which of its own ids"
