@@ -53,19 +53,30 @@ def _plan_matches(digest: str, stored_plan: str, plan: plans.Plan) -> bool:
     full_table = former_table(plans.plain(plan, defaults=True))
     candidates = [plans.plain(plan), minimal_table]
 
-    # The stored text has the order of settings and the spelling of numbers (30 or 30.0) that were digested. It is a
-    # candidate only if it means this plan: it has all of the plan's explicit settings, and otherwise only defaults.
+    # The stored text has the order of settings and the spelling of numbers (30 or 30.0) that were digested.
     with contextlib.suppress(ConfigError, KeyError, AttributeError):
         stored_table = tables_of(stored_plan)
-        stored_settings = without_stopping(former_table(stored_table))
-        if _names_estimator_instance(stored_table, minimal_table):
-            stored_settings["learner"] = {**stored_table["learner"], **_get_estimator_settings(minimal_table)}
-
-        has_explicit_settings = _is_subset(without_stopping(minimal_table), stored_settings)
-        if has_explicit_settings and _is_subset(stored_settings, without_stopping(full_table)):
+        if _means_same_plan(stored_table, minimal_table, full_table):
             candidates.append(stored_table)
 
     return any(digest in _compute_former_digests(table) for table in candidates)
+
+
+def _means_same_plan(
+    stored_table: Mapping[str, Any], minimal_table: Mapping[str, Any], full_table: Mapping[str, Any]
+) -> bool:
+    """Return whether a stored plan has all explicit settings of a plan, and otherwise only its defaults.
+
+    Args:
+        stored_table: the plan as an earlier release wrote it.
+        minimal_table, full_table: the plan that resumes, without and with its defaults.
+    """
+    stored_settings = without_stopping(former_table(stored_table))
+    if _names_estimator_instance(stored_table, minimal_table):
+        stored_settings["learner"] = {**stored_table["learner"], **_get_estimator_settings(minimal_table)}
+
+    has_explicit_settings = _is_subset(without_stopping(minimal_table), stored_settings)
+    return has_explicit_settings and _is_subset(stored_settings, without_stopping(full_table))
 
 
 def _compute_former_digests(table: Mapping[str, Any]) -> tuple[str, str]:
@@ -119,22 +130,18 @@ def _describes_all(node: ast.expr, values: list[object]) -> bool:
     """Compare ``a/b/c``, which parses as divisions, with the values."""
     if len(values) == 1:
         return _describes(node, values[0])
-    return isinstance(node, ast.BinOp) and _describes(node.right, values[-1]) and _describes_all(node.left, values[:-1])
+    if not isinstance(node, ast.BinOp):
+        return False
+
+    # Division associates to the left, so the right operand is the last value.
+    return _describes(node.right, values[-1]) and _describes_all(node.left, values[:-1])
 
 
 def _describes(node: ast.expr, value: Any) -> bool:
     """Return whether a parsed ``repr`` equals a value; fields that it lacks must have their defaults."""
     match node:
         case ast.Call(func=ast.Name(id=name), args=[], keywords=keywords) if dataclasses.is_dataclass(value):
-            stored_fields = {str(keyword.arg): keyword.value for keyword in keywords}
-            repr_fields = {field.name for field in dataclasses.fields(value) if field.repr}
-            if name != get_former_class_name(type(value)):
-                return False
-
-            non_default_fields = repr_fields & schema.write(value).keys()
-            if not non_default_fields <= stored_fields.keys() <= repr_fields:
-                return False
-            return all(_describes(item, getattr(value, key)) for key, item in stored_fields.items())
+            return _describes_dataclass(name, keywords, value)
         case ast.Call(func=ast.Attribute(value=ast.Name(id="np")), args=[number]):  # np.float64(0.5)
             return _describes(number, value)
         case ast.Tuple(elts=items) | ast.List(elts=items) if isinstance(value, tuple | list):
@@ -146,3 +153,16 @@ def _describes(node: ast.expr, value: Any) -> bool:
             return bool(value == math.inf)
 
     return bool(ast.literal_eval(node) == value)
+
+
+def _describes_dataclass(class_name: str, keywords: list[ast.keyword], value: Any) -> bool:
+    """Return whether the parsed ``repr`` of a dataclass, ``class_name(keywords)``, equals a dataclass instance."""
+    stored_fields = {str(keyword.arg): keyword.value for keyword in keywords}
+    repr_fields = {field.name for field in dataclasses.fields(value) if field.repr}
+    if class_name != get_former_class_name(type(value)):
+        return False
+
+    non_default_fields = repr_fields & schema.write(value).keys()
+    if not non_default_fields <= stored_fields.keys() <= repr_fields:
+        return False
+    return all(_describes(item, getattr(value, key)) for key, item in stored_fields.items())

@@ -88,18 +88,24 @@ def order_for(learner: Learner, params: Params) -> Params:
     """Return parameters from :func:`assemble` in the order of the learner that trained them."""
     tensors = params.tensors()
     if type(learner).__module__.startswith("hansa.learners.torch") and isinstance(learner, SupportsNativeModel):
-        # A torch learner needs the true input shape for init, but its module has the order.
-        module = with_standard_names(learner).to_native(params)
-        trained = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
-        frozen = [name for name, parameter in module.named_parameters() if not parameter.requires_grad]
-        buffers = frozen + [name for name, _ in module.named_buffers() if name in tensors]
-        if {*trained, *buffers} == set(tensors):
-            return _arrange(tensors, trained + buffers, buffers)
-        return params
+        return _order_as_torch_module(with_standard_names(learner).to_native(params), params, tensors)
 
     for _, layout in _probe_layouts(learner, params):
         if set(layout.names) == set(tensors):
             return _arrange(tensors, list(layout.names), list(layout.buffers))
+    return params
+
+
+def _order_as_torch_module(module: Any, params: Params, tensors: Mapping[str, Array]) -> Params:
+    """Return the parameters in the order of a PyTorch module, or unchanged if its tensors have other names.
+
+    :func:`_probe_layouts` cannot serve here, because a PyTorch learner needs the true input shape for ``init``.
+    """
+    trained = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
+    frozen = [name for name, parameter in module.named_parameters() if not parameter.requires_grad]
+    buffers = frozen + [name for name, _ in module.named_buffers() if name in tensors]
+    if {*trained, *buffers} == set(tensors):
+        return _arrange(tensors, trained + buffers, buffers)
     return params
 
 

@@ -19,7 +19,7 @@ Proceedings of the VLDB Endowment 12(12), 2019.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
@@ -130,12 +130,7 @@ class QuantileSketch(Query):
         buckets = [sketch._to_buckets(values[mask]) for values, mask in zip(rows.T, present, strict=True)]
 
         if "found" in state:
-            below = []
-            above = []
-            for indices, quantile_buckets in zip(buckets, state["found"], strict=True):
-                below.append((indices[:, None] <= quantile_buckets).sum(axis=0))
-                above.append((indices[:, None] >= quantile_buckets).sum(axis=0))
-            return {"below": np.array(below), "above": np.array(above), **flag_dates(table, self.columns)}
+            return {**_count_sides(buckets, state["found"]), **flag_dates(table, self.columns)}
 
         counts = [
             np.bincount(indices, weights=weights[mask], minlength=sketch._n_buckets)
@@ -159,23 +154,31 @@ class QuantileSketch(Query):
         weight = counts.sum(axis=1)
         require_rows(total.get("weighted", weight).max())
 
-        # Each quantile lies in the first bucket at which the cumulative count reaches its rank.
-        ranks = weight[:, None] * self.q * (1 - 1e-12)
-        cumulative = counts.cumsum(axis=1)
-        found = (cumulative[:, None] >= ranks[..., None]).argmax(axis=2)
-
-        # The range binds if a quantile is in an outermost bucket, or in a zero bucket that holds nonzero values.
-        distance_from_zero = np.abs(found - sketch._buckets_per_side)
+        found = self._find_quantile_buckets(counts, weight)
         has_tiny = total.get("tiny", np.zeros(len(weight))) > 0.5
-        too_large = distance_from_zero == sketch._buckets_per_side
-        too_small = (distance_from_zero == 0) & has_tiny[:, None]
-        binds = (too_large | too_small).any(axis=1) & (weight > 0)
+        binds = sketch._is_out_of_range(found, has_tiny).any(axis=1) & (weight > 0)
 
         is_default = (self.min_value, self.max_value) == (QuantileSketch.min_value, QuantileSketch.max_value)
-        may_widen = is_default and not state and NOISY not in total
+        is_first_round = not state
+        may_widen = is_default and is_first_round and NOISY not in total
         if may_widen and binds.any():
             return {"widened": np.array(True)}
         return {**state, "found": found, "binds": binds, "empty": weight <= 0}
+
+    def _find_quantile_buckets(self, counts: Array, weight: Array) -> Array:
+        """Return the first bucket at which the cumulative count reaches each quantile's rank, shape (columns, levels)."""
+        ranks = weight[:, None] * self.q * (1 - 1e-12)  # The factor absorbs a rounding error in the product.
+        cumulative = counts.cumsum(axis=1)
+        found: Array = (cumulative[:, None] >= ranks[..., None]).argmax(axis=2)
+        return found
+
+    def _is_out_of_range(self, found: Array, has_tiny: Array) -> Array:
+        """Return whether each quantile is in an outermost bucket, or in a zero bucket that holds nonzero values."""
+        distance_from_zero = np.abs(found - self._buckets_per_side)
+        too_large = distance_from_zero == self._buckets_per_side
+        too_small = (distance_from_zero == 0) & has_tiny[:, None]
+        is_out_of_range: Array = too_large | too_small
+        return is_out_of_range
 
     def _get_sketch(self, state: State) -> QuantileSketch:
         """Return the settings of the current round, whose range may have been widened."""
@@ -238,3 +241,13 @@ class QuantileSketch(Query):
         offsets = buckets - self._buckets_per_side
         middle = self.min_value * self._gamma ** (np.abs(offsets) - 1.0) * 2 / (1 + self._gamma)
         return np.sign(offsets) * middle
+
+
+def _count_sides(buckets: Sequence[Array], found: Array) -> Sums:
+    """Count each column's values up to and from each quantile's bucket; that bucket counts on both sides."""
+    below = []
+    above = []
+    for indices, quantile_buckets in zip(buckets, found, strict=True):
+        below.append((indices[:, None] <= quantile_buckets).sum(axis=0))
+        above.append((indices[:, None] >= quantile_buckets).sum(axis=0))
+    return {"below": np.array(below), "above": np.array(above)}

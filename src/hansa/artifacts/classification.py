@@ -179,12 +179,7 @@ def _build_curve(label: int, negatives: Array, positives: Array, binned: bool = 
     # A positive and a negative in one bin count as half a correct pair, but are really ordered one way or the other.
     error = float(np.diff(fpr) @ np.diff(tpr)) / 2 if binned else 0.0
 
-    # Along the curve, fpr + tpr rises from 0 to 2. Divide that into _MAX_POINTS / 2 steps, and keep the first point of
-    # each step and the one before it, so that the corners stay.
-    steps = np.floor((fpr + tpr) * _MAX_POINTS / 4)
-    _, firsts = np.unique(steps, return_index=True)
-    kept = np.unique(np.concatenate([firsts, firsts[1:] - 1, [len(fpr) - 1]]))
-
+    kept = _thin_out(fpr, tpr)
     return Curve(
         label=label,
         fpr=fpr[kept].round(5).tolist(),
@@ -192,6 +187,16 @@ def _build_curve(label: int, negatives: Array, positives: Array, binned: bool = 
         auc=float(np.trapezoid(tpr, fpr)),
         error=error,
     )
+
+
+def _thin_out(fpr: Array, tpr: Array) -> Array:
+    """Return the indices of about ``_MAX_POINTS`` points at most, which keep the shape of a ROC curve."""
+    # Along the curve, fpr + tpr rises from 0 to 2. Divide that into _MAX_POINTS / 2 steps, and keep the first point of
+    # each step and the one before it, so that the corners stay.
+    steps = np.floor((fpr + tpr) * _MAX_POINTS / 4)
+    _, firsts = np.unique(steps, return_index=True)
+    last = len(fpr) - 1
+    return np.unique(np.concatenate([firsts, firsts[1:] - 1, [last]]))
 
 
 def select_results(metrics: Mapping[str, float], *results: Classification | None) -> dict[str, Any]:

@@ -156,9 +156,10 @@ class RunEnd:
     answer: Mapping[str, str] = field(default_factory=dict, kw_only=True)
 
 
-_UPDATES: Final = ("Contribution", "Coded", "ContributionWithExtras", "Masked", "MaskedShare", "Encrypted")
-_TASKS: Final = ("TrainTask", "ChangeTask")
-"""The message types that carry the global model or its delta; those in ``_UPDATES`` carry one party's update."""
+_UPDATE_MESSAGES: Final = ("Contribution", "Coded", "ContributionWithExtras", "Masked", "MaskedShare", "Encrypted")
+"""The message types that carry one party's update."""
+_MODEL_MESSAGES: Final = ("TrainTask", "ChangeTask")
+"""The message types that carry the global model or its delta."""
 
 
 def mean_message_sizes(traffic: Mapping[str, tuple[int, int]]) -> tuple[float, float] | None:
@@ -179,8 +180,8 @@ def mean_message_sizes(traffic: Mapping[str, tuple[int, int]]) -> tuple[float, f
         total_bytes = sum(nbytes for _, nbytes in counts)
         return total_bytes / max(1, total_messages)
 
-    update = mean(_UPDATES)
-    model = mean(_TASKS)
+    update = mean(_UPDATE_MESSAGES)
+    model = mean(_MODEL_MESSAGES)
     return (update, model) if update and model else None
 
 

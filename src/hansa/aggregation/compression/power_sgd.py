@@ -83,26 +83,14 @@ class PowerSGD(Codec[V, Encoded[V]]):
         clipped = clip_to_bound(vector, value)
 
         matrices, rest = _find_matrices(context.occasion.params.layout, vector.size, self.rank)
-        column_counts = [matrix.columns for matrix in matrices]
         if "q" in state:
             previous_q = state["q"].array
         else:
             rng = context.draws.public.generator()
-            previous_q = rng.standard_normal(self.rank * sum(column_counts)).astype(vector.dtype)
+            q_size = self.rank * sum(matrix.columns for matrix in matrices)
+            previous_q = rng.standard_normal(q_size).astype(vector.dtype)
 
-        # The empty first entries make the concatenation work for a model without matrices.
-        p_factors = [vector[:0]]
-        q_factors = [vector[:0]]
-        for matrix, q_start in zip(matrices, _split_factors(previous_q, column_counts, self.rank), strict=True):
-            values = clipped[matrix.span].reshape(matrix.rows, matrix.columns)
-            orthonormal, _ = np.linalg.qr(values @ q_start)
-            left = cast_to_model_dtype(orthonormal, context).array
-            right = cast_to_model_dtype(values.T @ left, context).array
-            p_factors.append(left.ravel())
-            q_factors.append(right.ravel())
-
-        p = np.concatenate(p_factors)
-        q = np.concatenate(q_factors)
+        p, q = self._factorize(clipped, matrices, previous_q, context)
         parts = {
             "p": cast_to_model_dtype(p, context),
             "q": cast_to_model_dtype(q, context),
@@ -125,6 +113,25 @@ class PowerSGD(Codec[V, Encoded[V]]):
         plain = read_part(parts, "rest", dtype, int(rest.sum()))
 
         return finish_decoding(self._reconstruct(p, q, plain, matrices, rest), parts, expected)
+
+    def _factorize(
+        self, vector: Array, matrices: Sequence[_Matrix], previous_q: Array, context: StageContext
+    ) -> tuple[Array, Array]:
+        """Take one step of power iteration for each matrix; return all P and all Q, flattened and concatenated."""
+        q_starts = _split_factors(previous_q, [matrix.columns for matrix in matrices], self.rank)
+
+        # The empty first entries make the concatenation work for a model without matrices.
+        p_factors = [vector[:0]]
+        q_factors = [vector[:0]]
+        for matrix, q_start in zip(matrices, q_starts, strict=True):
+            values = vector[matrix.span].reshape(matrix.rows, matrix.columns)
+            orthonormal, _ = np.linalg.qr(values @ q_start)
+            left = cast_to_model_dtype(orthonormal, context).array
+            right = cast_to_model_dtype(values.T @ left, context).array
+            p_factors.append(left.ravel())
+            q_factors.append(right.ravel())
+
+        return np.concatenate(p_factors), np.concatenate(q_factors)
 
     def _reconstruct(self, p: Array, q: Array, plain: Array, matrices: Sequence[_Matrix], rest: Array) -> Array:
         """Return the flat vector made of each matrix's P Q^T and the uncompressed coordinates."""

@@ -15,7 +15,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, final
+from typing import Any, Final, final
 
 import numpy as np
 
@@ -31,6 +31,9 @@ from hansa.core.protocol import NOTHING, Aggregation, CollectRequest, RoundConte
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean, Noised, Update
 from hansa.errors import ConfigError, DataError
+
+_DEFAULT_WORD_BITS: Final = 32
+"""The word size that is assumed for a secure aggregation that does not derive from ``SecureSumBase``."""
 
 
 def is_noisy(aggregation: Aggregation[Any, Any]) -> bool:
@@ -164,7 +167,7 @@ class ExactSum:
         from hansa.aggregation.secure.secure_sum_base import SecureSumBase  # it imports cryptography
 
         secure_sums = [stage for stage in stages(self.aggregation) if isinstance(stage, SecureSumBase)]
-        bits = secure_sums[0].bits if secure_sums else 32
+        bits = secure_sums[0].bits if secure_sums else _DEFAULT_WORD_BITS
         return LimbEncoding(self.size, self.parties, bits, self.largest, precision=self.precision)
 
     @cached_property

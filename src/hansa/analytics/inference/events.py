@@ -192,7 +192,8 @@ def _to_tuple(value: tuple[Label, ...] | Label) -> tuple[Label, ...]:
 def _infer_events(table: Table, name: str) -> Sequence[str]:
     """Return the categories that are the event by the source's own class order, or by their meaning."""
     classes = table.get_classes(name)
-    if len(classes) == 2 and classes[0] > classes[1]:  # not the alphabet's order, so the source has coded them 0 and 1
+    # Two classes out of alphabetical order were coded as 0 and 1 by the source itself, so the second is the event.
+    if len(classes) == 2 and classes[0] > classes[1]:
         return classes[1:]
 
     categories = classes or table.read_column(name).categories

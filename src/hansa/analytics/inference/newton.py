@@ -138,7 +138,8 @@ def _invert(information: Array) -> Array | None:
 def _compute_divisors(information: Array) -> Array:
     """Return the divisors that scale a matrix to unit diagonal. A diagonal entry that is rounding noise stays small."""
     diagonal = np.diag(information)
-    root = np.sqrt(np.where(diagonal > 1e-12, diagonal, 1e6))
+    is_significant = diagonal > 1e-12
+    root = np.sqrt(np.where(is_significant, diagonal, 1e6))  # The large divisor shrinks rounding noise further.
     return np.outer(root, root)
 
 
@@ -167,7 +168,7 @@ def _name_largest(direction: Array, names: Sequence[str], fraction: float = 1.0)
 def build_separation_error(direction: Array, names: Sequence[str]) -> RunError:
     """Build the error for a likelihood that rises without end along ``direction``."""
     return RunError(
-        f"perfect separation (complete or quasi-complete) by {_name_largest(direction, names, 0.1)}: "
+        f"perfect separation (complete or quasi-complete) by {_name_largest(direction, names, fraction=0.1)}: "
         "the maximum likelihood estimate is infinite, or too large to determine",
         remedy="remove the column or level, or set ridge",
     )

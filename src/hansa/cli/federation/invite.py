@@ -62,15 +62,21 @@ def invite(
         if not json:
             show(line)
 
-    valid = f"valid until {date(records[0]['expires'])} UTC"
+    validity = f"valid until {date(records[0]['expires'])} UTC"
     if json:
         emit(records if len(records) > 1 else records[0])
-    elif len(records) > 1:
-        hint(f"single-use tokens, {valid}; a node runs: hansa node --join FILE, and a user: hansa join FILE")
     else:
-        ((name, member_kind),) = members.items()
-        next_step = f"hansa join {files[name].name}" if files else "hansa join - (then paste the token)"
-        hint(f"single-use token for {member_kind} '{name}', {valid}; the invitee runs: {next_step}")
+        hint(_explain_next_step(members, files, validity))
+
+
+def _explain_next_step(members: dict[str, str], files: dict[str, Path], validity: str) -> str:
+    """Return how the invitees join, given each one's kind and token file by name."""
+    if len(members) > 1:
+        return f"single-use tokens, {validity}; a node runs: hansa node --join FILE, and a user: hansa join FILE"
+
+    ((name, kind),) = members.items()
+    next_step = f"hansa join {files[name].name}" if files else "hansa join - (then paste the token)"
+    return f"single-use token for {kind} '{name}', {validity}; the invitee runs: {next_step}"
 
 
 def _parse_members(names: list[str], default_kind: str) -> dict[str, str]:

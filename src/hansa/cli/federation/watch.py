@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from hansa.deployment.wire.api import Event, RunView
 
 _LOGGED_METRICS = 3
+_MAX_TEXT_LENGTH = 4000
+_INTERRUPTED = 130
+"""The exit code by which a shell reports Ctrl-C."""
 Trackers = Annotated[
     list[str] | None,
     typer.Option("--tracker", metavar="NAME", help="Also log the rounds to tensorboard, mlflow or wandb. Repeatable."),
@@ -63,7 +66,7 @@ def follow(
         view, _ = watch_until_end(credentials, view, json, trackers=trackers)
     except KeyboardInterrupt:
         hint(f"the run continues; watch it: hansa watch {view.run[:6]}{same_home(home)}, or stop it: hansa stop")
-        raise typer.Exit(130) from None
+        raise typer.Exit(_INTERRUPTED) from None
     except Unreachable:
         hint(f"this does not end the run; once the hub is back: hansa watch {view.run[:6]}{same_home(home)}")
         raise
@@ -76,7 +79,7 @@ def follow(
     elif view.status == "completed" and not json:
         show_next_steps(credentials, view.run, home)
     elif view.remedy and not json:
-        hint(f"hint: {printable(view.remedy, 4000)}")
+        hint(f"hint: {printable(view.remedy, _MAX_TEXT_LENGTH)}")
 
     raise typer.Exit(0 if view.status == "completed" else 1)
 
@@ -159,4 +162,5 @@ def _format_round(event: Event, progress: Progress) -> str:
     metrics = [
         f"{printable(name)} {value:.4f}" for name, value in progress.metrics.items() if not name.startswith("epsilon")
     ]
-    return f"round {event.round}  {'  '.join(metrics[:_LOGGED_METRICS])}  {printable(event.text, 4000)}"
+    shown_metrics = "  ".join(metrics[:_LOGGED_METRICS])
+    return f"round {event.round}  {shown_metrics}  {printable(event.text, _MAX_TEXT_LENGTH)}"
