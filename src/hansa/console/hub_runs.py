@@ -44,7 +44,7 @@ class HubRuns:
 
     def __init__(self, credentials: Callable[[], Credentials], *, models: bool = True) -> None:
         self._credentials = credentials
-        self._models = models
+        self._may_download_models = models
         self._rows = HubRows(credentials)
 
     @property
@@ -94,7 +94,7 @@ class HubRuns:
         Raises:
             HansaError: the hub refuses, has no such file, or cannot be reached.
         """
-        if not self._models:
+        if not self._may_download_models:
             raise NotAuthorized("only the node's owner may download models")
         with tempfile.TemporaryDirectory() as tmp_dir:
             files = {path.name: path for path in fetching.fetch(self._credentials(), name, Path(tmp_dir, "run"))}

@@ -110,22 +110,27 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
         Gaussian noise with multiplier 1.1, on 10 of 100 parties drawn without replacement, 50 times
         """
         separation = self.separation(population)
-        is_sampled = self.cohort is not None and self.cohort < population
         if isinstance(release, Correlated):
             # Correlated noise (DP-FTRL) accounts for the separation in its own sensitivity, so every round is composed.
             release = replace(release, separation=separation)
             separation = 1
-        elif is_sampled and not isinstance(release, _CLIENT_SIDE_NOISE):
-            assert self.cohort is not None
-            if self.sampling == "poisson":
-                release = PoissonSampled(release, self.cohort / population)
-            elif self.sampling == "uniform":
-                release = SampledWithoutReplacement(release, self.cohort, population)
+        elif not isinstance(release, _CLIENT_SIDE_NOISE):
+            release = self._amplify(release, population)
 
         if self.rounds is None:
             return release
         max_participations = math.ceil(self.rounds / separation)
         return SelfComposed(release, max_participations)
+
+    def _amplify(self, release: Event, population: int) -> Event:
+        """Wrap a round's event in the client sampling, if that is random and leaves some parties out."""
+        if self.cohort is None or self.cohort >= population:
+            return release
+        if self.sampling == "poisson":
+            return PoissonSampled(release, self.cohort / population)
+        if self.sampling == "uniform":
+            return SampledWithoutReplacement(release, self.cohort, population)
+        return release
 
     def separation(self, population: int) -> int:
         """Return the minimum separation, in rounds, between a party's participations; 1 allows every round.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -20,6 +20,8 @@ from hansa.search import Trial
 from hansa.search import tune as search
 
 _TOP_TRIALS = 5
+_INTERRUPTED = 130
+"""The exit status of a command that Ctrl-C ended."""
 
 
 def tune(
@@ -60,11 +62,8 @@ def tune(
     try:
         result = search(file, folder, overrides, None if json else print_trial)
     except KeyboardInterrupt:
-        resume_command = ["hansa", "tune", str(file), "--out", str(folder)]
-        for name, value in overrides.items():
-            resume_command += [f"--{name}", str(value)]
-        hint(f"resume with: {join_command(resume_command)}")
-        raise typer.Exit(130) from None
+        hint(f"resume with: {_format_resume_command(file, folder, overrides)}")
+        raise typer.Exit(_INTERRUPTED) from None
 
     if json:
         emit(
@@ -93,6 +92,14 @@ def tune(
         f"best plan: {folder / 'best.toml'}\nplot of all trials: {folder / 'search.svg'}\n"
         f"browse the trials: hansa console {folder}"
     )
+
+
+def _format_resume_command(file: Path, folder: Path, overrides: Mapping[str, Any]) -> str:
+    """Return the command line that continues an interrupted search with the same options."""
+    command = ["hansa", "tune", str(file), "--out", str(folder)]
+    for name, value in overrides.items():
+        command += [f"--{name}", str(value)]
+    return join_command(command)
 
 
 def _format_top_trials(trials: Sequence[Trial], best: Trial) -> str:

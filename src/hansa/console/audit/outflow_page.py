@@ -73,8 +73,7 @@ def _show_outflow(context: Context) -> str | Response:
 
 def _render_totals(n_runs: int, machines: Sequence[str], transfers: Sequence[Transfer]) -> str:
     """Render the figures at the top of the page, which cover the matching runs of all pages."""
-    n_messages = sum(transfer.messages for transfer in transfers)
-    n_bytes = sum(transfer.bytes for transfer in transfers)
+    n_messages, n_bytes = _add_up(transfers)
     totals = [
         ("runs", f"{n_runs:,}", ""),
         ("receivers", f"{len(machines):,}", printable(", ".join(machines), 80)),
@@ -82,6 +81,11 @@ def _render_totals(n_runs: int, machines: Sequence[str], transfers: Sequence[Tra
         ("size", size(n_bytes), ""),
     ]
     return figures(totals)
+
+
+def _add_up(transfers: Sequence[Transfer]) -> tuple[int, int]:
+    """Return the total number of messages and of bytes."""
+    return sum(transfer.messages for transfer in transfers), sum(transfer.bytes for transfer in transfers)
 
 
 def _render_page_links(n_runs: int, page: int, log_filter: Filter) -> str:
@@ -117,6 +121,15 @@ def _render_run(run: str, label: RunLabel, transfers: Sequence[Transfer], log_fi
             ]
         )
 
+    return pages.panel(
+        printable(label.name or run),
+        paragraph(_describe_run(run, label, transfers), "faint"),
+        pages.table(("receiver", "kind", "what the receiver learns", "messages", "size"), rows, "transfers"),
+    )
+
+
+def _describe_run(run: str, label: RunLabel, transfers: Sequence[Transfer]) -> str:
+    """Return the line under a run's name: its time, submitter, dataset, ID and totals."""
     date_and_minute = label.time[:16].replace("T", " ")
     facts = [f"{date_and_minute} UTC"]
     if label.submitter:
@@ -124,15 +137,9 @@ def _render_run(run: str, label: RunLabel, transfers: Sequence[Transfer], log_fi
     if label.data:
         facts.append(f"dataset {label.data}")
 
-    n_messages = sum(transfer.messages for transfer in transfers)
-    n_bytes = sum(transfer.bytes for transfer in transfers)
+    n_messages, n_bytes = _add_up(transfers)
     facts += [f"run {run}", f"{count(n_messages, 'message')}, {size(n_bytes)}"]
-
-    return pages.panel(
-        printable(label.name or run),
-        paragraph(" · ".join(facts), "faint"),
-        pages.table(("receiver", "kind", "what the receiver learns", "messages", "size"), rows, "transfers"),
-    )
+    return " · ".join(facts)
 
 
 ROUTES: Final = (Route("/sent", _show_outflow),)

@@ -26,9 +26,7 @@ from hansa.core.initial_model import (
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.message import Message, wire_size
 from hansa.core.params import Params
-from hansa.core.party.interface import (
-    Party,
-)
+from hansa.core.party.interface import Party
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
 

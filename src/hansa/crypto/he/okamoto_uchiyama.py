@@ -154,19 +154,19 @@ class OkamotoUchiyamaSecretKey(SecretKey):
 
     def zeros(self, count: int, coins: bytes) -> Array:
         """Return fresh encryptions of 0: each is h^r modulo p^2, and a random square modulo q."""
-        digit = _WINDOW_BITS[self._level]
+        window_bits = _WINDOW_BITS[self._level]
         if count >= _BULK_ROWS:
             # Other windows give other exponents, and two ciphertexts that agree only modulo q would reveal q.
-            digit = _BULK_WINDOW_BITS
+            window_bits = _BULK_WINDOW_BITS
             coins = subkey(coins, "bulk")
 
-        exponents = sample_digits(subkey(coins, "p"), count, EXPONENT_BITS[self._level], digit)
+        exponents = sample_digits(subkey(coins, "p"), count, EXPONENT_BITS[self._level], window_bits)
         roots = sample_wide(subkey(coins, "q"), count, self._q)
 
         windows = exponents.shape[1]
-        if digit not in self._tables:
-            self._tables[digit] = PrimeSquareTable(self.public.h, self._p, digit, windows)
-        table = self._tables[digit]
+        if window_bits not in self._tables:
+            self._tables[window_bits] = PrimeSquareTable(self.public.h, self._p, window_bits, windows)
+        table = self._tables[window_bits]
 
         q = self._q
         p_squared = self._p_squared
@@ -237,8 +237,8 @@ def okamoto_uchiyama_public_key(numbers: tuple[bytes, ...], level: Level) -> Oka
         MessageError: it is not a valid key for this security level.
     """
     n, g, h = from_bytes(numbers, 3)
-    right_length = MODULUS_BITS[level] - 1 <= n.bit_length() <= MODULUS_BITS[level]
-    if not right_length or n % 2 == 0 or not all(1 < base < n and is_coprime(base, n) for base in (g, h)):
+    is_modulus_valid = MODULUS_BITS[level] - 1 <= n.bit_length() <= MODULUS_BITS[level] and n % 2 == 1
+    if not is_modulus_valid or not all(1 < base < n and is_coprime(base, n) for base in (g, h)):
         raise MessageError(f"invalid Okamoto-Uchiyama public key for security level '{level}'")
     return OkamotoUchiyamaPublicKey(n, g, h, level)
 

@@ -117,11 +117,11 @@ class PaillierPublicKey(FixedBasePublicKey):
         self.mask = self.base
         self.order_bits = self.n.bit_length()
         self._exponent_bits = EXPONENT_BITS[level]
-        self.digit = _WINDOW_BITS[level]
+        self._window_bits = _WINDOW_BITS[level]
 
     @cached_property
     def _powers(self) -> FixedBaseTable:
-        return FixedBaseTable(self.base, self.modulus, self.digit)
+        return FixedBaseTable(self.base, self.modulus, self._window_bits)
 
     def encrypt(self, numbers: Sequence[int], coins: bytes) -> Array:
         check_plaintexts(numbers, self.plaintext_bits)
@@ -237,9 +237,9 @@ class PaillierSecretKey(_CRTSecretKey):
         h_s = power(-base * base % n, n, n * n)
         self.public: PaillierPublicKey = PaillierPublicKey(n, h_s, level)
 
-        digit = self.public.digit
-        windows = math.ceil(EXPONENT_BITS[level] / digit)
-        self._tables = [PrimeSquareTable(h_s, crt.prime, digit, windows) for crt in self._components]
+        window_bits = _WINDOW_BITS[level]
+        windows = math.ceil(EXPONENT_BITS[level] / window_bits)
+        self._tables = [PrimeSquareTable(h_s, crt.prime, window_bits, windows) for crt in self._components]
 
     def zeros(self, count: int, coins: bytes) -> Array:
         """Return fresh encryptions of 0."""
@@ -299,7 +299,7 @@ def textbook_public_key(numbers: tuple[bytes, ...], level: Level) -> TextbookPub
         MessageError: it is not a valid key for this security level.
     """
     (n,) = from_bytes(numbers, 1)
-    if n.bit_length() != MODULUS_BITS[level] or n % 2 == 0:
+    if not _is_valid_modulus(n, level):
         raise MessageError(f"invalid Paillier public key for security level '{level}'")
     return TextbookPublicKey(n)
 
@@ -312,6 +312,11 @@ def paillier_public_key(numbers: tuple[bytes, ...], level: Level) -> PaillierPub
         MessageError: it is not a valid key for this security level.
     """
     n, base = from_bytes(numbers, 2)
-    if n.bit_length() != MODULUS_BITS[level] or n % 2 == 0 or not 1 < base < n * n or not is_coprime(base, n):
+    if not (_is_valid_modulus(n, level) and 1 < base < n * n and is_coprime(base, n)):
         raise MessageError(f"invalid Paillier public key for security level '{level}'")
     return PaillierPublicKey(n, base, level)
+
+
+def _is_valid_modulus(n: int, level: Level) -> bool:
+    """Return whether ``n`` is odd and has the level's length. Without its factors, little more can be checked."""
+    return n.bit_length() == MODULUS_BITS[level] and n % 2 == 1

@@ -20,7 +20,10 @@ CHUNK: Final = 1 << 16
 """The plaintext bytes per chunk; the last chunk may be shorter."""
 _MAGIC: Final = b"age-encryption.org/"
 """The start of an age file. It is as long as the first line of the former format, so one read tells them apart."""
+_HEADER_END: Final = b"\n--- "
+"""The start of the last line of an age header, which holds its MAC."""
 _MAX_HEADER_BYTES: Final = 1 << 18
+_MAX_RECIPIENTS: Final = 255
 _BECH32_ALPHABET: Final = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
 _BECH32_GENERATOR: Final = (0x3B6A57B2, 0x26508E6D, 0x1EA119FA, 0x3D4233DD, 0x2A1462B3)
 _BECH32_CHECKSUM_GROUPS: Final = 6
@@ -51,8 +54,8 @@ def encrypt(plain: BinaryIO, encrypted: BinaryIO, recipients: Sequence[bytes | s
         ConfigError: there are no recipients, or more than 255.
         SealError: a public key is invalid.
     """
-    if not 1 <= len(recipients) <= 255:
-        raise ConfigError(f"a file is encrypted for 1 to 255 recipients, not {len(recipients)}")
+    if not 1 <= len(recipients) <= _MAX_RECIPIENTS:
+        raise ConfigError(f"a file is encrypted for 1 to {_MAX_RECIPIENTS} recipients, not {len(recipients)}")
 
     pyrage = _import_pyrage()
     age_recipients = [_parse_recipient(pyrage, key) for key in recipients]
@@ -82,7 +85,7 @@ def decrypt(encrypted: BinaryIO, plain: BinaryIO, secret: bytes) -> None:
         raise SealError("not a binary age file or a Hansa encrypted file")
 
     start += _read_up_to(encrypted, _MAX_HEADER_BYTES)
-    if b"\n--- " not in start:  # the library would buffer a header of any length
+    if _HEADER_END not in start:  # the library would buffer a header of any length
         raise SealError("the header of the encrypted file is truncated, modified or too long")
 
     pyrage = _import_pyrage()
@@ -121,11 +124,15 @@ def _parse_recipient(pyrage: ModuleType, key: bytes | str) -> Any:
         raise SealError("invalid X25519 public key: expected 32 bytes, or the age1... that age-keygen prints") from None
 
     # The library panics on a point of low order, which the key agreement rejects.
+    agreed_key(bytes(32), _decode_recipient(text), b"", "validate")
+    return recipient
+
+
+def _decode_recipient(text: str) -> bytes:
+    """Return the 32-byte key in an age recipient that is known to be well-formed."""
     letters = text[len("age1") : -_BECH32_CHECKSUM_GROUPS]
     bits = "".join(f"{_BECH32_ALPHABET.index(letter):05b}" for letter in letters)
-    public = int(bits[:256], 2).to_bytes(32, "big")
-    agreed_key(bytes(32), public, b"", "validate")
-    return recipient
+    return int(bits[:256], 2).to_bytes(32, "big")
 
 
 @final

@@ -19,6 +19,8 @@ _TRAILERS: Final = {"JPEG": b"\xff\xd9", "PNG": b"IEND"}
 """The marker near the end of a complete file, which a truncated one lacks."""
 _TRAILER_BYTES: Final = 64
 _MIN_CROP_AREA: Final = 0.35
+_PLACEHOLDER_SIZE: Final = (256, 256)
+"""The size of the black image that replaces one that cannot be decoded."""
 _DECODE_ERRORS: Final = (OSError, ValueError, SyntaxError, EOFError, Image.DecompressionBombError)
 
 
@@ -48,7 +50,12 @@ def decode(path: str, channels: int) -> Image.Image:
     elif image.mode == "P":
         image = image.convert("RGBA")
 
-    return image.convert("RGB" if channels == 3 else "L")
+    return image.convert(_get_mode(channels))
+
+
+def _get_mode(channels: int) -> str:
+    """Return PIL's name for 8-bit RGB or greyscale."""
+    return "RGB" if channels == 3 else "L"
 
 
 @final
@@ -144,7 +151,7 @@ class ImageFolder(Dataset[Any]):
             warnings.warn(f"{self._paths[index]} cannot be decoded: {error}", stacklevel=2)
             if self._strict or isinstance(error, FileNotFoundError):
                 raise DataError("an image cannot be decoded; the warning in the party's log names it") from None
-            image = Image.new("RGB" if self._channels == 3 else "L", (256, 256))
+            image = Image.new(_get_mode(self._channels), _PLACEHOLDER_SIZE)
 
         x = self._transform(image)
         return (x, self.targets[index]) if self.targets else x

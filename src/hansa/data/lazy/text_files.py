@@ -45,6 +45,11 @@ def _is_plain_utf8(path: Path) -> bool:
     return True
 
 
+def _decode_line(line: bytes) -> str:
+    """Return a line's text, without a byte order mark, the end-of-file character of DOS and surrounding whitespace."""
+    return line.decode("utf-8-sig").strip(_DOS_END_OF_FILE).strip()
+
+
 @final
 class _Lines:
     """The non-blank lines of a file. Of a plain UTF-8 file, only their offsets are kept in memory."""
@@ -64,7 +69,7 @@ class _Lines:
         with self._open() as file:
             offset = 0
             for number, line in enumerate(file, 1):
-                if line.decode("utf-8-sig").strip(_DOS_END_OF_FILE).strip():
+                if _decode_line(line):
                     self._offsets.append(offset)
                     self.line_numbers.append(number)
                 offset += len(line)
@@ -78,7 +83,7 @@ class _Lines:
     def read(self, index: int) -> str:
         with self._open() as file:  # a shared handle's position would be wrong in a DataLoader's workers
             file.seek(self._offsets[index])
-            return file.readline().decode("utf-8-sig").strip(_DOS_END_OF_FILE).strip()
+            return _decode_line(file.readline())
 
     def __getitem__(self, index: int) -> Any:
         line = self.read(index)
