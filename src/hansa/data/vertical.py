@@ -77,17 +77,13 @@ class Columns(FederatedData):
         rows = Examples(x, y, ids=table.ids, weights=table.weights)
         no_rows = Examples(x, y, np.zeros(0, np.int64), ids=table.ids, weights=table.weights)
 
-        # A one-hot feature needs no code, because its name includes the category.
-        codes = [table.codes.get(name, "") for name in table.features]
-        if table.standardize != "none":  # the moments are table-specific, so they are part of the encoding
-            means, stds = _compute_moments(table)
-            codes = [f"{code} {mean} {std}" for code, mean, std in zip(codes, means, stds, strict=True)]
+        codes = _identify_encodings(table)
 
         return Shard(
             train=rows,
             test=no_rows,
             features=table.features,
-            codes=tuple(codes),
+            codes=codes,
             classes=table.classes,
             mixed_by=table.mixed_by,
             scaling=_find_scaling(table),
@@ -125,6 +121,18 @@ class Columns(FederatedData):
         return rows, Assignment(rows, np.array([0, len(table)])), np.array([len(table)])
 
 
+def _identify_encodings(table: Dataset) -> tuple[str, ...]:
+    """Return :attr:`Shard.codes`: a string for each feature that identifies its encoding."""
+    # A one-hot feature needs no code, because its name includes the category.
+    codes = [table.codes.get(name, "") for name in table.features]
+    if table.standardize == "none":
+        return tuple(codes)
+
+    # The moments are table-specific, so they are part of the encoding.
+    means, stds = _compute_moments(table)
+    return tuple(f"{code} {mean} {std}" for code, mean, std in zip(codes, means, stds, strict=True))
+
+
 def _compute_moments(table: Dataset) -> tuple[Array, Array]:
     """Return the mean and the standard deviation of each feature, over all of a table's rows."""
     x, _ = table.raw.restore_offsets(table.x)
@@ -137,10 +145,10 @@ def _find_scaling(table: Dataset) -> tuple[tuple[float, float], ...]:
     It has a pair (center, scale) per feature, with feature = (value - center) / scale. It is empty if nothing is scaled.
     """
     codebook = table.recipe.get("reading", {}).get("codebook", {})
-    codes = [codebook.get(name, {}) for name in table.features]
-    center = np.array([code.get("mean", 0.0) for code in codes])
-    scale = np.array([code.get("deviation", 1.0) for code in codes]) * table.recipe.get("scale", 1.0)
-    if table.standardize != "none" and codes:
+    entries = [codebook.get(name, {}) for name in table.features]
+    center = np.array([entry.get("mean", 0.0) for entry in entries])
+    scale = np.array([entry.get("deviation", 1.0) for entry in entries]) * table.recipe.get("scale", 1.0)
+    if table.standardize != "none" and entries:
         mean, std = _compute_moments(table)
         center = center + mean * scale
         scale = std * scale

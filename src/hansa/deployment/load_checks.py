@@ -31,6 +31,14 @@ class LoadResult(NamedTuple):
     text: str
 
 
+def _failure(text: str) -> LoadResult:
+    return LoadResult(failed=True, text=text)
+
+
+def _success(text: str) -> LoadResult:
+    return LoadResult(failed=False, text=text)
+
+
 def try_import(reference: str, folder: Path | None) -> LoadResult:
     """Check that a ``"package.module:Name"`` reference can be imported, also from ``folder``."""
     search_path = None if folder is None else str(folder.resolve())
@@ -54,7 +62,7 @@ def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None) -> Loa
             check=False,
         )
     except subprocess.TimeoutExpired:
-        return LoadResult(True, f"loading timed out after {timeout:g} s; a run would stall on it too")
+        return _failure(f"loading timed out after {timeout:g} s; a run would stall on it too")
 
     # The user's code may print too, so only the last line is the result.
     lines = process.stdout.strip().splitlines()
@@ -63,7 +71,7 @@ def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None) -> Loa
 
     error_lines = process.stderr.strip().splitlines()
     reason = error_lines[-1] if error_lines else f"status {process.returncode}"
-    return LoadResult(True, f"the loader process exited: {reason[:300]}")
+    return _failure(f"the loader process exited: {reason[:300]}")
 
 
 # The subprocess.
@@ -76,16 +84,16 @@ def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
         if isinstance(shard.train, LocalData):
             return _describe_lazy(shard)
     except HansaError as error:
-        return LoadResult(True, _to_one_line(error))
+        return _failure(_to_one_line(error))
 
     train = shard.train
     test = shard.test
     examples = train if len(train) else test
     if not len(examples):
-        return LoadResult(True, "no examples; check the file and the test fraction")
+        return _failure("no examples; check the file and the test fraction")
 
     shape = "x".join(str(size) for size in examples.x.shape[1:]) or "1"
-    return LoadResult(False, f"{len(train):,} training and {len(test):,} test examples of {shape} features")
+    return _success(f"{len(train):,} training and {len(test):,} test examples of {shape} features")
 
 
 def _describe_lazy(shard: Shard) -> LoadResult:
@@ -98,19 +106,19 @@ def _describe_lazy(shard: Shard) -> LoadResult:
         if not data.has_loader:
             path = data.options.get("path", "")
             if os.path.isabs(path) and not os.path.exists(path):
-                return LoadResult(True, f"{path} does not exist")
-            return LoadResult(False, "options for your own program, which reads the data itself")
+                return _failure(f"{path} does not exist")
+            return _success("options for your own program, which reads the data itself")
 
         try:
             next(iter(data.open()), None)
         except Exception as error:  # the user's loader may raise anything
-            return LoadResult(True, f"reading {split} data raised {type(error).__name__}: {error}")
+            return _failure(f"reading {split} data raised {type(error).__name__}: {error}")
 
         counts.append(f"{len(data):,} {split}" if data.has_size else f"a stream of {split}")
 
     is_empty = len(shard.train) + len(shard.test) == 0
     classes = f" of {len(shard.classes)} classes" if shard.classes else ""
-    return LoadResult(is_empty, f"{' and '.join(counts)} examples{classes}, read lazily")
+    return LoadResult(failed=is_empty, text=f"{' and '.join(counts)} examples{classes}, read lazily")
 
 
 def _import(reference: str, folder: str | None) -> LoadResult:
@@ -119,9 +127,9 @@ def _import(reference: str, folder: str | None) -> LoadResult:
         try:
             from hansa.learners import LoRA
 
-            return LoadResult(False, f"found, a model of kind {LoRA(base=reference).kind()}")
+            return _success(f"found, a model of kind {LoRA(base=reference).kind()}")
         except HansaError as error:
-            return LoadResult(True, _to_one_line(error))
+            return _failure(_to_one_line(error))
 
     if folder is not None:
         sys.path.append(folder)
@@ -131,11 +139,11 @@ def _import(reference: str, folder: str | None) -> LoadResult:
         module = importlib.import_module(module_name)
     except Exception as error:
         reason = f"{type(error).__name__}: {_to_one_line(error)}"
-        return LoadResult(True, f"its module cannot be imported: {reason}; install it, or correct the name")
+        return _failure(f"its module cannot be imported: {reason}; install it, or correct the name")
 
     if name not in vars(module):
-        return LoadResult(True, f"{module_name} has no such name; {nearest(name, vars(module))}")
-    return LoadResult(False, f"imported from {module.__file__ or 'Python itself'}")
+        return _failure(f"{module_name} has no such name; {nearest(name, vars(module))}")
+    return _success(f"imported from {module.__file__ or 'Python itself'}")
 
 
 def _to_one_line(error: Exception) -> str:

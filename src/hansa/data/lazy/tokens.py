@@ -72,6 +72,7 @@ class TextDataset(Dataset[dict[str, Any]]):
         self._max_length = max_length
         self.tokenizer = tokenizer
         self.targets = targets
+        # The padding token is the tokenizer's own, or else its end-of-sequence token, or else 0.
         pad_ids = (tokenizer.pad_token_id, tokenizer.eos_token_id, 0)
         self.collate_fn = _make_collate(next(token for token in pad_ids if token is not None))
 
@@ -84,7 +85,7 @@ class TextDataset(Dataset[dict[str, Any]]):
         if self.targets is not None:
             ids = self.tokenizer(text, truncation=True, max_length=self._max_length)["input_ids"]
             labels = self.targets[index]
-        else:
+        else:  # a causal language model, which has a label for each token
             ids, labels = self._encode_text(text) if isinstance(text, str) else self._encode_chat(text)
             window = self._choose_window(labels)
             ids = ids[window]

@@ -183,6 +183,8 @@ def hub_address(text: str) -> str:
 
 
 class _Content(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The MessagePack array in a token, as the module's docstring describes it."""
+
     addresses: tuple[str, ...]
     authority: bytes
     key: bytes

@@ -62,7 +62,7 @@ class _Activity:
 
 @dataclass
 class _Part:
-    """One program's part of a round, which is known from the first message that it receives or sends."""
+    """One program's part of a round. The ``round`` is None until the program has received or sent a message."""
 
     start: int
     end: int
@@ -110,20 +110,19 @@ class ProgramSpans:
         # A program's own messages decide its round; a received one does so only for a program that answers it.
         if isinstance(message, Sent) or (part.round is None and activity_name == "receive"):
             part = self._enter_round(program, part, round_of(message))
-
         if activity_name:
             _extend(part.activities, _Activity(activity_name, sent_tag, start=part.end, end=now))
 
         part.end = now
         if isinstance(message, Ended | Failed):
-            self._end(program, part, failed=isinstance(message, Failed))
+            self._emit_spans(program, part, failed=isinstance(message, Failed))
             del self._parts[program]
 
     def end(self, run: str) -> None:
         """End the spans of a run that is over."""
         programs = [program for program in self._parts if program.run == run]
         for program in programs:
-            self._end(program, self._parts.pop(program))
+            self._emit_spans(program, self._parts.pop(program))
 
     def round(self, run: str, attempt: int, round: int, start: float, end: float) -> None:
         """Add the span of a whole round, from POSIX seconds ``start`` to ``end``."""
@@ -142,7 +141,7 @@ class ProgramSpans:
     def _enter_round(self, program: _Program, part: _Part, round: int | None) -> _Part:
         """Return the program's part of ``round``. If that is later than the current part's, that part ends."""
         if round is not None and part.round is not None and round > part.round:
-            self._end(program, part)
+            self._emit_spans(program, part)
             part = _Part(start=part.end, end=part.end)
             self._parts[program] = part
 
@@ -150,7 +149,7 @@ class ProgramSpans:
             part.round = round
         return part
 
-    def _end(self, program: _Program, part: _Part, failed: bool = False) -> None:
+    def _emit_spans(self, program: _Program, part: _Part, failed: bool = False) -> None:
         """Add the spans of a program's part of a round: one for each activity, and one that contains them."""
         if part.round is None:
             return

@@ -1,4 +1,8 @@
-"""A node's egress: seals and audits its programs' outgoing messages, and sends its control messages to the hub."""
+"""A node's egress: seals and audits its programs' outgoing messages, and sends its control messages to the hub.
+
+A message to another node is *sealed*, that is, encrypted end to end. One to a program on the hub is not. It is instead
+preceded by a signed *commitment*, which adds it to the party's :class:`~hansa.crypto.transparency.update_log.UpdateLog`.
+"""
 
 from __future__ import annotations
 
@@ -109,7 +113,9 @@ class NodeEgress:
         self._log = log
         self._metrics = metrics
         self._key = key
-        self._updates: dict[tuple[str, str], UpdateLog] = {}
+        self._updates: dict[tuple[str, str], UpdateLog] = {}  # by run and party
+
+        # The entries that the audit log holds from before a restart, by run and party; None until it has been read.
         self._recovered_entries: dict[tuple[str, str], list[bytes]] | None = None
 
     def send_to_hub(self, message: Answer | Report | Trouble | Finished | ReadHead | Cosignature) -> None:
@@ -122,8 +128,10 @@ class NodeEgress:
         host = spec.hosts[receiver]
         active_run = self._active[spec.run]
 
+        is_sealed = host != HUB
         outgoing = body
-        if host != HUB:
+        entry = None
+        if is_sealed:
             try:
                 outgoing = self._sealed_channel.seal(spec, sender, receiver, body)
             except SealError as error:
@@ -131,9 +139,10 @@ class NodeEgress:
                 self._log.warning("message withheld", run=spec.run, party=sender, receiver=receiver, reason=str(error))
                 self._audit.append("withheld", run=spec.run, receiver=receiver, reason=str(error))
                 return
-            self._mailbox.pin(outgoing.blob)
+            self._mailbox.pin(outgoing.blob)  # no row refers to the sealed file until it is queued
+        else:
+            entry = self._send_commitment(spec, sender, body)
 
-        entry = self._commit(spec, sender, body) if host == HUB else None
         self._audit.sent(
             run=spec.run,
             receiver=receiver,
@@ -145,11 +154,13 @@ class NodeEgress:
         )
         self._metrics.messages.add("out", body.tag)
         self._metrics.bytes.add("out", by=outgoing.size)
-        self._mailbox.put(active_run.route(self._name, host), spec.run, sender, receiver, outgoing, sealed=host != HUB)
-        if outgoing is not body:
+
+        next_hop = active_run.route(self._name, host)
+        self._mailbox.put(next_hop, spec.run, sender, receiver, outgoing, sealed=is_sealed)
+        if is_sealed:
             self._mailbox.unpin(outgoing.blob)
 
-    def _commit(self, spec: RunSpec, party: str, body: Body) -> str:
+    def _send_commitment(self, spec: RunSpec, party: str, body: Body) -> str:
         """Send the hub a signed commitment to the next message, and return its entry in the party's update log."""
         key = (spec.run, party)
         if key not in self._updates:
@@ -158,14 +169,14 @@ class NodeEgress:
 
         commitment = update_log.append(self._mailbox.scan(body))
         committed = Committed(commitment.salt, list(commitment.path), commitment.head)
-        self._mailbox.put(HUB, spec.run, party, "", packets.control(committed))
+        self._mailbox.put(HUB, spec.run, sender=party, receiver="", body=packets.control(committed))
         return update_log.entries[-1].hex()
 
     def _recover_entries(self, spec: RunSpec, party: str) -> Sequence[bytes]:
         """Recover from the audit log a party's update log entries from earlier attempts or before a restart."""
         if spec.attempt > 1:
             return entries(self._audit.path, {spec.run}).get((spec.run, party), ())
-        if not self._mailbox.has_lane(HUB, spec.run):
+        if not self._mailbox.has_lane(HUB, spec.run):  # the run has sent nothing yet
             return ()
 
         if self._recovered_entries is None:  # load all resumed runs at once, since each read scans the whole log
@@ -184,7 +195,8 @@ class NodeEgress:
         frame = self._mailbox.frame(body)
         if len(frame) > MAX_PROGRESS:  # the hub would reject it, and an oversized packet would close the lane
             reason = f"progress report dropped: {len(frame)} bytes exceed the limit of {MAX_PROGRESS}"
-            self.trouble(spec, party, Failed("OversizedMessage", reason, "", 0.0), fatal=False)
+            failed = Failed(kind="OversizedMessage", what=reason, traceback="", time=0.0)
+            self.trouble(spec, party, failed, fatal=False)
             return
 
         kind = next((kind for kind in REPORTS if kind.tag == body.tag), Progress)

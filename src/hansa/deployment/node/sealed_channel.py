@@ -172,11 +172,11 @@ class SealedChannel:
 
         if body.inline is not None:
             ciphertext = seal(envelope, body.inline, local_keys, peer_keys)
-            return Body(body.tag, len(ciphertext), ciphertext)
+            return Body(body.tag, len(ciphertext), inline=ciphertext)
 
         name = self._spool.fresh()
         seal(envelope, self._spool.path(body.blob), local_keys, peer_keys, to=self._spool.path(name))
-        return Body(body.tag, self._spool.path(name).stat().st_size, None, name)
+        return Body(body.tag, self._spool.path(name).stat().st_size, inline=None, blob=name)
 
     def open(self, spec: RunSpec, parcel: Parcel) -> Body:
         """Open an envelope and return its body. The sequence number is consumed in the current transaction.
@@ -208,11 +208,11 @@ class SealedChannel:
 
         if isinstance(source, bytes):
             frame = open_sealed(source, expected, local_keys, peer_keys)
-            plaintext = Body(body.tag, len(frame), frame)
+            plaintext = Body(body.tag, len(frame), inline=frame)
         else:
             name = self._spool.fresh()
             open_sealed(source, expected, local_keys, peer_keys, to=self._spool.path(name), limit=LARGEST)
-            plaintext = Body(body.tag, self._spool.path(name).stat().st_size, None, name)
+            plaintext = Body(body.tag, self._spool.path(name).stat().st_size, inline=None, blob=name)
 
         # Only an envelope that opened consumes its number, so a forged one cannot displace the real one.
         self._mailbox.next_number(scope, parcel.sender, parcel.receiver)

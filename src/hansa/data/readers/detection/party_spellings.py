@@ -23,8 +23,8 @@ def align_spellings(parties: Mapping[str, Any]) -> dict[str, Any]:
     if not tables:
         return dict(parties)
 
-    # The reference is the first table whose header is not in capitals.
-    reference = min(tables.values(), key=lambda dataset: "".join(dataset.codes).isupper())
+    # The reference is the first table whose header is not in capitals, or else the first table.
+    reference = min(tables.values(), key=_has_uppercase_header)
     common_labels = align_vocabularies([dataset.classes for dataset in tables.values()])
 
     for name, dataset in tables.items():
@@ -38,6 +38,10 @@ def align_spellings(parties: Mapping[str, Any]) -> dict[str, Any]:
         tables[name] = aligned
 
     return {**parties, **tables}
+
+
+def _has_uppercase_header(dataset: Dataset) -> bool:
+    return "".join(dataset.codes).isupper()
 
 
 def _differs_in_spelling(dataset: Dataset, reference: Dataset) -> bool:
@@ -54,9 +58,8 @@ def _differs_in_spelling(dataset: Dataset, reference: Dataset) -> bool:
         encoding = dataset.codes[column]
         reference_encoding = reference.codes[reference_column]
         if categories:
-            # A categorical code is a JSON list of the encoding's options and then the categories. Compare the options.
-            encoding = encoding.partition(", [")[0]
-            reference_encoding = reference_encoding.partition(", [")[0]
+            encoding = _strip_categories(encoding)
+            reference_encoding = _strip_categories(reference_encoding)
 
         if encoding != reference_encoding:
             return False
@@ -64,6 +67,16 @@ def _differs_in_spelling(dataset: Dataset, reference: Dataset) -> bool:
             return False
 
     return True
+
+
+def _strip_categories(code: str) -> str:
+    """Return the options of a categorical column's code, which is a JSON list of those and then of the categories.
+
+    >>> _strip_categories('["ordinal", false, ["female", "male"]]')
+    '["ordinal", false'
+    """
+    options, _, _ = code.partition(", [")
+    return options
 
 
 def _are_same_categories(first: Sequence[str], second: Sequence[str]) -> bool:

@@ -56,6 +56,7 @@ class EncodedColumn:
 
 def parse_column(name: str, table: RawTable, options: TableOptions) -> Column:
     """Parse a column as numeric or categorical."""
+    # An error about the column suggests this option, which makes it categorical.
     option = "task=classification" if name == options.target else f"encode={name}"
     cells = table.columns[name]
     is_categorical = options.is_categorical(name)
@@ -71,25 +72,25 @@ def encode_column(column: Column, provenance: Provenance, options: TableOptions)
     if column.numbers is None:
         return _encode_categories(column, provenance.origins, options)
 
-    agreed_code = options.codebook.get(column.name)
-    if agreed_code is None:
+    declared_entry = options.codebook.get(column.name)
+    if declared_entry is None:
         _reject_id_column(column.name, column.numbers, provenance)
-    code = agreed_code or CodebookEntry()
+    entry = declared_entry or CodebookEntry()
 
     fills = None
     if options.missing != "keep" and column.absent.any():
         rows = np.flatnonzero(column.absent)
-        if code.fill is None:
+        if entry.fill is None:
             fills = (rows, compute_fills(column, column.numbers, provenance))
         else:
-            fills = (rows, np.full(len(rows), code.fill, np.float64))
+            fills = (rows, np.full(len(rows), entry.fill, np.float64))
 
     return EncodedColumn(
         column=column.name,
         values=column.numbers,
         features=[column.name],
-        code=identify_encoding(agreed_code, (), options),
-        scale=(code.mean, code.std),
+        code=identify_encoding(declared_entry, (), options),
+        scale=(entry.mean, entry.std),
         fills=fills,
     )
 

@@ -29,7 +29,7 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
     unit = "record" if is_array else "line"
 
     columns: dict[str, list[Any]] = {}
-    numbers: list[int] = []  # each row's line, or its position in the array
+    row_numbers: list[int] = []  # each row's line, or its position in the array
     key_orders: Counter[tuple[str, ...]] = Counter()
     for number, record in _parse_records(text, path, is_array=is_array):
         if not isinstance(record, dict):
@@ -39,22 +39,22 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
         key_orders[tuple(cells)] += 1
         for name, value in cells.items():
             column = columns.setdefault(name, [])
-            if len(column) < len(numbers):  # earlier rows lack this key
-                column += [None] * (len(numbers) - len(column))
+            if len(column) < len(row_numbers):  # earlier rows lack this key
+                column += [None] * (len(row_numbers) - len(column))
             column.append(value)
 
-        numbers.append(number)
-        if len(numbers) % _ROWS_PER_SIZE_CHECK == 0:
-            check_dense_size(path, len(numbers), len(columns))
+        row_numbers.append(number)
+        if len(row_numbers) % _ROWS_PER_SIZE_CHECK == 0:
+            check_dense_size(path, len(row_numbers), len(columns))
 
-    check_dense_size(path, len(numbers), len(columns))
-    if is_screening() and numbers:
+    check_dense_size(path, len(row_numbers), len(columns))
+    if is_screening() and row_numbers:
         usual_keys, _ = key_orders.most_common(1)[0]
         columns = _keep_usual_columns(columns, usual_keys, options, path)
 
-    _complete_columns(columns, len(numbers))
+    _complete_columns(columns, len(row_numbers))
 
-    origins = RowOrigins.of(f"{path.name}, {unit}", numbers)
+    origins = RowOrigins.of(f"{path.name}, {unit}", row_numbers)
     return build_table(
         names=list(columns),
         columns=list(columns.values()),
@@ -82,7 +82,9 @@ def _keep_usual_columns(
 def _complete_columns(columns: dict[str, list[Any]], rows: int) -> None:
     """Pad each column to ``rows`` cells, and delete those that only hold nulls in place of a nested object."""
     # For the column a.b.c, the parents are a and a.b.
-    parents = {name[:end] for name in columns for end, character in enumerate(name) if character == "."}
+    parents: set[str] = set()
+    for name in columns:
+        parents.update(name[:end] for end, character in enumerate(name) if character == ".")
     for name, column in list(columns.items()):
         column += [None] * (rows - len(column))
         if name in parents and column.count(None) == len(column):
