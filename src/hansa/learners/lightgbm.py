@@ -97,8 +97,9 @@ class LightGBM(LibraryTrees):
     3
 
     Args:
-        params: by LightGBM's own names, as ``lightgbm.train`` takes them; ``objective`` is one of ``binary``, ``multiclass``, ``regression``,
-            ``regression_l1``, ``poisson`` and ``cox``, which LightGBM itself lacks and which is stratified by party.
+        params: LightGBM's own parameters, as ``lightgbm.train`` takes them. ``objective`` is one of ``binary``,
+            ``multiclass``, ``regression``, ``regression_l1``, ``poisson`` and ``cox``. LightGBM itself lacks ``cox``,
+            which is stratified by party.
             Any positive ``bagging_freq`` resamples the rows in every round.
         metrics: as for :class:`~hansa.learners.BoostedTrees`.
 
@@ -129,6 +130,7 @@ class LightGBM(LibraryTrees):
         if model.loss == "softmax":
             hessian = hessian * outputs / (outputs - 1)  # as in LightGBM's own objective
 
+        # LightGBM runs before the number of rows is tested, so that it validates the settings at every party.
         trees = self._fit_trees(codes, bins, gradient, hessian, unit, rng) or [make_leaf(bins)] * outputs
         rate = self._get_number(0.1, "learning_rate")
         if len(y) < self._get_number(20, "min_data_in_leaf", "min_child_samples"):  # too few rows for any leaf
@@ -136,7 +138,8 @@ class LightGBM(LibraryTrees):
 
         # LightGBM leaves a tree without a split at 0, but a party with one class must still move the model.
         for output, tree in enumerate(trees):
-            if len(tree.column) == 1:
+            has_only_root = len(tree.column) == 1
+            if has_only_root:
                 value = self._fit_root(gradient[:, output].sum(), hessian[:, output].sum(), unit)
                 trees[output] = make_leaf(bins, rate * value)
 

@@ -32,6 +32,14 @@ _STYLE: Final = """
 
 def render_summary(run: SavedRun) -> str:
     """Render a run's status, learning curves and metrics as an HTML fragment for a notebook."""
+    return (
+        f'<div class="hansa-run"><style>{svg_charts.STYLE}{_STYLE}</style>'
+        f"<p>{_render_status(run)}</p>{_render_baselines(run)}{details.curves(run)}{details.metrics(run)}</div>"
+    )
+
+
+def _render_status(run: SavedRun) -> str:
+    """Render how a run ended, followed by a line each for its cause and its privacy guarantees."""
     status = str(run.status.get("status", ""))
     seconds = run.number("seconds")
     rounds = max((record.round for record in run.records), default=0)
@@ -42,21 +50,19 @@ def render_summary(run: SavedRun) -> str:
     notes = [str(run.status.get("cause") or "")]
     if run.statement:
         notes += run.statement.summarize()
-    head += "".join(f"<br>{text(note)}" for note in notes if note)
+    return head + "".join(f"<br>{text(note)}" for note in notes if note)
 
+
+def _render_baselines(run: SavedRun) -> str:
+    """Render the chart that compares the primary metric with the baselines; empty if the run has none."""
     metric = metric_series.select_primary_metric(run.records, directions=run.directions)
     baselines = headline.get_baselines(metric, run.table("baselines"))
     points = [(record.round, value) for record, value in metric_series.series(run.records, metric)]
-    if baselines:
-        chart = headline.render_result_chart(metric, points, baselines, directions=run.directions)
-        comparison = f'<div style="max-width: 34rem">{chart}</div>'
-    else:
-        comparison = ""
+    if not baselines:
+        return ""
 
-    return (
-        f'<div class="hansa-run"><style>{svg_charts.STYLE}{_STYLE}</style><p>{head}</p>'
-        f"{comparison}{details.curves(run)}{details.metrics(run)}</div>"
-    )
+    chart = headline.render_result_chart(metric, points, baselines, directions=run.directions)
+    return f'<div style="max-width: 34rem">{chart}</div>'
 
 
 @final

@@ -49,7 +49,7 @@ class Ending:
 
 @contextlib.contextmanager
 def _catch_signals() -> Iterator[asyncio.Queue[str]]:
-    """Yield a queue of the first two ending signals' names; a third signal has its default effect.
+    """Yield a queue of the names of the first two shutdown signals; a third signal has its default effect.
 
     The earlier dispositions are put back at the end.
     """
@@ -93,20 +93,20 @@ async def run_until_signal(
     """
     with _catch_signals() as received:
         working = asyncio.ensure_future(work())
-        first = asyncio.ensure_future(received.get())
+        first_signal = asyncio.ensure_future(received.get())
         try:
-            either: tuple[asyncio.Future[None] | asyncio.Future[str], ...] = (working, first)
+            either: tuple[asyncio.Future[None] | asyncio.Future[str], ...] = (working, first_signal)
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
             if working.done():
                 working.result()
                 return Ending("done")
 
-            name = first.result()
+            name = first_signal.result()
             log.info("draining; a second signal stops immediately", signal=name, seconds=within)
             how = await _await_drain(drain(name), working, received, within, log)
             return Ending(how, name)
         finally:
-            await _cancel_and_wait(first)
+            await _cancel_and_wait(first_signal)
             await _cancel_and_wait(working)
 
 
@@ -115,12 +115,12 @@ async def _await_drain(
 ) -> Literal["drained", "stopped"]:
     """Run the drain until it ends, a second signal arrives or the grace period is over, and return which it was."""
     draining = asyncio.ensure_future(drain)
-    second = asyncio.ensure_future(received.get())
-    pending: tuple[asyncio.Future[None] | asyncio.Future[str], ...] = (draining, second)
+    second_signal = asyncio.ensure_future(received.get())
+    pending: tuple[asyncio.Future[None] | asyncio.Future[str], ...] = (draining, second_signal)
     try:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + grace_period
-        while not (draining.done() or second.done()):
+        while not (draining.done() or second_signal.done()):
             remaining = deadline - loop.time()
             if remaining <= 0:
                 log.warning("stopping: drain timed out", seconds=grace_period)
@@ -128,7 +128,7 @@ async def _await_drain(
             await asyncio.wait(pending, timeout=remaining, return_when=asyncio.FIRST_COMPLETED)
 
         if not draining.done():
-            log.warning("stopping immediately", signal=second.result())
+            log.warning("stopping immediately", signal=second_signal.result())
             return "stopped"
 
         # An error of the drain, or of the work that ended meanwhile, is raised here.
@@ -139,7 +139,7 @@ async def _await_drain(
         log.info("drained")
         return "drained"
     finally:
-        await _cancel_and_wait(second)
+        await _cancel_and_wait(second_signal)
         await _cancel_and_wait(draining)
 
 

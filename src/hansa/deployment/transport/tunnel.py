@@ -58,7 +58,7 @@ class _Endpoint:
         self._warned = False
 
     def takes(self, path: str, headers: Iterable[tuple[bytes, bytes]] = ()) -> bool:
-        """Accept every path, since an ingress may or may not strip its prefix."""
+        """Return whether a request is a WebSocket upgrade. Any path will do, since an ingress may strip its prefix."""
         return any(name == b"upgrade" and value.lower() == b"websocket" for name, value in headers)
 
     async def join(self, head: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
@@ -139,19 +139,22 @@ def find_client(peer: IpAddress, forwarded: Sequence[str], trusted: Sequence[IPv
     client = peer
     hops = [hop.strip() for header in forwarded for hop in header.split(",")]
     while hops and any(client in network for network in trusted):
-        hop = hops.pop()
-
-        # Some load balancers append the port.
-        if hop.startswith("["):
-            hop = hop[1:].partition("]")[0]
-        elif hop.count(":") == 1:
-            hop = hop.partition(":")[0]
+        hop = _strip_port(hops.pop())
         try:
             client = parse_ip(hop)
         except ValueError:
             break
 
     return client
+
+
+def _strip_port(hop: str) -> str:
+    """Return an entry of ``X-Forwarded-For`` without the port, which some load balancers append."""
+    if hop.startswith("["):  # an IPv6 address in brackets
+        return hop[1:].partition("]")[0]
+    if hop.count(":") == 1:  # an IPv4 address, since an IPv6 address has several colons
+        return hop.partition(":")[0]
+    return hop
 
 
 async def _answer_plain_request(
@@ -161,7 +164,8 @@ async def _answer_plain_request(
     alive = scope["path"] == "/healthz"
     body = b"alive\n" if alive else b"this is the WebSocket endpoint of a Hansa hub\n"
     headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(body))]
-    await send({"type": "http.response.start", "status": 200 if alive else 426, "headers": headers})
+    status = HTTPStatus.OK if alive else HTTPStatus.UPGRADE_REQUIRED
+    await send({"type": "http.response.start", "status": status.value, "headers": headers})
     await send({"type": "http.response.body", "body": body})
 
 

@@ -25,8 +25,10 @@ from hansa.errors import HansaError, VersionMismatch
 
 FIRST_RELEASE: Final = "0.1.0"
 """The release that is incompatible with all later ones. Release 0.2.0 also announces this version."""
-FEATURES: Final = {2: ("secure aggregation", "0.3.0")}
-"""For each protocol version above 1: the feature that needs it, and the first release that speaks it."""
+_PROTOCOL_OF_0_3: Final = 2
+_PROTOCOL_OF_0_4: Final = 3
+FEATURES: Final = {_PROTOCOL_OF_0_3: ("secure aggregation", "0.3.0")}
+"""By protocol version: the feature that an error names unless it finds a more specific one, and the first release."""
 
 _SECURE_TAGS: Final = ("hansa.secure-sum.", "hansa.encrypted-sum.", "hansa.two-server-sum.", "hansa.proven-sum.")
 _LABEL_PROTECTION_TAGS: Final = (
@@ -74,7 +76,7 @@ class Peer:
     @property
     def predates_0_3(self) -> bool:
         """Whether it lacks protocol version 2, and with it the messages and fields that release 0.3.0 added."""
-        return self.protocol < 2
+        return self.protocol < _PROTOCOL_OF_0_3
 
     @property
     def release(self) -> str:
@@ -174,7 +176,7 @@ def required_protocol(plan: Described) -> int:
     rules_changed = _uses_tags(plan, _SECURE_TAGS + _LABEL_PROTECTION_TAGS + _BINNING_TAGS)
     is_analytics = bool(plan.summary.question)
     if rules_changed or is_analytics:
-        return max(plan.summary.min_protocol, 2)
+        return max(plan.summary.min_protocol, _PROTOCOL_OF_0_3)
     return max(plan.summary.min_protocol, 1)
 
 
@@ -185,15 +187,10 @@ def _uses_tags(plan: Described, prefixes: tuple[str, ...]) -> bool:
 
 def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
+    if required == _PROTOCOL_OF_0_4:
+        return _name_feature_of_0_4(plan.summary.protocol), "0.4.0"
+
     feature, release = FEATURES.get(required, ("its aggregation", "a newer release"))
-    if required == 3 and plan.summary.protocol in LEARNER_RUN_PROTOCOLS & REWEIGHTED_PROTOCOLS:
-        return f'this learner, or else {plan.summary.protocol} without mean("uniform")', "0.4.0"
-    if required == 3 and plan.summary.protocol in (*LEARNER_RUN_PROTOCOLS, *_PROTOCOLS_WITH_CORRECTED_SETTINGS):
-        return f"{plan.summary.protocol} with these settings", "0.4.0"
-    if required == 3 and plan.summary.protocol in REWEIGHTED_PROTOCOLS:
-        return f'{plan.summary.protocol} without mean("uniform")', "0.4.0"
-    if required == 3:
-        return f"{plan.summary.protocol} with this plan's clipping, compression or weights", "0.4.0"
     if plan.bundle:
         return "a code bundle", release
     if plan.summary.question:
@@ -209,6 +206,17 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     if _VERTICAL_TAG in plan.classes:
         return "label protection", release
     return feature, release
+
+
+def _name_feature_of_0_4(algorithm: str) -> str:
+    """Return what makes a plan need release 0.4.0, given the name of its federated protocol."""
+    if algorithm in LEARNER_RUN_PROTOCOLS & REWEIGHTED_PROTOCOLS:
+        return f'this learner, or else {algorithm} without mean("uniform")'
+    if algorithm in (*LEARNER_RUN_PROTOCOLS, *_PROTOCOLS_WITH_CORRECTED_SETTINGS):
+        return f"{algorithm} with these settings"
+    if algorithm in REWEIGHTED_PROTOCOLS:
+        return f'{algorithm} without mean("uniform")'
+    return f"{algorithm} with this plan's clipping, compression or weights"
 
 
 def began_under_old_rules(plan: Described) -> bool:

@@ -39,11 +39,11 @@ from hansa.deployment.worker.party import Runtime
 from hansa.deployment.worker.setup import EMPTY, Load, describe, measure_binding, prepare, unusable
 from hansa.errors import ConfigError, MessageError
 
-# Exit statuses.
-_USAGE = 2
-_BAD_PIPE = 3
+_EXIT_FAILED = 1
+_EXIT_USAGE = 2
+_EXIT_BAD_PIPE = 3
 
-_BUFFER: Final = 1 << 20
+_READ_BUFFER_BYTES: Final = 1 << 20
 
 
 def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
@@ -54,7 +54,7 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
         load: returns the data of a binding; :mod:`hansa.deployment.worker.binding` by default.
     """
     if not arguments or not arguments[0].isdecimal():
-        _exit(_USAGE, "expected a socket's file descriptor as the first argument")
+        _exit(_EXIT_USAGE, "expected a socket's file descriptor as the first argument")
 
     die_with(os.getppid())
     os.umask(0o077)
@@ -72,14 +72,14 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
     except KeyboardInterrupt:
         pass
     except MessageError as error:
-        _exit(_BAD_PIPE, f"invalid message from the owner process: {error}")
+        _exit(_EXIT_BAD_PIPE, f"invalid message from the owner process: {error}")
 
     os._exit(0)
 
 
 async def _serve(link: socket.socket, load: Load) -> None:
     """Answer requests until a setup arrives, and then run its party."""
-    reader, writer = await asyncio.open_connection(sock=link, limit=_BUFFER)
+    reader, writer = await asyncio.open_connection(sock=link, limit=_READ_BUFFER_BYTES)
 
     def report(message: Message) -> None:
         pipe.write(writer, message)
@@ -150,10 +150,10 @@ async def _read_message(reader: asyncio.StreamReader) -> Message:
 def _exit_on_failure(task: asyncio.Task[None]) -> None:
     """Exit if the party's own task failed; errors of programs are reported and do not end it."""
     error = None if task.cancelled() else task.exception()
-    if isinstance(error, ConnectionError):
+    if isinstance(error, ConnectionError):  # the owner process has closed the pipe
         os._exit(0)
     if error is not None:
-        _exit(1, f"{type(error).__name__}: {error}")
+        _exit(_EXIT_FAILED, f"{type(error).__name__}: {error}")
 
 
 def _load_binding(plain: Mapping[str, Any], many: bool) -> Shard:
@@ -173,7 +173,7 @@ def _apply_limits(setup: Setup) -> None:
         # The limit counts from the start of the process, so the time that is already used is added.
         usage = resource.getrusage(resource.RUSAGE_SELF)
         seconds = math.ceil(usage.ru_utime + usage.ru_stime + setup.cpu)
-        resource.setrlimit(resource.RLIMIT_CPU, (seconds, seconds + 10))
+        resource.setrlimit(resource.RLIMIT_CPU, (seconds, seconds + 10))  # SIGXCPU at the first, SIGKILL at the second
 
     if setup.memory:
         baseline = _address_space()
@@ -182,7 +182,7 @@ def _apply_limits(setup: Setup) -> None:
                 f"the memory limit of {setup.memory} bytes is below the {baseline} bytes of address space that a "
                 "worker needs to start; raise [limits] memory"
             )
-        limit_memory(setup.memory, lambda: _exit(1, f"exceeded the memory limit of {setup.memory} bytes"))
+        limit_memory(setup.memory, lambda: _exit(_EXIT_FAILED, f"exceeded the memory limit of {setup.memory} bytes"))
 
 
 def _address_space() -> int:

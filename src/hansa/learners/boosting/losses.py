@@ -135,7 +135,8 @@ def compute_risk_terms(scores: Array, y: Array, weights: Array) -> Array:
 
 def _sum_at_risk(sums: Array) -> Array:
     """Return R_t for each time t: the sum of the risk terms at that time and all later ones."""
-    at_risk: Array = sums[::-1, 1].cumsum()[::-1]
+    risks = sums[:, 1]
+    at_risk: Array = risks[::-1].cumsum()[::-1]
     return at_risk
 
 
@@ -170,7 +171,8 @@ def _cox_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array, Arra
 
 
 def _cox_loss(scores: Array, y: Array, weights: Array) -> Array:
-    ranks, sums = _sum_by_time(scores, y, weights / (weights.mean() or 1.0))
+    relative_weights = weights / (weights.mean() or 1.0)  # The loss must not depend on the scale of the weights.
+    ranks, sums = _sum_by_time(scores, y, relative_weights)
     at_risk = np.maximum(_sum_at_risk(sums), np.finfo(float).tiny)
     return np.where(y > 0, np.log(at_risk[ranks]) - scores[:, 0], 0.0)
 
@@ -244,7 +246,7 @@ def resolve_loss(name: LossName, y: Array) -> tuple[str, Array]:
         return name, check_numeric_targets(name, y)
 
     classes = y.astype(np.int64)
-    if (classes != y).any() or classes.min() < 0 or not classes.max():
+    if (classes != y).any() or classes.min() < 0 or classes.max() == 0:
         raise DataError(
             "log_loss needs two classes or more, numbered from 0; for other targets use loss='squared_error'"
         )

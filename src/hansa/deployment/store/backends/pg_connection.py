@@ -99,13 +99,7 @@ class Server:
         with self.failures():
             connection = psycopg.connect(**settings, autocommit=True, cursor_factory=psycopg.RawCursor)
             try:
-                for kind in (int, bool, str):
-                    connection.adapters.register_dumper(kind, _UntypedDumper)
-
-                connection.adapters.register_loader("numeric", _NumericLoader)
-                connection.prepare_threshold = 1
-                connection.prepared_max = 500
-                connection.execute(_SESSION)
+                _configure(connection)
                 self._require_supported(connection)
                 if not (read_only or self._assume_durable):
                     self._require_durable(connection)
@@ -170,6 +164,17 @@ class _NumericLoader(adapt.Loader):
 
     def load(self, data: Any) -> int:
         return int(bytes(data))
+
+
+def _configure(connection: psycopg.Connection[tuple[Any, ...]]) -> None:
+    """Set up a new connection's type adapters, prepared statements and session."""
+    for kind in (int, bool, str):
+        connection.adapters.register_dumper(kind, _UntypedDumper)
+    connection.adapters.register_loader("numeric", _NumericLoader)
+
+    connection.prepare_threshold = 1  # A statement is prepared when it is executed for the second time.
+    connection.prepared_max = 500
+    connection.execute(_SESSION)
 
 
 def _parse_url(url: str) -> dict[str, Any] | None:

@@ -24,9 +24,11 @@ UNDER_WAY: Final = ("offered", "examined", "pending", "approved", "accepted", "s
 _OFFER_CACHE_SIZE: Final = 16
 """Maximum number of offers cached in memory."""
 _OWNER: Final = ""
-"""Sentinel approver for an ``approvals`` row whose signature column holds a pre-approved attempt number."""
+"""The approver of an ``approvals`` row that records a *pre-approval*: the owner's approval extended to the next attempt.
+
+Such a row has no signature. That column holds the attempt's number instead, or ``_NEXT`` until the attempt is offered.
+"""
 _NEXT: Final = "next"
-"""Placeholder for the pre-approved attempt until it is offered."""
 
 
 @final
@@ -60,7 +62,7 @@ class NodeRunTable:
 
     def add(self, offer: Offer, now: float) -> None:
         """Store an offer, replacing any earlier attempt at the same run."""
-        keeps_approval = self._is_approved(offer.run, _NEXT) and _is_covered_by(offer, self.offer(offer.run))
+        keeps_approval = self._has_preapproval(offer.run, _NEXT) and _is_covered_by(offer, self.offer(offer.run))
         self._remember(offer)
         self._db.write("DELETE FROM recalls WHERE run = ?", offer.run)
         self._db.write("DELETE FROM approvals WHERE run = ?", offer.run)
@@ -236,9 +238,9 @@ class NodeRunTable:
 
     def is_preapproved(self, offer: Offer) -> bool:
         """Return whether the owner's approval of the previous attempt extends to this offer."""
-        return self._is_approved(offer.run, str(offer.attempt))
+        return self._has_preapproval(offer.run, str(offer.attempt))
 
-    def _is_approved(self, run: str, attempt: str) -> bool:
+    def _has_preapproval(self, run: str, attempt: str) -> bool:
         statement = "SELECT 1 FROM approvals WHERE run = ? AND approver = ? AND signature = ?"
         return bool(self._db.read(statement, run, _OWNER, attempt))
 
@@ -272,10 +274,8 @@ class NodeRunTable:
 
 def _is_covered_by(offer: Offer, approved: Offer) -> bool:
     """Return whether an offer has the plan, submitter and data of an approved one, and no further party."""
-    is_same_request = (offer.digest, offer.submitter, offer.data) == (
-        approved.digest,
-        approved.submitter,
-        approved.data,
+    is_same_request = (
+        offer.digest == approved.digest and offer.submitter == approved.submitter and offer.data == approved.data
     )
     has_known_hosts = offer.hosts.items() <= approved.hosts.items()
     return is_same_request and has_known_hosts and _count_parties(offer) <= _count_parties(approved)
