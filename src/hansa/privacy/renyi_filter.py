@@ -34,7 +34,7 @@ import numpy as np
 
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import Adjacency
-from hansa.core.privacy.events import Correlated, DiscreteGaussianEvent, LocalDPEvent, PureDPEvent, SkellamEvent
+from hansa.core.privacy.events import Correlated, DiscreteGaussianEvent, Event, LocalDPEvent, PureDPEvent, SkellamEvent
 from hansa.core.privacy.relation import Relation, apply_group_privacy, count_steps
 from hansa.privacy.accountant import account, divergences
 from hansa.privacy.event_conversion import remove_sampling
@@ -101,7 +101,7 @@ def expense(allowance: Allowance) -> Expense:
     charged_event = run_event if whole else allowance.release
     curve = divergences(charged_event, ORDERS)
 
-    loss = Expense(
+    return Expense(
         epsilon=guarantee.epsilon,
         delta=allowance.delta,
         answers=answers,
@@ -109,15 +109,18 @@ def expense(allowance: Allowance) -> Expense:
         whole=whole,
         drawn=allowance.drawn,
         adjacency=adjacency,
-        noise="central",
+        noise=_classify_noise(allowance.release),
     )
-    match remove_sampling(allowance.release):
-        case LocalDPEvent() | PureDPEvent():
-            return msgspec.structs.replace(loss, noise="local")
-        case SkellamEvent() | DiscreteGaussianEvent():
-            return msgspec.structs.replace(loss, noise="distributed")
 
-    return loss
+
+def _classify_noise(event: Event) -> Literal["local", "distributed", "central"]:
+    """Return who adds the noise of a round's event; see :attr:`Expense.noise`."""
+    match remove_sampling(event):
+        case LocalDPEvent() | PureDPEvent():
+            return "local"
+        case SkellamEvent() | DiscreteGaussianEvent():
+            return "distributed"
+    return "central"
 
 
 def find_relation(spent: Iterable[tuple[Expense, int]], allowed: Iterable[Relation] = RELATIONS) -> Relation | None:

@@ -83,9 +83,14 @@ class TrackerFeed:
         self._round = -1
         self._reported: set[str] = set()
 
+    @property
+    def _has_trackers(self) -> bool:
+        """Whether any tracker has yet to be ended."""
+        return bool(self._waiting or self._begun)
+
     def event(self, event: Event) -> None:
         """Pass on an event if it reports a new round. Peers report the same round, and a resumed run repeats some."""
-        if event.progress is None or not (self._waiting or self._begun):
+        if event.progress is None or not self._has_trackers:
             return
 
         if self._waiting:
@@ -95,23 +100,29 @@ class TrackerFeed:
             self._previous_time = self._start_time
 
         progress = decode_progress(event.progress)
-        metrics = set(progress.metrics)
-        is_same_round = progress.round == self._round
-        is_repeated = is_same_round and metrics <= self._reported
-        if progress.round < self._round or is_repeated:
+        if not self._note_if_new(progress.round, set(progress.metrics)):
             return
 
-        self._reported = (self._reported | metrics) if is_same_round else metrics
         elapsed = event.time - self._start_time
         duration = event.time - self._previous_time
-        self._round = progress.round
         self._previous_time = event.time
         for tracker in self._begun:
             tracker.round(build_round_record(progress, elapsed, duration, decode_timing(event.pace)))
 
+    def _note_if_new(self, round: int, metrics: set[str]) -> bool:
+        """Note a report, and return True, if it is of a later round, or adds metrics to the latest one."""
+        if round > self._round:
+            self._round = round
+            self._reported = metrics
+            return True
+        if round == self._round and not metrics <= self._reported:
+            self._reported |= metrics
+            return True
+        return False
+
     def end(self, view: RunView) -> None:
         """Tell the trackers how the run ended."""
-        if not (self._waiting or self._begun):
+        if not self._has_trackers:
             return
 
         state = self._fetch_state()

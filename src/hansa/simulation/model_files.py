@@ -42,14 +42,17 @@ def write_models(folder: RunFolder, run: Run, data: FederatedData) -> None:
     if plan.dp_unit or has_party_statistics:
         signature = signature.without_statistics()
 
-    metadata = model_file.serialize_signature(signature)
-    with_learner = metadata | model_file.serialize_learner(tables_of(plan.to_toml()))
-    for params, is_best in ((final, False), (run.best, True)):
-        if params is None or (is_best and params.equals(final)):  # the best model is written only if it differs
-            continue
-        file_metadata = with_learner if is_self_contained(plan, params) else metadata
-        folder.write_model(params, plan.learner, best=is_best, metadata=file_metadata)
+    without_learner = model_file.serialize_signature(signature)
+    with_learner = without_learner | model_file.serialize_learner(tables_of(plan.to_toml()))
 
+    def write(params: Params, is_best: bool) -> None:
+        metadata = with_learner if is_self_contained(plan, params) else without_learner
+        folder.write_model(params, plan.learner, best=is_best, metadata=metadata)
+
+    if final is not None:
+        write(final, is_best=False)
+    if run.best is not None and not run.best.equals(final):
+        write(run.best, is_best=True)
     if run.status == "completed":
         _write_party_models(folder, run, data, with_learner)
 

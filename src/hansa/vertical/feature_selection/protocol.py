@@ -162,14 +162,14 @@ class FeatureSelection(Protocol):
         async def owner(me: Party) -> SelectedColumns:
             return await _select(self, me)
 
-        responses = (
+        guest_receives = (
             alignment_messages.GUEST
             | information_value.GUEST
             | joint_correlation.GUEST
             | sent_by("host", kinds=(Withdraw,))
             | checkpoint.GUEST
         )
-        requests = (
+        host_receives = (
             alignment_messages.HOST
             | information_value.HOST
             | joint_correlation.HOST
@@ -178,10 +178,12 @@ class FeatureSelection(Protocol):
         )
 
         return {
-            "guest": Role(owner, responses, starts=True, owns_data=True, saves=SelectedColumns, result=SelectedColumns),
+            "guest": Role(
+                owner, guest_receives, starts=True, owns_data=True, saves=SelectedColumns, result=SelectedColumns
+            ),
             "host": Role(
                 needed(owner),
-                requests,
+                host_receives,
                 starts=True,
                 multi_party=True,
                 owns_data=True,
@@ -241,9 +243,9 @@ async def _eliminate_at_guest(
     correlations = await joint_correlation.run_guest(protocol.correlation(), me, x)
 
     # Put the information values into the order of the correlation matrix.
-    parts = [evidence[name] for name in dict.fromkeys(correlations.parties)]
-    values = np.concatenate([part.values.array[_filter_by_iv(protocol, part)] for part in parts])
-    is_kept = _eliminate_by_vif(protocol, correlations, values)
+    by_party = [evidence[name] for name in dict.fromkeys(correlations.parties)]
+    ivs = np.concatenate([entry.values.array[_filter_by_iv(protocol, entry)] for entry in by_party])
+    is_kept = _eliminate_by_vif(protocol, correlations, ivs)
 
     owners = np.array(correlations.parties)
     for host in me.roster["host"]:
@@ -270,21 +272,21 @@ def _filter_by_iv(protocol: FeatureSelection, evidence: Evidence) -> Array:
     return np.flatnonzero(values >= min(protocol.min_information_value, values.max(initial=0.0)))
 
 
-def _eliminate_by_vif(protocol: FeatureSelection, correlations: joint_correlation.Correlations, values: Array) -> Array:
+def _eliminate_by_vif(protocol: FeatureSelection, correlations: joint_correlation.Correlations, ivs: Array) -> Array:
     """Drop the feature with the largest VIF until none exceeds the limit, and return a mask of the rest.
 
     Ties drop the lower IV first. A party's last feature is never dropped.
     """
     parties = np.array(correlations.parties)
-    selected = np.ones(len(values), np.bool_)
+    is_kept = np.ones(len(ivs), np.bool_)
     while True:
-        indices = np.flatnonzero(selected)
+        indices = np.flatnonzero(is_kept)
         vifs = compute_vif(correlations.matrix.array[np.ix_(indices, indices)])
-        is_last = np.array([(parties[indices] == party).sum() == 1 for party in parties[indices]])
-        collinear = (vifs > protocol.max_vif) & ~is_last
-        if not collinear.any():
-            return selected
+        is_last_of_party = np.array([(parties[indices] == party).sum() == 1 for party in parties[indices]])
+        can_drop = (vifs > protocol.max_vif) & ~is_last_of_party
+        if not can_drop.any():
+            return is_kept
 
         # The last key of lexsort is the primary one.
-        order = np.lexsort((values[indices], -np.where(collinear, vifs, 0.0)))
-        selected[indices[order[0]]] = False
+        order = np.lexsort((ivs[indices], -np.where(can_drop, vifs, 0.0)))
+        is_kept[indices[order[0]]] = False

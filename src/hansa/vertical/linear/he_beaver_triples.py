@@ -98,13 +98,18 @@ class TripleGenerator:
         return secret_key(scheme, bytes(32), level).public.plaintext_bits // (8 * _SLOT_BYTES)
 
     @property
+    def _layout(self) -> EpochParams:
+        """The batches and the parties' numbers of columns, which all epochs share."""
+        return self.descents[0]
+
+    @property
     def _other(self) -> str:
-        (other,) = self.descents[0].columns.keys() - {self.name}
+        (other,) = self._layout.columns.keys() - {self.name}
         return other
 
     @property
     def _is_leader(self) -> bool:
-        return self.name == next(iter(self.descents[0].columns))
+        return self.name == next(iter(self._layout.columns))
 
     def _expand(self, label: str, *shape: int) -> Array:
         """Expand the seed into the random array for ``label``, with a leading epoch axis."""
@@ -112,19 +117,19 @@ class TripleGenerator:
 
     @property
     def _matrix_mask(self) -> Array:
-        descent = self.descents[0]
-        return expand_seed(self.secret, "matrix", descent.ends[-1], descent.columns[self.name])
+        layout = self._layout
+        return expand_seed(self.secret, "matrix", layout.ends[-1], layout.columns[self.name])
 
     @property
     def _input_masks(self) -> TripleCiphertexts:
         """This party's masks for its weight shares, its residual shares and the MSBs of its step shares."""
-        descent = self.descents[0]
-        batches = len(descent.ends)
-        columns = descent.columns
+        layout = self._layout
+        batches = len(layout.ends)
+        columns = layout.columns
 
         return TripleCiphertexts(
             weights=self._expand("weights", batches, columns[self._other]),
-            residuals=self._expand("residuals", descent.ends[-1]),
+            residuals=self._expand("residuals", layout.ends[-1]),
             cuts=self._expand("cuts", batches, sum(columns.values())),
         )
 
@@ -152,19 +157,19 @@ class TripleGenerator:
         Raises:
             MessageError: the vectors have the wrong lengths.
         """
-        descent = self.descents[0]
+        layout = self._layout
         public = public_key(self.scheme, tuple(key), self.level)
-        batches = len(descent.ends)
-        n_local = descent.columns[self.name]
+        batches = len(layout.ends)
+        n_local = layout.columns[self.name]
         n_truncations = self._input_masks.cuts.size if self._is_leader else 0
         lengths = [len(vector) for vector in vectors]
-        if lengths != [batches * n_local, descent.ends[-1], n_truncations]:
+        if lengths != [batches * n_local, layout.ends[-1], n_truncations]:
             raise MessageError(f"triple request length mismatch: '{self._other}' sent {lengths} ciphertexts")
 
         matrix = self._matrix_mask
         scores = []
         gradients = []
-        for weights, rows in zip(np.split(vectors.weights, batches), descent.batches, strict=True):
+        for weights, rows in zip(np.split(vectors.weights, batches), layout.batches, strict=True):
             scores.append(_encrypted_matvec(public, matrix[rows], weights))
             gradients.append(_encrypted_matvec(public, matrix[rows].T, vectors.residuals[rows]))
 
@@ -191,11 +196,11 @@ class TripleGenerator:
         Raises:
             MessageError: the response is malformed.
         """
-        descent = self.descents[0]
+        layout = self._layout
         epochs = len(self.descents)
-        rows = descent.ends[-1]
-        batches = len(descent.ends)
-        columns = descent.columns
+        rows = layout.ends[-1]
+        batches = len(layout.ends)
+        columns = layout.columns
         n_local = columns[self.name]
         n_remote = columns[self._other]
         masks = self._input_masks
@@ -208,9 +213,9 @@ class TripleGenerator:
         own_gradients = -self._masks_mod_2_64("residuals", batches * n_local, epochs)
 
         if self._is_leader:
-            msb_products = -self._masks_mod_2_64("cuts", masks.cuts.size, 1)
+            msb_products = -self._masks_mod_2_64("cuts", masks.cuts.size, slots=1)
         else:
-            msb_products = self._decrypt(response.cuts, masks.cuts.size, 1)
+            msb_products = self._decrypt(response.cuts, masks.cuts.size, slots=1)
 
         msb_products = msb_products.reshape(masks.cuts.shape)
         return [
@@ -227,31 +232,31 @@ class TripleGenerator:
             for i, epoch in enumerate(self.descents)
         ]
 
-    def _masks(self, label: str, count: int, epochs: int) -> Array:
-        """Return the statistical masks r as bytes, shape (count, epochs, :data:`_SLOT_BYTES`), with the MSB cleared."""
-        stream = keystream(subkey(self.secret, f"masks/{label}"), count * epochs * _SLOT_BYTES)
-        masks = np.frombuffer(stream, np.uint8).reshape(count, epochs, _SLOT_BYTES).copy()
+    def _masks(self, label: str, count: int, slots: int) -> Array:
+        """Return the statistical masks r as bytes, shape (count, slots, :data:`_SLOT_BYTES`), with the MSB cleared."""
+        stream = keystream(subkey(self.secret, f"masks/{label}"), count * slots * _SLOT_BYTES)
+        masks = np.frombuffer(stream, np.uint8).reshape(count, slots, _SLOT_BYTES).copy()
         masks[..., -1] &= 0x7F
         return masks
 
-    def _masks_mod_2_64(self, label: str, count: int, epochs: int) -> Array:
-        return _reduce_slots(self._masks(label, count, epochs))
+    def _masks_mod_2_64(self, label: str, count: int, slots: int) -> Array:
+        return _reduce_slots(self._masks(label, count, slots))
 
-    def _decrypt(self, ciphertexts: Array, count: int, epochs: int) -> Array:
-        """Decrypt and unpack the products modulo 2^64, shape (epochs, count)."""
+    def _decrypt(self, ciphertexts: Array, count: int, slots: int) -> Array:
+        """Decrypt and unpack the products modulo 2^64, shape (slots, count)."""
         if len(ciphertexts) != count:
             raise MessageError(
                 f"triple response length mismatch: expected {count} products from '{self._other}', got {len(ciphertexts)}"
             )
 
-        size = epochs * _SLOT_BYTES
+        size = slots * _SLOT_BYTES
         key = secret_key(self.scheme, self.key, self.level)
         plaintexts = key.decrypt(ciphertexts, 8 * size + 1)
         if min(plaintexts, default=0) < 0:
             raise MessageError(f"invalid triple response from '{self._other}': negative product")
 
         data = b"".join([int(number).to_bytes(size, "little") for number in plaintexts])
-        return _reduce_slots(np.frombuffer(data, np.uint8).reshape(count, epochs, _SLOT_BYTES))
+        return _reduce_slots(np.frombuffer(data, np.uint8).reshape(count, slots, _SLOT_BYTES))
 
 
 def _pack(vectors: Array) -> list[int]:
@@ -266,7 +271,7 @@ def _pack_slots(slots: Array) -> list[int]:
 
 
 def _reduce_slots(slots: Array) -> Array:
-    """Reduce each slot modulo 2^64, shape (epochs, count)."""
+    """Reduce each slot modulo 2^64, shape (slots, count)."""
     return np.ascontiguousarray(slots[..., :8]).view(np.uint64)[..., 0].T
 
 

@@ -162,14 +162,14 @@ class RegressionPart(Resumable, frozen=True):
         n_features = len(self.center.array)
         n_intercepts = weights.shape[1] - n_features
 
-        labels = list(self.trained_on.names) or [str(number) for number in range(n_features)]
+        row_names = list(self.trained_on.names) or [str(number) for number in range(n_features)]
         if n_intercepts:
-            labels.append("(intercept)")
+            row_names.append("(intercept)")
         if self.offset is not None and self.offset.is_exposure:
-            labels[self.offset.column] = f"log({labels[self.offset.column]})"
+            row_names[self.offset.column] = f"log({row_names[self.offset.column]})"
 
         table = {
-            "column": np.array(labels),
+            "column": np.array(row_names),
             "center": np.append(self.center.array, np.zeros(n_intercepts)),
             "scale": np.append(self.scale.array, np.ones(n_intercepts)),
         }
@@ -180,8 +180,8 @@ class RegressionPart(Resumable, frozen=True):
         classes = self.trained_on.classes if len(self.trained_on.classes) == len(weights) else range(len(weights))
         table |= _name_models("coefficient", self._convert_to_coefficients(weights, self.fit), classes)
 
-        notes = ["; ".join(self.fit.notes)] + [""] * (len(labels) - 1)
-        table["converged"] = np.full(len(labels), self.fit.converged)
+        notes = ["; ".join(self.fit.notes)] + [""] * (len(row_names) - 1)
+        table["converged"] = np.full(len(row_names), self.fit.converged)
         table["note"] = np.array(notes, object)
         return table
 

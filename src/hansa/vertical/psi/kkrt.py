@@ -125,7 +125,8 @@ async def run_kkrt_receiver(me: Party, host: str, ids: Array, deadline: float) -
     batch_outputs = []
     for part, start in enumerate(range(0, len(table), steps.BATCH)):
         bins = table[start : start + steps.BATCH]
-        matrix, values = await me.compute(steps.query_oprf, key_pairs, part, bins, ids[bins[bins >= 0]], salt)
+        batch_ids = ids[bins[bins >= 0]]
+        matrix, values = await me.compute(steps.query_oprf, key_pairs, part, bins, batch_ids, salt)
         await me.send(host, Asked(part, Tensor(matrix)))
         batch_outputs.append(values)
 
@@ -222,12 +223,15 @@ async def run_kkrt_sender(me: Party, guest: str, ids: Array, deadline: float) ->
                 steps.evaluate_oprf, keys, choice_bits, part, bits, bins[span], part_ids, salt
             )
 
-    values_by_id = values.reshape(-1, _HASH_FUNCTIONS, steps.OUTPUT_BYTES)
-    starts = range(0, max(len(ids), 1), steps.BATCH)  # A host without ids sends one empty batch.
-    for part, start in enumerate(starts):
-        await me.send(guest, Values(part, len(starts), Tensor(values_by_id[start : start + steps.BATCH])))
-
+    await _send_outputs(me, guest, values.reshape(-1, _HASH_FUNCTIONS, steps.OUTPUT_BYTES), steps.BATCH)
     return permutation
+
+
+async def _send_outputs(me: Party, guest: str, outputs: Array, batch_size: int) -> None:
+    """Send the host's OPRF outputs, shape (ids, 3, bytes), in batches. A host without ids sends one empty batch."""
+    starts = range(0, max(len(outputs), 1), batch_size)
+    for part, start in enumerate(starts):
+        await me.send(guest, Values(part, len(starts), Tensor(outputs[start : start + batch_size])))
 
 
 def _import_steps() -> Any:

@@ -30,6 +30,10 @@ _TARGETS: Final[Mapping[str, Targets]] = {
     "poisson": "counts",
     "cox": "times",
 }
+_GUEST: Final = 0
+"""The guest's number in :attr:`GuestTrees.owners`."""
+_LEAF: Final = -1
+"""The owner and the column of a node that has no split."""
 
 
 class OwnSplits(Resumable, frozen=True):
@@ -105,7 +109,8 @@ class OwnSplits(Resumable, frozen=True):
             )
 
         places = np.concatenate([self.places.array, places])
-        order = np.lexsort((places[:, 1], places[:, 0]))
+        trees, nodes = places.T
+        order = np.lexsort((nodes, trees))  # by tree, and then by node
 
         return msgspec.structs.replace(
             self,
@@ -193,10 +198,10 @@ class GuestTrees(Resumable, frozen=True):
 
     def table(self) -> dict[str, Array]:
         """Return the party, the local index and the fraction of the total gain of each feature that a split uses."""
-        inner = self.owners.array >= 0
-        pairs = np.stack([self.owners.array, self.columns.array], axis=1)[inner]
-        features, inverse = np.unique(pairs, axis=0, return_inverse=True)
-        gains = np.bincount(inverse.ravel(), self.gains.array[inner], len(features))
+        is_split = self.owners.array >= 0
+        pairs = np.stack([self.owners.array, self.columns.array], axis=1)[is_split]
+        features, feature_of_split = np.unique(pairs, axis=0, return_inverse=True)
+        gains = np.bincount(feature_of_split.ravel(), self.gains.array[is_split], len(features))
         names = np.array(["guest", *self.own.trained_on.hosts])
 
         return {
@@ -208,12 +213,12 @@ class GuestTrees(Resumable, frozen=True):
     def with_tree(self, tree: Tree, firsts: Sequence[int]) -> GuestTrees:
         """Return a copy with one more tree; ``firsts`` is the index of each party's first feature in the joined table."""
         # The tree names features of the joined table. The model stores the owner and its own index of each.
-        is_inner = tree.column >= 0
-        owners = np.where(is_inner, np.searchsorted(firsts, tree.column, side="right") - 1, -1)
-        columns = np.where(is_inner, tree.column - np.asarray(firsts)[owners], -1)
+        is_split = tree.column >= 0
+        owners = np.where(is_split, np.searchsorted(firsts, tree.column, side="right") - 1, _LEAF)
+        columns = np.where(is_split, tree.column - np.asarray(firsts)[owners], _LEAF)
 
         tree_index = len(self.ends.array)
-        guest_nodes = np.flatnonzero(owners == 0)
+        guest_nodes = np.flatnonzero(owners == _GUEST)
         places = np.stack([np.full(len(guest_nodes), tree_index), guest_nodes], axis=1).astype(np.int32)
         own = self.own.with_splits(places, columns[guest_nodes].astype(np.int32), tree.left[guest_nodes])
 
@@ -262,7 +267,7 @@ class GuestTrees(Resumable, frozen=True):
     def _tree(self, start: int, end: int) -> Tree:
         span = slice(start, end)
         nodes = np.arange(end - start, dtype=np.int32)
-        column = np.where(self.owners.array[span] < 0, np.int32(-1), nodes)
+        column = np.where(self.owners.array[span] < 0, np.int32(_LEAF), nodes)
         left = np.tile([False, True], (end - start, 1))
 
         return Tree(
