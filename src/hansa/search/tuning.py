@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import json
 import math
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -115,7 +116,15 @@ def tune(
 
     search = _apply_overrides(tables["search"], change or {})
     search = resolve_mode(search, own_metrics(plan.learner))
-    get_trial_budget(plan, search)  # rejects an unaccounted privacy loss before anything is written
+    trial_epsilon, _ = get_trial_budget(plan, search)  # rejects an unaccounted privacy loss before anything is written
+    samples_epsilon = any("epsilon" in setting or "privacy" in setting for setting in search.space)
+    if search.epsilon is not None and not trial_epsilon and not samples_epsilon:
+        warnings.warn(
+            "[search] epsilon has no effect, and the trials are not differentially private, because the plan has no"
+            " [privacy] table; add one, or remove epsilon",
+            stacklevel=2,
+        )
+
     data = {name: table for name, table in tables_of(read_toml_text(file)).items() if name != "search"}
     runner = TrialRunner(search, data, file, folder)
 

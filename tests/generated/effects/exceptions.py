@@ -1,0 +1,14 @@
+"""The settings that neither change their scenario's outcome nor cause a message, each with the reason.
+
+A case that matches an entry must have no effect, so an entry cannot outlive its reason.
+"""
+
+EXCEPTIONS = {
+    "learners|torch|mlp:*:engine": "the engines compute the same update, and differ only in speed",
+    "learners|torch:*:expected_fits": "it decides only whether compiling the model pays off",
+    "learners|torch:*:evaluation_batch_size": "it bounds the memory of evaluation, whose result is a mean over all examples",
+    "protocols:fedper|fedrep|fedbn|lg_fedavg:evaluation.every|evaluation.keep_best": (
+        "some layers stay with the clients, so the server has no whole model to test or to keep"
+    ),
+}
+"""By pattern ``group:component:setting``."""

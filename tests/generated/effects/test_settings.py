@@ -1,0 +1,120 @@
+"""Every setting has an effect: changing it changes the outcome of a run, or an error or warning names it.
+
+That a run completes does not show that it used its settings, so each case compares two runs that differ in one setting.
+"""
+
+import re
+
+import pytest
+
+from hansa.errors import ConfigError
+from tests.generated.effects.cases import build_scenario, find_entry, list_cases, matches, prepare
+from tests.generated.effects.changes import CHANGES, INVALID
+from tests.generated.effects.exceptions import EXCEPTIONS
+from tests.generated.effects.scenario import ASPECTS
+from tests.generated.protocols.recipes import write_tables
+from tests.generated.sampling import sample
+from tests.generated.small_learners import FRAMEWORKS
+from tests.generated.small_protocols import LORA, list_horizontal_protocols
+
+CASES = list_cases()
+HORIZONTAL = list_horizontal_protocols()
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("effects")
+    write_tables(folder)
+    return folder
+
+
+def names_setting(message, setting):
+    """Return whether a message has the setting's name, in which a space may stand for an underscore."""
+    name = setting.rpartition(".")[2].replace("_", "[_ -]")
+    return re.search(rf"\b{name}\b", message, re.IGNORECASE) is not None
+
+
+def find_effect(case, folder):
+    """Return what the change of a setting causes: ``"changed"``, ``"rejected"``, ``"warned"``, or empty for nothing."""
+    scenario, path, value, aspect = prepare(case, folder)
+    if aspect == INVALID:
+        with pytest.raises(ConfigError, match=path.rpartition(".")[2]):
+            scenario.change({path: value})
+        return "rejected"
+
+    before = scenario.run()
+    after = scenario.change({path: value}).run()
+    if before.rejection and after.rejection:
+        # A group of settings, such as `dp_sgd`, can be rejected as a whole.
+        groups = case[2].split(".")[:-1]
+        assert any(names_setting(after.rejection, group) for group in groups), f"both are rejected: {after.rejection}"
+        return "rejected"
+
+    rejection = before.rejection or after.rejection
+    if rejection:
+        assert names_setting(rejection, path), f"the rejection does not name the setting: {rejection}"
+        return "rejected"
+
+    if aspect != "course":
+        assert not before.failure, f"the scenario fails: {before.failure}"
+        assert not after.failure, f"the run fails with {value!r}: {after.failure}"
+
+    if after.differs(before, aspect):
+        return "changed"
+    return "warned" if any(names_setting(warning, path) for warning in after.warnings) else ""
+
+
+def estimate_cost(case):
+    """Return whether a case takes milliseconds (``"low"``), tenths of a second (``"medium"``), or longer (``"high"``)."""
+    group, component, setting = case
+    if component in FRAMEWORKS or component in ("proven_sum", "encrypted_sum") or setting == "retrain":
+        return "high"
+    if group == "protocols" and component not in HORIZONTAL:
+        return "high"
+
+    imports_a_library = group in ("torch", "learners") or component in (*LORA, "fedbn", "boosting")
+    is_private = "dp_sgd" in setting or group == "stages"
+    return "medium" if imports_a_library or is_private else "low"
+
+
+def select(cost):
+    return [case for case in CASES if estimate_cost(case) == cost]
+
+
+@pytest.mark.parametrize(
+    ("group", "component", "setting"),
+    [
+        *sample(select("low"), fast=30, slow=60),
+        *sample(select("medium"), fast=0, slow=30),
+        *sample(select("high"), fast=0, slow=2),
+    ],
+)
+def test_setting_has_an_effect(group, component, setting, folder):
+    case = (group, component, setting)
+    effect = find_effect(case, folder)
+    if find_entry(EXCEPTIONS, case) is None:
+        assert effect, "the setting changes nothing, and no message names it"
+    else:
+        assert not effect, "the setting has an effect; remove its entry from EXCEPTIONS"
+
+
+COMPONENTS = sorted({case[:2] for case in CASES if case[0] in ("protocols", "learners", "stages")})
+
+
+@pytest.mark.parametrize(
+    ("group", "component"),
+    [
+        pytest.param("stages", "gaussian", marks=pytest.mark.slow),
+        *sample([case for case in COMPONENTS if case != ("stages", "gaussian")], fast=0, slow=0),
+    ],
+)
+def test_name_of_the_plan_has_no_effect(group, component, folder):
+    """If the runs of a scenario differed anyway, through noise for example, each of its settings would pass."""
+    scenario = build_scenario(group, component, folder)
+    first = scenario.run()
+    second = scenario.change({"name": "control"}).run()
+    assert [aspect for aspect in ASPECTS if second.differs(first, aspect)] == []
+
+
+def test_every_pattern_matches_a_case():
+    assert [pattern for pattern in (*CHANGES, *EXCEPTIONS) if not any(matches(pattern, case) for case in CASES)] == []
