@@ -49,7 +49,7 @@ def test_internal_path_warns_at_the_users_line(tmp_path):
 
 
 def test_moved_module_is_an_attribute_after_a_bare_import():
-    code = "import hansa as hs; print(hs.learner.LocalWork.__module__, hs.transfer.__name__, hs.protocol.Occasion.__name__)"
+    code = "import hansa as hs; print(hs.learner.__name__, hs.transfer.__name__, hs.protocol.Occasion.__name__)"
     done = subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["hansa.core.learner", "hansa.distillation", "RoundContext"]
 

@@ -183,12 +183,14 @@ def attach_former_checks(module: ModuleType) -> None:
     """Give ``hansa.core.learner`` the functions and the interface that the records replaced."""
     from hansa._compat import former_checks
 
-    vars(module).update(
-        check_local_data=former_checks.check_local_data,
-        require_plain=former_checks.require_plain,
-        SupportsPartialTraining=former_checks.SupportsPartialTraining,
-        TrainsParts=former_checks.SupportsPartialTraining,
-    )
+    former_names = {
+        "check_local_data": former_checks.check_local_data,
+        "require_plain": former_checks.require_plain,
+        "SupportsPartialTraining": former_checks.SupportsPartialTraining,
+        "TrainsParts": former_checks.SupportsPartialTraining,
+    }
+    vars(module).update(former_names)
+    module.__all__.extend(former_names)  # a star import provides them too
 
 
 def _derive(name: str, component: Any) -> Any:

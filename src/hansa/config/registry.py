@@ -54,7 +54,7 @@ BUILT_IN: Final[Mapping[str, Mapping[str, str]]] = {
 
 ABSTRACT: Final[Mapping[str, str]] = {
     "hansa.core.protocol.base:Protocol": "protocols",
-    "hansa.core.learner:Learner": "learners",
+    "hansa.core.learner.interface:Learner": "learners",
     "hansa.horizontal.engine.sampling:Sampling": "samplings",
     "hansa.decentralized.topology:Topology": "topologies",
     "hansa.core.privacy.events:Correlation": "correlations",

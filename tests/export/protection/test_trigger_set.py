@@ -40,7 +40,7 @@ def test_only_own_trigger_set_detects_model() -> None:
 
 
 def test_small_model_and_invalid_inputs_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hansa.core.learner._MAX_BURSTS", 5)
+    monkeypatch.setattr("hansa.core.learner.memorization._MAX_BURSTS", 5)
     small = TriggerSet(bytes(32), shape=(3,), classes=4)
     learner = Softmax(classes=4, optimizer=SGD(20.0))
     with pytest.raises(ConfigError, match="use a larger model"):

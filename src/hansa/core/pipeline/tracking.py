@@ -58,7 +58,14 @@ class _Step(NamedTuple):
 
 @final
 class UpdateTracker:
-    """Runs the client stages on one update, in place of the pipeline, and records what each of them does to it."""
+    """Runs the client stages on one update, in place of the pipeline, and records what each of them does to it.
+
+    A tracker serves one update. The pipeline calls :meth:`run_stage` for each client stage in order, and :meth:`compute_sent`
+    then maps the last stage's output back through the records.
+
+    The tracker changes the stages' work in two ways. It drops the residual of error feedback if the algorithm's state replaces
+    that, and it runs a compressor again on a shrunken update if the output overshoots; see :func:`_find_damping`.
+    """
 
     def __init__(self, tracking: UpdateTracking) -> None:
         self._tracking = tracking
@@ -69,7 +76,7 @@ class UpdateTracker:
     def run_stage(
         self, stage: ClientStage[Any, Any], value: Any, context: StageContext, state: StageState
     ) -> tuple[Any, StageState]:
-        """Return what the stage's ``on_client`` does."""
+        """Run the stage's ``on_client``, and return its result and its new state."""
         effect = get_stage_requirements(stage).update_handling.effect
         if self._original is None:
             self._original = _get_vector(value)
@@ -86,7 +93,8 @@ class UpdateTracker:
         if not isinstance(result, Update | Bounded | Encoded):  # the update is only marked for a robust rule
             return result, new_state
         if effect == "forged":
-            self._has_ended = result is not value  # an attacker keeps the state of its honest update
+            # An attacker keeps the state of its honest update, so tracking ends if the stage replaced that.
+            self._has_ended = result is not value
             return result, new_state
 
         is_followed = effect == "known" or drops_residual
@@ -98,7 +106,9 @@ class UpdateTracker:
             step = _make_step(stage, context, value, result, is_followed)
 
         self._steps.append(step)
-        return result, _remove_residual(new_state) if drops_residual else new_state
+        if drops_residual:
+            new_state = _remove_residual(new_state)
+        return result, new_state
 
     def _damp(self, value: Update | Bounded, factor: float, context: StageContext) -> Update | Bounded:
         """Return ``value`` with its trainable elements shrunk by ``factor``, which is at most 1 and so preserves a bound."""
@@ -136,6 +146,7 @@ class UpdateTracker:
 def _make_step(
     stage: ClientStage[Any, Any], context: StageContext, value: Any, result: Any, is_followed: bool
 ) -> _Step:
+    """Return the record of a stage that turned ``value`` into ``result``."""
     before = _get_vector(value)
     if not isinstance(stage, Codec):
         return _Step(stage, context, before, _get_vector(result), is_followed)

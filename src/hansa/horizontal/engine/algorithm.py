@@ -118,6 +118,14 @@ def _no_metrics(slots: Slots) -> Metrics:
 class Algorithm:
     """The hooks that specialize the synchronous round of :mod:`hansa.horizontal.engine.server` to one algorithm.
 
+    Only ``server_step`` is required, and the defaults of the other fields give FedAvg. A round calls the hooks in this order:
+
+    1. Each client scores the ``models_to_score``, and trains as ``work`` or ``passes`` describes.
+    2. It calls ``compute_extras`` and ``report``. After its update has passed the aggregation's client stages, it calls
+       ``commit``, stores its state and sends the update.
+    3. The server aggregates the updates, and calls ``server_step``, ``metrics`` and ``output_model``.
+    4. A client that is asked to evaluate builds its model with ``personal``, and fine-tunes it as ``tune`` describes.
+
     Args:
         server_step: maps (model, server state, mean update, round, participation fraction) to the next flat model and state.
             The fraction is the number of contributors over that of all clients. The model's running statistics are
@@ -283,6 +291,11 @@ def apply_mean_update(params: Params, mean: Mean[Any]) -> Array:
     delta = mean.delta
     in_place = delta.dtype == params.flat.dtype and delta.flags.writeable and not params.layout.buffers
     return np.add(params.flat, delta, out=delta if in_place else None)
+
+
+def count_update_elements(algorithm: Algorithm, layout: Layout) -> int:
+    """Return the length of the vector that a client sends: the model's size, plus the algorithm's further vectors."""
+    return layout.trained * (algorithm.vectors_per_update - 1) + layout.size
 
 
 def pack_vectors(delta: Array, *others: Array) -> Tensor:

@@ -45,7 +45,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Tensor
 from hansa.core.update import Update, sanitize_update
 from hansa.errors import PlanError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
+from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, count_update_elements
 from hansa.horizontal.engine.commit import prepare_contribution
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines
@@ -253,6 +253,11 @@ async def compute_stateless_update(algorithm: Algorithm, learner: Learner, me: P
     return reduce_update(update, context)
 
 
+def needs_confirmation(algorithm: Algorithm, aggregation: Aggregation[Any, Any]) -> bool:
+    """Return whether a client keeps its new state only if the server confirms that it aggregated the contribution."""
+    return algorithm.commit_on_ack or aggregation.is_stateful
+
+
 def answers_once(learner: Learner, aggregation: Aggregation[Any, Any]) -> bool:
     """Return whether a party must ignore a repeated invitation to a round.
 
@@ -288,8 +293,8 @@ class _Client(CohortProgram):
 
     @cached_property
     def confirmed(self) -> bool:
-        """Whether new state is committed only if the server aggregated the contribution."""
-        return self.algorithm.commit_on_ack or self.aggregation.is_stateful
+        """See :func:`needs_confirmation`."""
+        return needs_confirmation(self.algorithm, self.aggregation)
 
     @cached_property
     def keeps_model(self) -> bool:
@@ -444,26 +449,34 @@ async def _train_and_contribute(client: _Client, me: Party, server: str, task: T
     update = reduce_update(update, context)
 
     value = WithExtras(update, extras) if extras else update
-    pending = prepare_contribution(
-        algorithm,
-        learner,
-        aggregation,
-        me,
-        server,
-        context,
-        local,
-        value,
-        client_state=slots,
-        stage_state=previous.memory,
-    )
+
+    # State that depends on the update as it is sent can be computed only after the aggregation's client stages.
+    pending = None
+    if algorithm.commit is not None:
+        pending = prepare_contribution(
+            algorithm,
+            learner,
+            aggregation,
+            me,
+            server,
+            context,
+            local,
+            value,
+            client_state=slots,
+            stage_state=previous.memory,
+        )
+        slots = pending.client_state
 
     # Save before contributing, so that a restart cannot forget a round whose update has left the client.
-    slots = pending.client_state
     if slots or client.always_saves:
         await me.save(_make_next_state(client, me, task, previous, slots, previous.memory))
 
+    if pending is None:
+        memory = await aggregation.contribute(me, server, context, value, previous.memory)
+    else:
+        memory = await pending.send()
+
     # The stages' new state, such as the residual of error feedback, is known only after sending.
-    memory = await pending.send()
     if memory or previous.memory:
         await me.save(_make_next_state(client, me, task, previous, slots, memory))
 
@@ -488,8 +501,7 @@ async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tupl
     with conceal_failure(client.aggregation, me):
         return await train_with_extras(client.algorithm, client.learner, me, local)
 
-    layout = local.params.layout
-    size = layout.trained * (client.algorithm.vectors_per_update - 1) + layout.size
+    size = count_update_elements(client.algorithm, local.params.layout)
     zeros = np.zeros(size, local.params.flat.dtype)
     return Update(Tensor(zeros), 1.0, {}), local.client_state, ()
 

@@ -44,7 +44,7 @@ def prepare_contribution(
     client_state: Slots,
     stage_state: StageState,
 ) -> PendingContribution:
-    """Return the client's final state for this round, and the means to send its update.
+    """Return the client's state after ``algorithm.commit``, and the means to send its update.
 
     Args:
         algorithm, learner, aggregation, me, server, context, local: the components and inputs of the round.
@@ -52,11 +52,11 @@ def prepare_contribution(
         client_state: the state that ``report`` returned.
         stage_state: the state of the aggregation's stages from the previous round.
     """
-    send = partial(aggregation.contribute, me, server, context, value, stage_state)
-    if algorithm.commit is None:
-        return PendingContribution(client_state, send)
+    assert algorithm.commit is not None, "checked by the caller"
 
+    # An aggregation without stages sends the update as it is, so there is nothing to track.
     tracker = UpdateTracker(algorithm.update_tracking)
+    send = partial(aggregation.contribute, me, server, context, value, stage_state)
     if isinstance(aggregation, Pipeline):
         prepared = aggregation.prepare(me, context, value, stage_state, tracker)
         send = partial(aggregation.send, me, server, prepared)

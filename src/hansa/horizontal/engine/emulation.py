@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from dataclasses import dataclass
-from typing import Any, final
+from typing import Any, Final, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -29,6 +29,9 @@ from hansa.learners.logit_offsets import MAX_OFFSET, check_offsets
 from hansa.learners.minibatches import batches, minibatches, rates
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.step_rules import RuleRunner, StepBatch
+
+_DEFAULT_BATCH_SIZE: Final = 32
+"""The batch size of a step rule's loop, if the learner declares none."""
 
 
 def emulate_features(algorithm: Algorithm, protocol: Any, learner: Learner) -> Algorithm:
@@ -94,14 +97,14 @@ class _Emulation:
         if work.initial_params is not None:
             models, [work] = apply_start_values(params, [work])
             assert not isinstance(models, Params)
-            params = models[0]
+            (params,) = models
 
         data = data.drop_zero_weights()  # a batch of only such examples has no mean loss
         if not len(data):
             return Update(Tensor(np.zeros_like(params.flat)), 0.0, {"loss": 0.0, "steps": 0.0})
 
         optimizer = self.learner.optimizer
-        batch_size = self.capabilities.get_setting("batch_size") or 32
+        batch_size = self.capabilities.get_setting("batch_size") or _DEFAULT_BATCH_SIZE
         epochs = self.capabilities.get_setting("epochs") or 1
         schedule = minibatches(len(data), work, batch_size=batch_size, epochs=epochs, steps=None, drop_last=False)
         objective = _Objective(self.learner, isinstance(self.learner, SupportsGradients), params, data, rng)
@@ -117,6 +120,7 @@ class _Emulation:
             representation_vjp=objective.representation_vjp,
         )
 
+        # The optimizer's functions take a stack of parties, so ``[None]`` adds that axis.
         start = params.flat
         flat = start.copy()
         state = optimizer_step.start(optimizer, flat[None])
@@ -164,5 +168,5 @@ class _Objective:
 
     def representation_vjp(self, flat: Array, batch: StepBatch, cotangent: Array) -> Array:
         x = self.data.subset(batch.indices).x
-        learner = with_standard_names(self.learner)
-        return np.asarray(learner.representation_vjp(self.params.replaced(flat.copy()), x, cotangent))
+        standard_view = with_standard_names(self.learner)
+        return np.asarray(standard_view.representation_vjp(self.params.replaced(flat.copy()), x, cotangent))

@@ -24,11 +24,12 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.core.update import Seen
 from hansa.errors import RunError
-from hansa.horizontal.engine.algorithm import Algorithm, Slots, finalize_model, unwrap_mean
+from hansa.horizontal.engine.algorithm import Algorithm, Slots, count_update_elements, finalize_model, unwrap_mean
 from hansa.horizontal.engine.client import (
     ChangeTask,
     TrainTask,
     make_round_context,
+    needs_confirmation,
 )
 from hansa.horizontal.engine.early_stopping import Best
 from hansa.horizontal.engine.extra_tensors import size_extras
@@ -133,15 +134,10 @@ async def gather(
     if state.broadcast is not None:
         model = state.broadcast.params
 
-    # With over-selection, the round ends once a full cohort has contributed.
-    target = min(protocol.cohort, len(invited)) if protocol.over_selection > 1 else len(invited)
-    quorum = share_of(target, protocol.quorum)
-    announced_quorum = quorum
-    if secret:  # the cohort size would leak who was sampled, and so would a round without fresh noise
-        announced_quorum = 1
-        if not invited or protocol.missed_quorum != "stop":
-            quorum = 0
+    target, quorum = _count_needed(protocol, len(invited), secret)
+    announced_quorum = 1 if secret else quorum  # the true one would reveal the size of a secret cohort
 
+    # A run's only client may send its trained model in place of an update.
     needs_updates = len(clients) > 1 or protocol.attribution is not None or state.broadcast is not None
     accepts_model = not needs_updates and can_send_model(algorithm, learner, aggregation, model)
     hints = MODEL_REQUEST if accepts_model else aggregation.get_broadcast_settings(state.memory)
@@ -155,7 +151,9 @@ async def gather(
         quorum=announced_quorum,
         told=dict(hints),
     )
-    if algorithm.commit_on_ack or aggregation.is_stateful or state.broadcast is not None:
+
+    # Confirmations and compressed changes differ between clients, so each then gets an invitation of its own.
+    if needs_confirmation(algorithm, aggregation) or state.broadcast is not None:
         for name in invited:
             own_task = replaced(task, counted=state.counted.get(name, 0))
             await me.send(name, _make_invitation(name, own_task, state.broadcast, algorithm.sends_model))
@@ -172,7 +170,7 @@ async def gather(
             deadline=me.now() + protocol.deadline,
             quorum=quorum,
             enough=target,
-            size=layout.trained * (algorithm.vectors_per_update - 1) + layout.size,
+            size=count_update_elements(algorithm, layout),
             dtype=layout.dtype,
             statistics=layout.size - layout.trained,
             occasion=context,
@@ -190,6 +188,17 @@ async def gather(
 
     notes, outcomes = _explain_absences(collected, invited, target)
     return collected, notes, outcomes
+
+
+def _count_needed(protocol: RoundSettings, invited: int, secret: bool) -> tuple[int, int]:
+    """Return the number of contributions at which a round ends, and the number below which it fails."""
+    # With over-selection, the round ends once a full cohort has contributed.
+    target = min(protocol.cohort, invited) if protocol.over_selection > 1 else invited
+
+    # Skipping a round would release no fresh noise, and so reveal that a secret cohort was small.
+    if secret and (not invited or protocol.missed_quorum != "stop"):
+        return target, 0
+    return target, share_of(target, protocol.quorum)
 
 
 def _explain_absences(
@@ -279,7 +288,15 @@ def apply_step(
     server: str,
     frozen: FrozenTensors,
 ) -> RoundState:
-    """Apply the server step after a round that reached its quorum, and return the new state."""
+    """Apply the server step after a round that reached its quorum, and return the new state.
+
+    Args:
+        algorithm, state, collected, round: the algorithm, the state before the round, and the round's aggregate.
+        confirmed: whether to record who contributed; see :func:`~hansa.horizontal.engine.client.needs_confirmation`.
+        population: the number of clients from which the cohort was drawn.
+        server: this party's name, for errors.
+        frozen: the tensors that the learner freezes.
+    """
     mean = unwrap_mean(collected)
     frozen_names = frozen.list_names(state.params.layout, round)
     for name in algorithm.scalars:

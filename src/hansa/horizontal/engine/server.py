@@ -53,6 +53,7 @@ from hansa.horizontal.engine.algorithm import Algorithm, unwrap_mean
 from hansa.horizontal.engine.client import (
     compute_stateless_update,
     make_client_role,
+    needs_confirmation,
 )
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.emulation import emulate_features
@@ -243,13 +244,14 @@ class Synchronous(Protocol):
 
     def _check_combination(self, algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any]) -> None:
         """Reject an algorithm that cannot work with this learner, aggregation or contribution valuation."""
-        robust = any(isinstance(stage, Rule) for stage in stages(aggregation)) or aggregation.group_size is not None
         if algorithm.extras:
             check_extras(type(self).__name__, algorithm, learner, aggregation)
         if not algorithm.sends_model:
             self._reject_global_model_settings()
         if algorithm.models_to_score is not None:
             require_features(learner, {Feature.TRAINING_LOSS}, type(self).__name__)
+
+        robust = any(isinstance(stage, Rule) for stage in stages(aggregation)) or aggregation.group_size is not None
         if algorithm.scalars and robust:
             raise ConfigError(
                 f"{type(self).__name__} divides by the mean of a client scalar, which a robust rule does not return;"
@@ -270,18 +272,25 @@ class Synchronous(Protocol):
                 f"{type(self).__name__} needs the mean of a client scalar, which DP stages do not release;"
                 " remove the noise, or use FedAvg"
             )
+
         if self.attribution is not None:
-            self.attribution.check(aggregation, self.cohort)
-            if self.attribution.invites_all and (self.over_selection > 1 or self.missed_quorum == "skip"):
-                raise ConfigError(
-                    f"{type(self).__name__}: {self.attribution.method!r} needs all parties in the first round;"
-                    " remove over_selection and missed_quorum"
-                )
-            if algorithm.scalars or algorithm.has_single_client_coordinates:
-                raise ConfigError(
-                    f"attribution: {type(self).__name__} cannot step on the mean of a subset of updates;"
-                    " use FedAvg, or remove the attribution"
-                )
+            self._check_attribution(self.attribution, algorithm, aggregation)
+
+    def _check_attribution(
+        self, attribution: Attribution, algorithm: Algorithm, aggregation: Aggregation[Any, Any]
+    ) -> None:
+        """Reject a contribution valuation that cannot work with these settings, this algorithm or this aggregation."""
+        attribution.check(aggregation, self.cohort)
+        if attribution.invites_all and (self.over_selection > 1 or self.missed_quorum == "skip"):
+            raise ConfigError(
+                f"{type(self).__name__}: {attribution.method!r} needs all parties in the first round;"
+                " remove over_selection and missed_quorum"
+            )
+        if algorithm.scalars or algorithm.has_single_client_coordinates:
+            raise ConfigError(
+                f"attribution: {type(self).__name__} cannot step on the mean of a subset of updates;"
+                " use FedAvg, or remove the attribution"
+            )
 
     def _reject_global_model_settings(self) -> None:
         """Reject the settings that act on a trained global model, for an algorithm that has none."""
@@ -359,16 +368,8 @@ async def serve(
     terms = protocol.terms()
     allowance = protocol.allowance
     roster = clients
-    clients, _ = protocol.evaluation.divided(me, roster)
-    if protocol.cohort > len(clients) and terms.named is None:
-        raise ConfigError(
-            f"{type(protocol).__name__}: a cohort of {protocol.cohort} cannot be drawn from {len(clients)} parties;"
-            f" lower cohort to {len(clients)} or less"
-        )
-    if terms.min_parties > len(roster):
-        raise ConfigError(
-            f"privacy: the budget counts on {terms.min_parties} parties with data, and {len(roster)} take part"
-        )
+    clients, _ = protocol.evaluation.divided(me, roster)  # the held-out clients only evaluate
+    _check_population(protocol, terms, trainers=len(clients), parties=len(roster))
 
     aggregation.admit(clients)
     secret = needs_secret_cohorts(terms, aggregation, len(clients))
@@ -376,6 +377,7 @@ async def serve(
     # In a hierarchy the edges protect the frozen tensors, because the schedule counts their rounds.
     frozen = FrozenTensors() if algorithm.nested else FrozenTensors.of(learner, algorithm.derived_layers)
 
+    # A run begins with round 0, which only evaluates. A restarted server continues from its checkpoint.
     state = me.saved
     if not isinstance(state, RoundState):
         state = _init_state(protocol, algorithm, learner, aggregation, me)
@@ -389,18 +391,15 @@ async def serve(
     while state.round < protocol.most_rounds and not protocol.stop.reached(state.best):
         round = state.round + 1
         state = replaced(state, best=protocol.evaluation.holding(state.best, state.params))
+
+        # If the algorithm has an output model, ``state`` holds that between rounds, and clients train from the iterate.
         previous = None
         if algorithm.output_model is not None:
             state = switch_to_iterate(state)
             previous = state.params
 
         if protocol.broadcast is not None:
-            downlink = state.broadcast or Broadcast(state.params)
-            layout = state.params.layout
-            # This round's change carries the previous round's step.
-            unchanged = frozen.list_names(layout, max(round - 1, 1)) | algorithm.frozen_layers(layout)
-            downlink = downlink.advance(protocol.broadcast, me, state.params, round, frozen=unchanged)
-            state = replaced(state, broadcast=downlink)
+            state = _advance_downlink(protocol.broadcast, algorithm, me, state, frozen)
 
         state, metrics, round_notes, client_results = await _train_round(
             protocol, algorithm, learner, aggregation, me, clients, state, secret, frozen
@@ -422,6 +421,33 @@ async def serve(
         )
 
     return get_full_model(learner, state.params, me.data.test)
+
+
+def _check_population(protocol: Synchronous, terms: Terms, trainers: int, parties: int) -> None:
+    """Check that enough clients train to fill a cohort, and that enough parties take part for the privacy budget."""
+    if protocol.cohort > trainers and terms.named is None:
+        raise ConfigError(
+            f"{type(protocol).__name__}: a cohort of {protocol.cohort} cannot be drawn from {trainers} parties;"
+            f" lower cohort to {trainers} or less"
+        )
+    if terms.min_parties > parties:
+        raise ConfigError(
+            f"privacy: the budget counts on {terms.min_parties} parties with data, and {parties} take part"
+        )
+
+
+def _advance_downlink(
+    codec: Codec[Any, Any], algorithm: Algorithm, me: Party, state: RoundState, frozen: FrozenTensors
+) -> RoundState:
+    """Return ``state`` with the compressed change of the model that the next round broadcasts."""
+    round = state.round + 1
+    layout = state.params.layout
+
+    # The change carries the previous round's step, so it leaves out the tensors that were frozen in that round.
+    unchanged = frozen.list_names(layout, max(round - 1, 1)) | algorithm.frozen_layers(layout)
+
+    downlink = state.broadcast or Broadcast(state.params)
+    return replaced(state, broadcast=downlink.advance(codec, me, state.params, round, frozen=unchanged))
 
 
 class _RoundOutcome(NamedTuple):
@@ -465,7 +491,7 @@ async def _train_round(
         return _RoundOutcome(replaced(state, round=round), {}, {"cohort": "no party was drawn, the model stays"}, {})
 
     collected, notes, outcomes = gathered
-    confirmed = algorithm.commit_on_ack or aggregation.is_stateful
+    confirmed = needs_confirmation(algorithm, aggregation)
     state = apply_step(
         algorithm, confirmed, state, collected, round, population=len(clients), server=me.name, frozen=frozen
     )

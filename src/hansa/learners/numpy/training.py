@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import final
+from typing import NamedTuple, final
 
 import numpy as np
 import numpy.typing as npt
@@ -100,54 +100,30 @@ def train(
     """
     parties = len(works)
     optimizer = config.optimizer
-
-    # Plan each party's steps.
-    sizes = np.array([len(rows) for rows in pool.rows])
-    batch_sizes = np.array(
-        [
-            size if work.full_batch else work.batch_size or config.batch_size
-            for size, work in zip(sizes, works, strict=True)
-        ]
-    )
-    steps_per_epoch = -(-sizes // np.maximum(batch_sizes, 1))  # rounded up
-    steps = np.array(
-        [_steps(config, work, int(count)) for work, count in zip(works, steps_per_epoch, strict=True)], np.int64
-    )
-
-    # A party that samples each step's batch afresh needs a new order of its examples for every step.
-    steps_per_order = steps_per_epoch.copy()
-    for party, work in enumerate(works):
-        if work.batches_per_step is not None and sizes[party]:
-            batch_sizes[party] = config.plan_batches(int(sizes[party]), work).batch
-            steps_per_order[party] = 1
+    plan = _plan_steps(config, pool, works)
 
     # Sort the parties: ``order`` gives the party of each row, and ``row_of_party`` is its inverse.
-    order = np.lexsort((-sizes, -steps))
+    order = np.lexsort((-plan.sizes, -plan.steps))
     row_of_party = np.empty(parties, np.int64)
     row_of_party[order] = np.arange(parties)
     is_already_sorted = (order == np.arange(parties)).all()
     sorted_works = [works[party] for party in order]
+    sorted_runners = [runners[party] for party in order] if runners else []
     batches = _Batches(
         pool=pool,
         rngs=[rngs[party] for party in order],
         order=order,
-        sizes=sizes[order],
-        batch_sizes=batch_sizes[order],
-        steps_per_epoch=steps_per_order[order],
+        sizes=plan.sizes[order],
+        batch_sizes=plan.batch_sizes[order],
+        steps_per_epoch=plan.steps_per_order[order],
     )
-    sorted_runners = [runners[party] for party in order] if runners else []
 
     centre = np.broadcast_to(flat, (parties, flat.shape[-1]))
     if flat.ndim > 1 and not is_already_sorted:
         centre = centre[order]
 
-    start = _starts(centre, sorted_works)
-    weights = start.copy()
-    grads = np.empty_like(weights)
-    state, earlier_steps = optimizer_step.resume(optimizer, weights, sorted_works)
-    terms = _Terms(sorted_works, centre)
-    is_plain_sgd = optimizer_step.is_plain(optimizer)
-    frozen = _frozen_mask(sorted_works, config.network, flat.dtype.name)
+    models = _Models(config, sorted_works, centre)
+    grads = np.empty_like(models.weights)
     offsets = stack_offsets(sorted_works, config.network.widths[-1])
     loss_sums = np.zeros(parties)
 
@@ -157,9 +133,9 @@ def train(
         round_rate = _rates(optimizer, sorted_works, np.zeros(parties, np.int64), 0, flat.dtype)
 
     with np.errstate(over="ignore", invalid="ignore", divide="ignore", under="ignore"):
-        for step in range(int(steps.max(initial=0))):
-            active = int(np.count_nonzero(steps > step))
-            active_weights = weights[:active]
+        for step in range(int(plan.steps.max(initial=0))):
+            active = int(np.count_nonzero(plan.steps > step))
+            active_weights = models.weights[:active]
             active_grads = grads[:active]
 
             # Compute the gradient of each active party's mean loss on its next batch.
@@ -183,38 +159,109 @@ def train(
 
             rate = round_rate
             if not isinstance(rate, float):
-                epochs = step // steps_per_epoch[order[:active]]
+                epochs = step // plan.steps_per_epoch[order[:active]]
                 rate = _rates(optimizer, sorted_works[:active], epochs, step, flat.dtype)
 
             if sorted_runners:
                 compute_gradients = partial(_compute_gradients, config.network, backpropagate)
                 _apply_rules(sorted_runners[:active], step, active_weights, active_grads, rate, compute_gradients)
 
-            # Add the algorithm's terms and take the optimizer's step, a few parties at a time.
-            for rows in _cache_blocks(active, flat.shape[-1]):
-                block = active_weights[rows]
-                block_grad = active_grads[rows]
-                block_rate = rate if isinstance(rate, float) else rate[rows]
-                if is_plain_sgd and terms.shared_proximal and isinstance(block_rate, float):
-                    # The loss gradient is already computed, so moving the weights first is equivalent and cheaper.
-                    optimizer_step.apply_proximal_step(block, centre[0], block_rate * terms.shared_proximal)
-                else:
-                    terms.add(block, block_grad, rows)
+            models.take_step(step, active_grads, rate)
 
-                block_state = tuple(buffer[rows] for buffer in state)
-                index = step if earlier_steps is None else step + earlier_steps[rows]
-                optimizer_step.step(optimizer, block, block_grad, block_state, block_rate, index)
-                if frozen is not None:
-                    np.copyto(block, start[rows], where=frozen[rows])
-
-        delta = np.subtract(weights, start, out=weights)
+        delta = np.subtract(models.weights, models.start, out=models.weights)
 
     if not is_already_sorted:
         # Reuse the gradient buffer: an allocation of this size costs as much as a step.
         delta = np.take(delta, row_of_party, axis=0, out=grads, mode="clip")
 
     mean_losses = loss_sums / np.maximum(batches.examples_seen, 1)
-    return TrainResult(delta, mean_losses[row_of_party], steps)
+    return TrainResult(delta, mean_losses[row_of_party], plan.steps)
+
+
+class _StepPlan(NamedTuple):
+    """The length of the parties' trainings. Each array has an entry for each party.
+
+    Args:
+        sizes: the number of examples.
+        batch_sizes: the number of examples in a step.
+        steps: the number of local steps.
+        steps_per_epoch: the steps that count as one epoch in a learning-rate schedule.
+        steps_per_order: the steps after which the examples are shuffled again.
+    """
+
+    sizes: Ints
+    batch_sizes: Ints
+    steps: Ints
+    steps_per_epoch: Ints
+    steps_per_order: Ints
+
+
+def _plan_steps(config: TrainConfig, pool: Pool, works: Sequence[LocalWork]) -> _StepPlan:
+    """Return each party's batch size and number of steps."""
+    sizes = np.array([len(rows) for rows in pool.rows])
+    batch_sizes = np.array(
+        [
+            size if work.full_batch else work.batch_size or config.batch_size
+            for size, work in zip(sizes, works, strict=True)
+        ]
+    )
+    steps_per_epoch = -(-sizes // np.maximum(batch_sizes, 1))  # rounded up
+    steps = np.array(
+        [_steps(config, work, int(count)) for work, count in zip(works, steps_per_epoch, strict=True)], np.int64
+    )
+
+    # A party that samples each step's batch afresh needs a new order of its examples for every step.
+    steps_per_order = steps_per_epoch.copy()
+    for party, work in enumerate(works):
+        if work.batches_per_step is not None and sizes[party]:
+            batch_sizes[party] = config.plan_batches(int(sizes[party]), work).batch
+            steps_per_order[party] = 1
+
+    return _StepPlan(sizes, batch_sizes, steps, steps_per_epoch, steps_per_order)
+
+
+@final
+class _Models:
+    """The parties' parameters and optimizer states, with a row for each party.
+
+    Args:
+        config: the network and its optimizer.
+        works: one per party.
+        centre: the received models, shape (parties, size).
+
+    Attributes:
+        start: the parameters before the first step.
+        weights: the current parameters, which :meth:`take_step` changes in place.
+    """
+
+    def __init__(self, config: TrainConfig, works: Sequence[LocalWork], centre: Array) -> None:
+        self.start = _starts(centre, works)
+        self.weights = self.start.copy()
+
+        self._optimizer = config.optimizer
+        self._state, self._earlier_steps = optimizer_step.resume(config.optimizer, self.weights, works)
+        self._terms = _Terms(works, centre)
+        self._is_plain_sgd = optimizer_step.is_plain(config.optimizer)
+        self._frozen = _frozen_mask(works, config.network, centre.dtype.name)
+
+    def take_step(self, step: int, grads: Array, rate: Array | float) -> None:
+        """Add the algorithm's terms to ``grads`` and take the optimizer's step, for as many parties as ``grads`` has rows."""
+        terms = self._terms
+        for rows in _cache_blocks(*grads.shape):
+            block = self.weights[rows]
+            block_grad = grads[rows]
+            block_rate = rate if isinstance(rate, float) else rate[rows]
+            if self._is_plain_sgd and terms.shared_proximal and isinstance(block_rate, float):
+                # The loss gradient is already computed, so moving the weights first is equivalent and cheaper.
+                optimizer_step.apply_proximal_step(block, terms.centre[0], block_rate * terms.shared_proximal)
+            else:
+                terms.add(block, block_grad, rows)
+
+            block_state = tuple(buffer[rows] for buffer in self._state)
+            index = step if self._earlier_steps is None else step + self._earlier_steps[rows]
+            optimizer_step.step(self._optimizer, block, block_grad, block_state, block_rate, index)
+            if self._frozen is not None:
+                np.copyto(block, self.start[rows], where=self._frozen[rows])
 
 
 def _apply_rules(

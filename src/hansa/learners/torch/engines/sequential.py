@@ -1,7 +1,7 @@
 """The sequential engine, which supports every model: parties train one after another in one cached module.
 
 Each party costs one parameter copy, then a forward pass, a backward pass and a fused update per step. No state carries
-over between parties. Plain SGD uses one ``foreach`` call; other optimizers work on a flat gradient.
+over between parties.
 """
 
 from __future__ import annotations
@@ -15,23 +15,18 @@ import numpy.typing as npt
 import torch
 
 from hansa.core.examples import Examples
-from hansa.core.learner import LocalWork, make_frozen_mask
+from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Dense, rounded
-from hansa.learners.layer_rates import resolve_per_tensor
 from hansa.learners.minibatches import Minibatches, batches, draw_batch, padded_batches, rates
-from hansa.learners.optimizer_state import OptimizerState, get_optimizer_state
-from hansa.learners.optimizers import SGD, AdamW, Optimizer
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.step.batch import ArrayCaller, Batch
 from hansa.learners.torch.engines.step.objective import Objective
+from hansa.learners.torch.engines.step.optimizer import make_optimizer_step
 from hansa.learners.torch.engines.step.rule import StepGradients
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.model.device import allow_rnn_backward
-from hansa.learners.torch.model.module import CachedModule, tensor_of
-
-_CLIP_EPSILON = 1e-6
-"""Added to the gradient's norm before dividing by it, as in ``torch.nn.utils.clip_grad_norm_``."""
+from hansa.learners.torch.model.module import CachedModule
 
 
 def fit_sequential(
@@ -158,164 +153,3 @@ class _TensorExamples:
             weights = None if batch.sample_weights is None else batch.sample_weights[rows]
             parts.append(Batch((x[rows],), {}, batch.target[rows], len(x[rows]), weights))
         return parts
-
-
-class _FlatOptimizerStep:
-    """An optimizer step on the flat buffer; holds the momentum or moments of one local training.
-
-    A call copies the gradients into one flat vector, adds the algorithm's proximal and linear terms, zeroes the frozen
-    elements and clips the result. It then runs SGD or Adam on the module's weights, in place.
-    """
-
-    def __init__(self, config: TrainConfig, cached: CachedModule, origin: torch.Tensor, work: LocalWork) -> None:
-        size = cached.trained_size
-        self.optimizer: Optimizer = config.optimizer
-        self.clip = config.clip_gradient
-        self.weights = cached.flat[:size]
-        self.origin = origin[:size]
-        self.proximal = work.proximal
-        self.linear = None
-        if work.gradient_correction is not None:
-            self.linear = tensor_of(np.asarray(work.gradient_correction)).to(cached.device, cached.dtype)[:size]
-
-        frozen = make_frozen_mask(cached.layout, work.trainable)
-        self.frozen_mask = None if frozen is None else torch.from_numpy(frozen).to(cached.device)
-
-        # The flat gradient, and its views for the tensors that this work trains.
-        self.gradient = torch.zeros_like(self.weights)
-        parts = torch.split(self.gradient, [part.numel() for part in cached.trained])
-        trainable_ids = {id(part) for part in cached.select_trainable(work.trainable)}
-        self.parts = [
-            part.view(parameter.shape)
-            for part, parameter in zip(parts, cached.trained, strict=True)
-            if id(parameter) in trainable_ids
-        ]
-
-        self.first_moment: torch.Tensor | None = None
-        self.second_moment: torch.Tensor | None = None
-        self.count: int | torch.Tensor = 0
-        kept = get_optimizer_state(work)
-        if kept is not None:
-            self._resume(kept)
-
-        # Each element's multiplier on the learning rate, if layers have their own.
-        self.factors: torch.Tensor | None = None
-        if config.rates:
-            names = cached.layout.names[: len(cached.trained)]
-            factors = resolve_per_tensor(names, dict(config.rates), 1.0)
-            multipliers = [
-                torch.full((part.numel(),), factors[name]) for name, part in zip(names, cached.trained, strict=True)
-            ]
-            self.factors = torch.cat(multipliers).to(self.weights)
-
-    def _resume(self, kept: OptimizerState) -> None:
-        """Continue from a party's kept state, which from then on refers to the moments that each step changes in place."""
-        size = len(self.weights)
-        kept.moments = [torch.as_tensor(moment[:size]).to(self.weights) for moment in kept.moments]
-        self.first_moment = kept.moments[0]
-        if not isinstance(self.optimizer, SGD):
-            self.second_moment = kept.moments[1]
-
-        if isinstance(kept.steps, int):
-            self.count = kept.steps
-        else:
-            self.count = torch.from_numpy(kept.steps[:size]).to(self.weights.device)
-
-    def __call__(self, gradients: tuple[torch.Tensor, ...], rate: float) -> None:
-        g = self.gradient
-        torch._foreach_copy_(self.parts, gradients)
-        if self.proximal:
-            g.add_(self.weights - self.origin, alpha=self.proximal)
-        if self.linear is not None:
-            g.add_(self.linear)
-        if self.frozen_mask is not None:
-            g.masked_fill_(self.frozen_mask, 0.0)
-        if self.clip is not None:
-            g.mul_(torch.clamp(self.clip / (torch.linalg.vector_norm(g) + _CLIP_EPSILON), max=1.0))
-
-        self.count += 1
-        before = None if self.factors is None else self.weights.clone()
-
-        if isinstance(self.optimizer, SGD):
-            self._sgd(self.optimizer, g, rate)
-        else:
-            self._adam(g, rate)
-
-        if self.frozen_mask is not None:  # weight decay has moved them
-            torch.where(self.frozen_mask, self.origin, self.weights, out=self.weights)
-
-        # Each optimizer's step is proportional to its rate, so scaling the step applies the layers' multipliers.
-        if before is not None and self.factors is not None:
-            torch.lerp(before, self.weights, self.factors, out=self.weights)
-
-    def _sgd(self, sgd: SGD, g: torch.Tensor, rate: float) -> None:
-        if sgd.weight_decay:
-            g.add_(self.weights, alpha=sgd.weight_decay)
-
-        if sgd.momentum:
-            if self.first_moment is None:
-                self.first_moment = g.clone()
-            else:
-                self.first_moment.mul_(sgd.momentum).add_(g)
-
-            if sgd.nesterov:
-                g.add_(self.first_moment, alpha=sgd.momentum)
-            else:
-                g = self.first_moment
-
-        self.weights.add_(g, alpha=-rate)
-
-    def _adam(self, g: torch.Tensor, rate: float) -> None:
-        adam = self.optimizer
-        assert not isinstance(adam, SGD)
-
-        if adam.weight_decay and isinstance(adam, AdamW):
-            self.weights.mul_(1.0 - rate * adam.weight_decay)
-        elif adam.weight_decay:
-            g.add_(self.weights, alpha=adam.weight_decay)
-
-        if self.first_moment is None or self.second_moment is None:
-            self.first_moment = torch.zeros_like(g)
-            self.second_moment = torch.zeros_like(g)
-
-        beta_1, beta_2 = adam.betas
-        self.first_moment.lerp_(g, 1.0 - beta_1)
-        self.second_moment.mul_(beta_2).addcmul_(g, g, value=1.0 - beta_2)
-
-        first_correction = 1.0 - beta_1**self.count
-        second_correction = 1.0 - beta_2**self.count
-        denominator = self.second_moment.sqrt().div_(second_correction**0.5).add_(adam.eps)
-        if isinstance(
-            first_correction, torch.Tensor
-        ):  # a tensor that was frozen in earlier rounds has taken fewer steps
-            self.weights.addcdiv_(self.first_moment, denominator.mul_(first_correction), value=-rate)
-        else:
-            self.weights.addcdiv_(self.first_moment, denominator, value=-rate / first_correction)
-
-
-class _PlainSGDStep:
-    """One step of plain SGD, without a flat gradient; ``work`` has no linear term."""
-
-    def __init__(self, cached: CachedModule, origin: torch.Tensor, work: LocalWork) -> None:
-        size = cached.trained_size
-        self.weights = [part.data for part in cached.select_trainable(work.trainable)]
-        self.flat = cached.flat[:size]
-        self.origin = origin[:size]
-        self.proximal = work.proximal
-
-    def __call__(self, gradients: tuple[torch.Tensor, ...], rate: float) -> None:
-        if self.proximal:  # w -= rate * proximal * (w - origin)
-            self.flat.lerp_(self.origin, rate * self.proximal)
-        torch._foreach_add_(self.weights, gradients, alpha=-rate)
-
-
-def make_optimizer_step(
-    config: TrainConfig, cached: CachedModule, origin: torch.Tensor, work: LocalWork
-) -> _FlatOptimizerStep | _PlainSGDStep:
-    """Return a function ``(gradients, learning_rate)`` that applies one optimizer step to the module."""
-    optimizer = config.optimizer
-    is_plain_sgd = isinstance(optimizer, SGD) and not optimizer.momentum and not optimizer.weight_decay
-    needs_flat_gradient = config.clip_gradient is not None or config.rates or work.gradient_correction is not None
-    if is_plain_sgd and not needs_flat_gradient:
-        return _PlainSGDStep(cached, origin, work)
-    return _FlatOptimizerStep(config, cached, origin, work)

@@ -20,9 +20,9 @@ from hansa.core.update import Update
 from hansa.errors import DataError
 from hansa.learners.optimizers import learning_rate
 from hansa.learners.torch.engines.config import TrainConfig
-from hansa.learners.torch.engines.sequential import make_optimizer_step
 from hansa.learners.torch.engines.step.batch import Batch
 from hansa.learners.torch.engines.step.objective import Objective
+from hansa.learners.torch.engines.step.optimizer import make_optimizer_step
 from hansa.learners.torch.engines.step.rule import StepGradients
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.lazy.forward import ModelCaller
