@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from hansa.core import fitted_steps
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import EXAMPLES
 from hansa.core.site import Site
@@ -442,7 +443,8 @@ def require_independent_rows(mixed_by: str) -> None:
     if not mixed_by:
         return
 
-    affected = "split" if mixed_by.startswith(("split_by", "an unrecorded")) else "features"
+    is_split = mixed_by.startswith((fitted_steps.SPLIT_BY, fitted_steps.UNRECORDED_SPLIT))
+    affected = "split" if is_split else "features"
     raise ConfigError(
         f"the data are read with {mixed_by}, which lets each row change the {affected} of others and so breaks"
         f" row-level differential privacy; {suggest_remedy(mixed_by)}"
@@ -451,13 +453,13 @@ def require_independent_rows(mixed_by: str) -> None:
 
 def suggest_remedy(step: str) -> str:
     """Return the data-independent replacement for a preprocessing step that is fitted on the rows."""
-    if step.endswith("stored population"):
+    if step.endswith(fitted_steps.STORED_POPULATION):
         return "use the source itself, or write the population again with hansa partition and without standardize"
-    if step.startswith("split_by"):
+    if step.startswith(fitted_steps.SPLIT_BY):
         return "mark the test rows in a column and use split_by=column:COLUMN, or set test = 0"
-    if step.startswith("classes"):
+    if step.startswith(fitted_steps.CLASSES):
         return "list the classes in classes=, or as the target's categories in a codebook"
-    if step.startswith("categories inferred"):
+    if step.startswith(fitted_steps.INFERRED_CATEGORIES):
         return "list the column's categories in a codebook"
 
     return "remove it, or take the columns' scales and fill values from a codebook"

@@ -18,6 +18,7 @@ import numpy.typing as npt
 from hansa.config.aliases import accepts_spellings_of
 from hansa.config.settings import shown
 from hansa.config.spellings import TABLE_SOURCE
+from hansa.core import fitted_steps
 from hansa.core.examples import Examples, has_index_names
 from hansa.core.party import Roster
 from hansa.core.rng import Key
@@ -222,7 +223,7 @@ class Dataset:
             test=0.0 if kind == "column" else test,
             seed=seed,
             groups=self.columns[column] if kind == "group" else None,
-            unstable_split=f"split_by={self.split_by}" if kind == "time" else "",
+            unstable_split=f"{fitted_steps.SPLIT_BY}={self.split_by}" if kind == "time" else "",
             natural=assignment.names is not None and kind == "random",
             pooled_by=self.pooled_by,
             inferred_categories=self.inferred_categories,

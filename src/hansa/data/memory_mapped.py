@@ -31,6 +31,7 @@ import numpy as np
 import numpy.typing as npt
 from numpy.lib import format as npy
 
+from hansa.core import fitted_steps
 from hansa.core.examples import Examples, Shard
 from hansa.core.file_format import KEY, FileFormat
 from hansa.core.party import Roster
@@ -382,7 +383,8 @@ def _map_test_set(folder: Path, x: Array, y: Array, weights: Array | None) -> Ex
 def _describe_unknown_origin(offsets: Array, train: Array) -> Origin:
     """Describe a folder that does not record how its test rows were chosen, so that they cannot be chosen again."""
     test_fraction = 1 - int(train.sum()) / int(offsets[-1])
-    return Origin(test=test_fraction, unstable_split="an unrecorded split in a stored population")
+    description = f"{fitted_steps.UNRECORDED_SPLIT} in a {fitted_steps.STORED_POPULATION}"
+    return Origin(test=test_fraction, unstable_split=description)
 
 
 def _digest_files(folder: Path) -> dict[str, str]:

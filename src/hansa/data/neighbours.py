@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from hansa.core import fitted_steps
 from hansa.core.examples import Examples, suggest_remedy
 from hansa.data.dataset import Assignment
 from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
@@ -31,7 +32,7 @@ from hansa.data.standardization import build_recipe, standardize_features
 from hansa.errors import ConfigError, DataError
 
 Array = npt.NDArray[Any]
-_INFERRED_CLASSES: Final = "classes inferred from the labels"
+_INFERRED_CLASSES: Final = f"{fitted_steps.CLASSES} {fitted_steps.INFERRED_FROM} the labels"
 _PREFIX_ROWS: Final = 100_000
 """The number of rows that are searched first; they usually show that no value is rare."""
 
@@ -224,7 +225,7 @@ def _find_client_dependence(data: FederatedData, uses_split: bool) -> str:
     # Without the unscaled source, the parties' moments cannot be computed again for the new split.
     has_stale_moments = origin.natural and data.standardize == "party" and origin.unscaled is None
     if uses_split and has_stale_moments:
-        return "standardize=party in a stored population"
+        return f"standardize=party in a {fitted_steps.STORED_POPULATION}"
     return ""
 
 
@@ -268,7 +269,7 @@ def _list_vocabularies(data: Packed) -> Iterator[_Vocabulary]:
     for column, start, end in origin.inferred_categories:
         # The columns from start to end are the column's one-hot encoding, so this gives one number per category.
         codes = x[:, start:end] @ np.arange(1, end - start + 1, dtype=np.float32)
-        yield _Vocabulary(f"categories inferred from column '{column}'", codes, only_largest=False)
+        yield _Vocabulary(f"{fitted_steps.INFERRED_CATEGORIES} column '{column}'", codes, only_largest=False)
 
     if origin.inferred_classes:
         yield _Vocabulary(_INFERRED_CLASSES, data.y, only_largest=origin.inferred_classes == "largest")

@@ -23,6 +23,7 @@ import numpy.typing as npt
 
 from hansa.config.aliases import accepts_spellings_of
 from hansa.config.spellings import TABLE_SOURCE
+from hansa.core import fitted_steps
 from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.rng import Key
 from hansa.data import conversion
@@ -429,7 +430,7 @@ def _describe_origin(
         test=test if uses_test_fraction else 0.0,
         seed=seed,
         fixed=np.flatnonzero(has_test).tolist(),
-        unstable_split=f"split_by={unstable_split} in from_parties" if unstable_split else "",
+        unstable_split=f"{fitted_steps.SPLIT_BY}={unstable_split} in from_parties" if unstable_split else "",
         natural=has_random_split,
         inferred_categories=tuple(dict.fromkeys(all_categories)),
         inferred_classes=inferred_classes,

@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl
 
 from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.core import fitted_steps
 from hansa.core.examples import Shard, require_independent_rows
 from hansa.core.table import Reading
 from hansa.data import ByColumn, Columns, Dataset, FederatedData, from_parties, load
@@ -245,7 +246,7 @@ def require_stable_preprocessing(plan: Plan, data: FederatedData) -> None:
         else:
             require_independent_clients(step)
     except ConfigError as error:
-        can_be_declared = " inferred from " in step
+        can_be_declared = f" {fitted_steps.INFERRED_FROM} " in step
         if not can_be_declared:
             raise
 
