@@ -9,7 +9,7 @@ import hansa as hs
 from hansa.deployment.wire.packets import SOFTWARE
 from hansa.deployment.wire.waiting import find_waits
 from tests.releases.harness import wait_for, write_text
-from tests.releases.live import CURRENT, NODES, SECURE_SUM, Federation, extract_release, make_fedavg
+from tests.releases.live import CURRENT, LEARNER, NODES, SECURE_SUM, Federation, extract_release, make_fedavg
 
 pytestmark = pytest.mark.slow
 
@@ -95,6 +95,7 @@ def start(federation, hub, commands, nodes):
 def check_everything(federation, commands, nodes):
     """Run all checks, and return the name of a run that has a party in quarantine."""
     check_secure_training(federation, commands)
+    check_corrected_algorithms(federation, commands)
     check_query(federation, commands)
     check_bundle(federation, commands, nodes)
     check_refusals(federation, commands)
@@ -106,6 +107,23 @@ def check_secure_training(federation, commands):
     plan = make_fedavg(aggregation=SECURE_SUM)
     run = federation.submit(commands, plan)
     federation.assert_fetched_model(commands, "ada", run, federation.simulate(plan).params)
+
+
+def check_corrected_algorithms(federation, commands):
+    """Machines of 0.3.0 share a run whose result is the same in both releases, and are kept out of one whose result is not."""
+    for algorithm in ('name = "fedprox", mu = 0.1', 'name = "scaffold"'):
+        plan = make_plan(algorithm)
+        run = federation.submit(commands, plan)
+        federation.assert_fetched_model(commands, "ada", run, federation.simulate(plan).params)
+
+    # FedSAM of 0.3.0 would ignore the learner's batch size.
+    refused = federation.wait_for_run(federation.submit(commands, make_plan('name = "fedsam"'), "--no-check"))
+    assert (refused.status, refused.round) == ("failed", None)
+    assert "fedsam with these settings needs protocol 3" in refused.cause
+
+
+def make_plan(algorithm):
+    return f"seed = 7\nprotocol = {{ {algorithm}, rounds = 2, cohort = 4, quorum = 1.0 }}\n{LEARNER}"
 
 
 def check_query(federation, commands):
