@@ -289,13 +289,12 @@ def _has_rare_value(data: Packed, values: Array, unit: str, only_largest: bool) 
 
     # A large table is searched twice: first only its prefix, which ends the search if it shows two holders of each value.
     total = len(values) if unit == "example" else len(data.rows)
-    searched_sizes = [_PREFIX_ROWS, total] if total > _PREFIX_ROWS else [total]
-
-    for n_rows in searched_sizes:
-        first_holder, last_holder = _find_first_and_last_holders(data, values, distinct, unit, n_rows)
+    if total > _PREFIX_ROWS:
+        first_holder, last_holder = _find_first_and_last_holders(data, values, distinct, unit, _PREFIX_ROWS)
         if (first_holder < last_holder)[watched].all():
             return False
 
+    first_holder, last_holder = _find_first_and_last_holders(data, values, distinct, unit, total)
     return bool((first_holder == last_holder)[watched].any())
 
 
