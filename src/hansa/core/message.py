@@ -89,8 +89,7 @@ class Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     str, bytes, :class:`~hansa.core.tensor.Tensor`, :class:`~hansa.core.params.Params` or other structs, and optionals,
     lists, tuples or string-keyed dicts of these. NumPy scalars are encoded as Python numbers.
 
-    The encoding of a released tag is frozen. Its class may only gain a trailing field
-    ``name: T | msgspec.UnsetType = msgspec.UNSET``, which is omitted while unset. Any other change needs a new tag.
+    The encoding of a released tag is frozen, so a message whose fields change gets a new tag.
     """
 
     tag: ClassVar[str] = ""
