@@ -12,7 +12,7 @@ from hansa.core.params import Params
 from hansa.core.pipeline import ServerStage, StageContext, stages
 from hansa.core.protocol import Aggregation, StageState, View, Withdraw
 from hansa.core.tensor import Tensor
-from hansa.core.update import Mean, Noised
+from hansa.core.update import get_mean
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.round import RoundState
@@ -35,7 +35,7 @@ class RecordAggregate(ServerStage[Any, Any]):
         return Requirements()  # it leaves the aggregate as it is
 
     def on_server(self, value: Any, context: StageContext, state: StageState) -> tuple[Any, StageState]:
-        mean: Mean[Any] = value.mean if isinstance(value, Noised) else value
+        mean = get_mean(value)
         return value, {"delta": Tensor(mean.delta.copy())}
 
 

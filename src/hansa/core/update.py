@@ -153,6 +153,11 @@ class Noised:
     mean: Mean[Bounded] | Mean[Encoded[Bounded]]
 
 
+def get_mean(aggregate: Mean[Any] | Noised) -> Mean[Any]:
+    """Return the mean of an aggregate, which a DP mechanism may have wrapped in :class:`Noised`."""
+    return aggregate.mean if isinstance(aggregate, Noised) else aggregate
+
+
 class Credit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One party's contribution value for a round.
 

@@ -44,7 +44,7 @@ from hansa.core.protocol import (
 )
 from hansa.core.tensor import Array, Tensor, all_finite
 from hansa.core.terms import Terms, share_of
-from hansa.core.update import Mean, Noised
+from hansa.core.update import Mean, get_mean
 from hansa.distillation.client import (
     Examined,
     Lesson,
@@ -341,7 +341,7 @@ class _Server:
         """Apply a round's aggregate, and return the new state and the mean."""
         me = self.me
         params = state.params
-        mean: Mean[Any] = collected.value.mean if isinstance(collected.value, Noised) else collected.value
+        mean = get_mean(collected.value)
         delta, logits = unpack_contribution(mean.delta, len(x), state.classes)
         if self.method.has_global_model:
             params = FrozenTensors.of(self.learner).restore(params + delta, params, task.round)

@@ -22,7 +22,7 @@ from hansa.core.pipeline import Pipeline
 from hansa.core.protocol import NOTHING, Aggregation, CollectRequest, RoundContext, StageState
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
-from hansa.core.update import Mean, Noised, Update
+from hansa.core.update import Mean, Noised, Update, get_mean
 from hansa.errors import Deadlock, IdentityError
 
 R = TypeVar("R")
@@ -129,7 +129,7 @@ def _run_round(
     _run(programs, parties[_AGGREGATOR].network)
 
     (aggregate,) = aggregates
-    mean = aggregate.mean if isinstance(aggregate, Noised) else aggregate
+    mean = get_mean(aggregate)
     return mean.delta
 
 

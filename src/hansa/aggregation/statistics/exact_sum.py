@@ -29,7 +29,7 @@ from hansa.core.pipeline_typing import is_verified
 from hansa.core.privacy.events import Mechanism, is_mechanism
 from hansa.core.protocol import NOTHING, Aggregation, CollectRequest, RoundContext, StageState
 from hansa.core.tensor import Array, Tensor
-from hansa.core.update import Mean, Noised, Update
+from hansa.core.update import Mean, Noised, Update, get_mean
 from hansa.errors import ConfigError, DataError
 
 _DEFAULT_WORD_BITS: Final = 32
@@ -210,7 +210,7 @@ class ExactSum:
 
     def _recover_sum(self, value: Mean[Any] | Noised) -> Array:
         """Return the sum of the parties' vectors from the pipeline's mean; the inverse of :meth:`contribute`."""
-        mean = value.mean if isinstance(value, Noised) else value
+        mean = get_mean(value)
         if self._integer_pipeline is not None:
             return mean.delta  # The integer pipeline does not divide.
 

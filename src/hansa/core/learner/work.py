@@ -128,6 +128,14 @@ def apply_start_values(
     return models, folded
 
 
+def apply_start_value(params: Params, work: LocalWork) -> tuple[Params, LocalWork]:
+    """Return the result of :func:`apply_start_values` for a single party."""
+    models, (work,) = apply_start_values(params, [work])
+    if isinstance(models, Params):
+        return models, work
+    return models[0], work
+
+
 def make_frozen_mask(layout: Layout, trains: frozenset[str] | None) -> Array | None:
     """Return the mask of trainable elements to freeze when only the tensors ``trains`` are trained; None for None.
 

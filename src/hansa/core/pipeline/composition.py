@@ -48,7 +48,7 @@ from hansa.core.protocol import (
 )
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
-from hansa.core.update import Bounded, Noised, reclip_half, sanitize_update
+from hansa.core.update import Bounded, Noised, get_mean, reclip_half, sanitize_update
 from hansa.errors import ConfigError, MessageRefused
 
 _MAX_BYTES_PER_ELEMENT: Final = 16
@@ -337,7 +337,7 @@ class Pipeline(Aggregation[Any, Any]):
 
         # Running statistics that are constant or local must stay 0, although DP noise was added to them too.
         if context is not None and context.still:
-            delta = _unwrap_mean(value).delta
+            delta = get_mean(value).delta
             delta[delta.size - request.statistics :] = 0
 
         return replace(collected, value=value, memory=new_state)
@@ -438,14 +438,9 @@ def _get_parties_of_role(me: Party, member: str) -> Sequence[str]:
     return next(parties for parties in me.roster.values() if member in parties)
 
 
-def _unwrap_mean(aggregate: Any) -> Any:
-    """Return the mean of an aggregate, which a central DP stage may have wrapped in :class:`Noised`."""
-    return aggregate.mean if isinstance(aggregate, Noised) else aggregate
-
-
 def _split_scalar(aggregate: Any, n_statistics: int) -> tuple[Any, float]:
     """Split an aggregate into the update and the scalar that an adaptive stage appended."""
-    mean = _unwrap_mean(aggregate)
+    mean = get_mean(aggregate)
     index = mean.delta.size - n_statistics - 1
     scalar = float(mean.delta[index])
 

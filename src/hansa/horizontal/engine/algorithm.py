@@ -25,7 +25,7 @@ from hansa.core.renames.structs import RenamedStruct
 from hansa.core.renames.table import ALGORITHM, CLIENT_ROUND
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor, all_finite
-from hansa.core.update import Mean, Noised, Update
+from hansa.core.update import Mean, Update, get_mean
 from hansa.errors import ConfigError, NonFinite, RunError
 
 Slots = Mapping[str, Array]
@@ -261,8 +261,7 @@ def find_optimizer(learner: Learner, unless: Feature) -> OptimizerInfo | None:
 
 def unwrap_mean(collected: Collected[Any]) -> Mean[Any]:
     """Return the mean in an aggregation result, unwrapping it if it carries DP noise."""
-    value = collected.value
-    return value.mean if isinstance(value, Noised) else value
+    return get_mean(collected.value)
 
 
 def get_positive_scalar(mean: Mean[Any], name: str, round: int) -> float:

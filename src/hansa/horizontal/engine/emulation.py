@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from hansa.core.capabilities import Capabilities, Feature, get_capabilities, list_requirements
 from hansa.core.capabilities.feature_conflicts import list_emulated_features
 from hansa.core.examples import Examples
-from hansa.core.learner import Learner, LocalWork, SupportsGradients, apply_start_values, make_frozen_mask
+from hansa.core.learner import Learner, LocalWork, SupportsGradients, make_frozen_mask
+from hansa.core.learner.work import apply_start_value
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
@@ -94,11 +95,7 @@ class _Emulation:
 
     def _fit_with_rule(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Run the local steps on the learner's gradients; report the loss of the model before them."""
-        if work.initial_params is not None:
-            models, [work] = apply_start_values(params, [work])
-            assert not isinstance(models, Params)
-            (params,) = models
-
+        params, work = apply_start_value(params, work)
         data = data.drop_zero_weights()  # a batch of only such examples has no mean loss
         if not len(data):
             return Update(Tensor(np.zeros_like(params.flat)), 0.0, {"loss": 0.0, "steps": 0.0})

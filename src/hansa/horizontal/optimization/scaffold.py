@@ -163,6 +163,7 @@ def _update_weighted_c(slots: Slots, delta_c: Array, cohort_weight: float, parti
     The server sees only the cohorts' total weights, so it estimates the weight ``n`` of all clients from those so far. An error in
     that estimate scales ``c``, but does not move the fixed point, at which ``c`` is 0.
     """
+    # The entry "totals" sums the cohorts' weights and their participation fractions over all rounds.
     totals = slots.get("totals", np.zeros(2))
     new_totals = totals + np.array([cohort_weight, participation_fraction])
     population_weight = new_totals[0] / new_totals[1]
@@ -174,5 +175,6 @@ def _update_weighted_c(slots: Slots, delta_c: Array, cohort_weight: float, parti
 
 
 def _get_c_i(local: ClientRound) -> Array:
+    """Return the client's control variate, which starts at 0."""
     c_i = local.client_state.get("c")
     return np.zeros_like(local.params.flat) if c_i is None else c_i

@@ -101,6 +101,7 @@ def complete_delta(delta: Array, params: Params, work: LocalWork, receipt: Recei
 
 
 def _has_changed(result: Array, start: Array, work: LocalWork) -> bool:
+    """Return whether training changed a tensor. ``result`` is its new value with ``returns_model``, and otherwise its change."""
     if work.returns_model:  # the script may hold the tensor in 16 bits
         return not np.allclose(result, start, rtol=2**-7, atol=2**-24)
     return bool(result.any())

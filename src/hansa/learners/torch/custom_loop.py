@@ -17,7 +17,8 @@ from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples, LocalData
-from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, fit_sequentially
+from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
+from hansa.core.learner.work import apply_start_value
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, has_local_tensors
 from hansa.core.params import Params
@@ -229,8 +230,7 @@ class TorchLoop:
         if not len(data):
             return Update(Tensor(make_idle_delta(params, work)), 0.0, {"steps": 0.0})
 
-        models, (work,) = apply_start_values(params, [work])
-        params = models if isinstance(models, Params) else models[0]
+        params, work = apply_start_value(params, work)
         seed = seed_from(rng.child("torch"))
         batch_size = choose_batch_size(data, work, self.batch_size)
         with (

@@ -17,7 +17,8 @@ from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Capabilities, check_work
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import ADDED_LAYERS, require_finite
-from hansa.core.learner import LocalWork, Metrics, apply_start_values
+from hansa.core.learner import LocalWork, Metrics
+from hansa.core.learner.work import apply_start_value
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.params import Layout, Params
@@ -203,8 +204,7 @@ class HuggingFace:
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party for a round. Its randomness comes from the ``seed`` of the user's arguments."""
         check_work(self, work)
-        models, (work,) = apply_start_values(params, [work])
-        params = models if isinstance(models, Params) else models[0]
+        params, work = apply_start_value(params, work)
         if not len(data) or 0 in (work.steps, work.epochs):
             return Update(Tensor(make_idle_delta(params, work)), 0.0, {"loss": 0.0, "steps": 0.0})
 

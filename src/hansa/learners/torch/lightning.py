@@ -18,7 +18,8 @@ from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples, LocalData, count_examples
-from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, fit_sequentially
+from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
+from hansa.core.learner.work import apply_start_value
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.params import Params
@@ -217,13 +218,13 @@ class Lightning:
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party; a party without examples returns a zero update of weight 0."""
         check_work(self, work)
-        models, (work,) = apply_start_values(params, [work])
-        params = models if isinstance(models, Params) else models[0]
+        params, work = apply_start_value(params, work)
         if work.epochs is None and work.steps is None:
             work = replace(work, steps=self.steps)
 
         epochs = self.epochs if work.epochs is None else work.epochs
-        if not len(data) or not (epochs if work.steps is None else work.steps):
+        epochs_or_steps = epochs if work.steps is None else work.steps
+        if not len(data) or not epochs_or_steps:
             return Update(Tensor(make_idle_delta(params, work)), float(len(data)), {"loss": 0.0, "steps": 0.0})
 
         continuation = Continuation(data, work)
