@@ -11,6 +11,9 @@ from types import ModuleType
 from typing import Any, Final
 
 _DERIVED: Final = object()
+"""Marks an attribute that was a property. Its value comes from :func:`hansa._compat.declarations.derive_attribute`."""
+
+# The values of ``supported_options`` that the training algorithms share, and those that the vertical protocols share.
 _TRAINING: Final = ("weight", "missing", "event", "split_by", "inputs.model", "inputs.layers")
 _ALIGNMENT: Final = ("missing", "inputs.alignment", "inputs.ids", "inputs.columns")
 

@@ -194,7 +194,7 @@ async def collect_contributions(
         QuorumNotReached: fewer clients than the quorum contributed by the deadline.
     """
     rounds = dict(request.invited)
-    codec = request.read
+    has_codec = request.read is not None
     validator = _UpdateValidator(request)
     required = () if request.occasion is None else request.occasion.scalars
     diverged = False  # `take` sets this when it rejects NaN or infinity, so that a quorum error can name the cause.
@@ -207,7 +207,7 @@ async def collect_contributions(
             if isinstance(message, ContributionWithExtras):
                 extras = _read_extras(message, request)
                 message = message.without_extras()
-            if codec is not None or isinstance(message, Coded):
+            if has_codec or isinstance(message, Coded):
                 message = _decode(message, request)
             _check_scalars(message, required)
             if message.is_model:
@@ -219,19 +219,20 @@ async def collect_contributions(
             diverged = diverged or isinstance(error, _DivergedUpdate)
             return str(error)
 
-        factor = 1.0 if request.factor is None else request.factor(message.round)
-        sink.add(sender, message, weight, factor)
+        staleness_weight = 1.0 if request.factor is None else request.factor(message.round)
+        sink.add(sender, message, weight, staleness_weight)
         if extras:
             for name, extra in extras.items():
                 extra_sinks[name].add(sender, extra, extra.weight, 1.0)
         if request.seen is not None:
-            request.seen[sender,] = (message.delta.array, weight)
+            # The record of what the server has seen is keyed by the parties in a vector, which here is only the sender.
+            request.seen[(sender,)] = (message.delta.array, weight)
 
         return None
 
     def take_all(senders: Sequence[str], messages: Sequence[Contribution]) -> bool:
         """Add a whole simulator batch at once. Return False, having added nothing, if it must go through `take`."""
-        handles_updates_singly = codec is not None or request.factor is not None or request.seen is not None
+        handles_updates_singly = has_codec or request.factor is not None or request.seen is not None
         if add_rows is None or handles_updates_singly:
             return False
 
@@ -244,17 +245,23 @@ async def collect_contributions(
             return False
 
         if weights != "examples":
-            row_weights = [get_weight(weights, sender, 0.0) for sender in senders]
+            # Uniform and explicit weights do not depend on the number of examples.
+            row_weights = [get_weight(weights, sender, examples=0.0) for sender in senders]
         add_rows(messages, row_weights)
         return True
 
     def settle_all(sender: str, used: bool) -> None:
-        for each in (sink, *extra_sinks.values()):
-            each.settled(sender, used)
+        """Tell every sink that a client's message was released."""
+        for consumer in (sink, *extra_sinks.values()):
+            consumer.settled(sender, used)
 
-    kind: Any = Contribution if codec is None else Coded
+    kind: Any
     if request.extras:
         kind = ContributionWithExtras
+    elif has_codec:
+        kind = Coded
+    else:
+        kind = Contribution
 
     arrived = await gather(
         me,
@@ -391,6 +398,8 @@ class _UpdateValidator:
         self.bound = request.bound
         self.accepts_model = request.accepts_model
         self.max_norm = math.inf if request.bound is None else request.bound * (1 + _NORM_TOLERANCE)
+        # A norm shows NaN and infinity only in the coordinates that it covers. Otherwise they need a test of their own.
+        self.needs_finite_test = self.bound is None or self.trained < self.size
 
         # A cache of the simulator batch that was seen last, and of the norm of each of its rows.
         self.rows: Rows | None = None
@@ -463,14 +472,13 @@ class _UpdateValidator:
         """Make ``rows`` the cached batch, and compute for each of its rows what :meth:`_norm` would return."""
         self.rows = rows
         norms = np.zeros(rows.count) if self.bound is None else rows.norms(self.trained)
-        if self.bound is None or self.trained < self.size:
+        if self.needs_finite_test:
             norms = np.where(rows.finite(), norms, np.nan)
         self.norms = norms.tolist()
 
     def _norm(self, delta: Tensor) -> float:
         """Return the norm of the trainable parameters, 0 if the plan does not clip, or NaN if it cannot be summed."""
-        # A norm shows NaN and infinity only in the coordinates that it covers.
-        if (self.bound is None or self.trained < self.size) and not delta.finite():
+        if self.needs_finite_test and not delta.finite():
             return math.nan
         return 0.0 if self.bound is None else delta.norm(self.trained)
 

@@ -1,4 +1,8 @@
-"""Methods, attributes and series of 0.1.0 whose successors behave differently, or that have none."""
+"""Methods, attributes and series of 0.1.0 whose successors behave differently, or that have none.
+
+Each ``adapt_*`` function patches the current module that it is given. Constructing a ``Computed`` installs it on its
+class, so the result need not be kept.
+"""
 
 from __future__ import annotations
 
@@ -94,13 +98,16 @@ def adapt_mailbox(module: ModuleType) -> None:
 def adapt_measured(module: ModuleType) -> None:
     """Give the result of ``Workers.measure()`` the fields of the ``DataShape`` that it used to be."""
     for name in module.DataShape.__struct_fields__:
-        Computed(module.Measured, name, lambda found, name=name: getattr(found.shape, name), f"Measured.shape.{name}")
+        Computed(
+            module.Measured, name, lambda measured, name=name: getattr(measured.shape, name), f"Measured.shape.{name}"
+        )
 
 
 def _with_default(wrapper: Function, current: Function) -> Function:
     """Return ``wrapper`` as the replacement of ``current``, but with its own signature, in which the last parameter is optional."""
     signature = inspect.signature(wrapper)
-    vars(wraps(current)(wrapper))["__signature__"] = signature
+    wraps(current)(wrapper)  # After this, `inspect.signature` would report the signature of `current`.
+    vars(wrapper)["__signature__"] = signature
     return wrapper
 
 
@@ -131,7 +138,8 @@ def adapt_prometheus(module: ModuleType) -> None:
     def collect(self: object) -> list[Any]:
         families = list(current(self))
         for old, new in SERIES.items():
-            family = copy.copy(next(one for one in families if f"{one.name}_total" == new))
+            successor = next(candidate for candidate in families if f"{candidate.name}_total" == new)
+            family = copy.copy(successor)
             family.name = old.removesuffix("_total")
             family.documentation = f"Deprecated; use {new}."
             family.samples = [sample._replace(name=old) for sample in family.samples if sample.name == new]

@@ -73,8 +73,9 @@ class Broadcast(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Some codecs turn zeros into noise. The delta therefore marks the ``frozen`` tensors that are up to date.
         """
         context = RoundContext(round, me.agreement, self.params, 0.0)
+        stage_context = StageContext(context, Draws(me, round, _STAGE))
         update = Update(Tensor(params.flat - self.params.flat), 1.0, {})
-        coded, _ = codec.on_client(update, StageContext(context, Draws(me, round, _STAGE)), NOTHING)
+        coded, _ = codec.on_client(update, stage_context, NOTHING)
         parts = dict(coded.parts)
 
         kept = {name for name in frozen if np.array_equal(params[name], self.params[name])}
@@ -134,6 +135,7 @@ def hash_model(params: Params) -> bytes:
 
 
 def _apply_change(codec: DownlinkCodec, params: Params, change: Change) -> Params:
+    """Return ``params`` plus the decoded delta, except in the tensors that the change marks as kept."""
     layout = params.layout
     n_statistics = layout.size - layout.trained
     expected = Expected(layout.size, layout.dtype, n_statistics, change.round, layout)

@@ -122,7 +122,7 @@ class Vectors:
     def cosines(self) -> Floats:
         """Pairwise cosine similarities, shape (count, count); 0 for a zero vector."""
         norms = np.sqrt(np.maximum(self.gram.diagonal(), 0))
-        norms = np.where(norms, norms, np.inf)
+        norms = np.where(norms, norms, np.inf)  # Dividing by infinity gives a zero vector the cosine 0.
         return self.gram / norms / norms[:, None]
 
     def on_origin(self, weights: Floats) -> Floats:
@@ -166,6 +166,10 @@ class Vectors:
 
 
 def _iter_blocks(arrays: Sequence[Array], size: int, dtype: np.dtype[Any]) -> Iterator[tuple[int, Array]]:
+    """Yield (offset, block) for the first ``size`` coordinates, with one row of the block per array.
+
+    All blocks are copies in one buffer, so the caller may modify a block but must not keep it.
+    """
     if not arrays:
         return
 
@@ -178,6 +182,7 @@ def _iter_blocks(arrays: Sequence[Array], size: int, dtype: np.dtype[Any]) -> It
 
 
 def _compute_gram(arrays: Sequence[Array], size: int, dtype: np.dtype[Any]) -> Floats:
+    """Return the Gram matrix of the first ``size`` coordinates. Blocks are multiplied in ``dtype`` and added in float64."""
     total = np.zeros((len(arrays), len(arrays)))
     for _, block in _iter_blocks(arrays, size, dtype):
         total += block @ block.T
@@ -185,6 +190,7 @@ def _compute_gram(arrays: Sequence[Array], size: int, dtype: np.dtype[Any]) -> F
 
 
 def _gram_to_squared_distances(gram: Floats) -> Floats:
+    """Return ||x_i - x_j||^2 = G_ii + G_jj - 2 G_ij for all pairs, clamped at 0 against rounding."""
     squares = gram.diagonal()
     squared_distances: Floats = np.maximum(squares[:, None] + squares - 2 * gram, 0.0)
     np.fill_diagonal(squared_distances, 0.0)

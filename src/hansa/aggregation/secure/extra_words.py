@@ -1,4 +1,7 @@
-"""Extra tensors under secure aggregation: each is summed in 64-bit words of its own, which follow the side values.
+"""Extra tensors under secure aggregation.
+
+An *extra* is a tensor that an algorithm aggregates beside the model update. Each is summed in 64-bit words of its own,
+which follow those of the side values (:mod:`hansa.aggregation.secure.side_values`).
 
 The words are masked together with the update, so a client is either in the sum of the model and of every extra, or in none.
 Client i contributes ``w_i * x_i`` for an extra x, where w_i is its number of examples in a weighted mean and 1 otherwise.
@@ -87,10 +90,12 @@ def decode_extra_words(extras: Sequence[SizedExtra], sums: Sequence[tuple[Array,
         if not weight > 0:
             raise MessageError(f"the weights of the extra {extra.name!r} do not add up to a positive number")
 
-        # The server cannot check single clients, but a mean of clipped tensors is within the clip norm.
         if declared.clip is not None:
-            rounding_error = math.sqrt(extra.size) * count / min(_get_scale(declared, parties) for _, parties in sums)
-            if np.linalg.norm(total) > weight * declared.clip * (1 + NORM_TOLERANCE) + rounding_error:
+            # The server cannot check single clients, but a mean of clipped tensors is within the clip norm.
+            coarsest_scale = min(_get_scale(declared, parties) for _, parties in sums)
+            rounding_error = math.sqrt(extra.size) * count / coarsest_scale
+            max_norm = weight * declared.clip * (1 + NORM_TOLERANCE) + rounding_error
+            if np.linalg.norm(total) > max_norm:
                 raise MessageError(f"a client exceeded the clip norm of the extra {extra.name!r}")
 
         if declared.reduce != "sum":

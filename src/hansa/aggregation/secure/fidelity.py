@@ -25,6 +25,8 @@ _MAX_HARMLESS_RATIO: Final = 0.1
 """The ratio of the rounding noise to the mean update, per coordinate, above which a round gets a note."""
 _NEGLIGIBLE: Final = 1e-6
 """Noise below this fraction of the parameters is harmless even if the updates are smaller still, as at convergence."""
+_LOW_MEAN_WEIGHT: Final = 0.1
+"""Below this mean weight, ``max_weight`` is so far above the clients' sizes that the note advises lowering it."""
 
 
 def describe_rounding(bits: int, parties: int | None, max_weight: float | None, before: Sequence[Any]) -> str:
@@ -57,7 +59,8 @@ def describe_rounding(bits: int, parties: int | None, max_weight: float | None, 
         max_error *= clip_norm
     if not parties:
         unknown_factors.append("the number of parties")
-    if max_weight is not None and bits == 64:  # the cap is not the user's, and no party reaches it
+    if max_weight is not None and bits == 64:
+        # A sum of 64 bits has a built-in cap in place of the user's `max_weight`. No party reaches it.
         max_error *= max_weight
         unknown_factors.append("1 / the mean of their example counts")
     elif max_weight is not None:
@@ -103,7 +106,8 @@ def note_coarse_rounding(
         return {}
 
     remedies = []
-    if mean_weight < 0.1 and bits <= 32:  # a sum of 64 bits has no max_weight
+    has_max_weight_setting = bits <= 32  # A sum of 64 bits has a built-in cap instead.
+    if has_max_weight_setting and mean_weight < _LOW_MEAN_WEIGHT:
         remedies.append("lower max_weight to the largest party's number of examples")
     remedies.append(f"lower clip_norm from {bound:g} towards the norm of an update")
     if bits < 32:

@@ -244,6 +244,7 @@ class EncryptedSum(SecureSumBase[S]):
             local_keys=(local_key,),
             min_size=self.min_summands(occasion),
         )
+        # `witnesses` is the number of holders that must sign the survivor list, which grows with the colluding clients.
         holders = self.holders(occasion, keys)
         if holders.witnesses > holders.count:
             raise RunError(
@@ -603,8 +604,9 @@ class _Server:
     def _accept_ciphertext(self, sender: str, message: Encrypted) -> str | None:
         vector = message.vector
         bits = self.stage.plain_bits + _ERROR_BITS
-        packed_dtype = pack(self.ciphertext_sum[:0], bits).dtype
-        packed_size = self.ciphertext_sum.size * bits // 8 // packed_dtype.itemsize
+        packed_dtype = pack(self.ciphertext_sum[:0], bits).dtype  # Packing no words is a cheap way to learn the dtype.
+        packed_bytes = self.ciphertext_sum.size * bits // 8
+        packed_size = packed_bytes // packed_dtype.itemsize
         if vector.dtype != packed_dtype or vector.shape != (packed_size,):
             return f"an encrypted vector of dtype {vector.dtype} and shape {vector.shape}"
         if message.shares.keys() != frozenset(self.holders.names):

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import Tolerant, medians
 from hansa.aggregation.robust.vectors import Vectors
-from hansa.aggregation.secure.groups import per_group, split_role, split_roster
+from hansa.aggregation.secure.groups import find_local_group, per_group, split_roster
 from hansa.aggregation.secure.secagg import SecureSum
 from hansa.aggregation.secure.secure_sum_base import (
     NORM_TOLERANCE,
@@ -145,7 +145,8 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
     def count_honest(self, context: RoundContext) -> int:
         """Return the minimum number of honest clients in this round's sum."""
-        return self._secagg.count_honest(replace(per_group(context, self.groups), quorum=self.min_group_size))
+        group_context = replace(per_group(context, self.groups), quorum=self.min_group_size)
+        return self._secagg.count_honest(group_context)
 
     @property
     def group_size(self) -> int:
@@ -188,7 +189,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         self, me: Party, to: str, context: RoundContext, value: Bounded, state: StageState
     ) -> StageState:
         """Run a client's side of SecAgg, with the other clients of its fixed group."""
-        local_group = next(group for group in split_role(me, me.name, self.groups) if me.name in group)
+        local_group = find_local_group(me, self.groups)
         with suppress(ExcusedFromRound):
             inbox = ClientInbox(me, to, context)
             group_context = per_group(context, self.groups)
@@ -198,6 +199,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
     async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[Update]]:
         """Run the server's side of one round."""
+        # `still` means that the running statistics are constant or stay local, so that they are 0 in every update.
         has_changing_statistics = request.statistics > 0 and request.occasion is not None and not request.occasion.still
         if has_changing_statistics:
             raise ConfigError("secure_groups: clipping does not bound the model's running statistics; keep them local")
@@ -254,9 +256,11 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
             # By convexity, a mean of clipped updates is within the clip norm.
             mean = self._secagg.mean(steps, [(total, max_summands)], len(names))
-            if mean.bound is not None and not Vectors([mean.delta]).norms[0] <= mean.bound * (1 + NORM_TOLERANCE):
-                steps.refused |= dict.fromkeys(names, "a client in its group exceeded the plan's clip norm")
-                continue
+            if mean.bound is not None:
+                norm = Vectors([mean.delta]).norms[0]
+                if not norm <= mean.bound * (1 + NORM_TOLERANCE):  # NaN fails this test too.
+                    steps.refused |= dict.fromkeys(names, "a client in its group exceeded the plan's clip norm")
+                    continue
 
             means[tuple(names)] = mean
 

@@ -34,7 +34,7 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple, TypeAlias, final
 import numpy as np
 
 from hansa.aggregation.secure.fixed_point import add_packed, pack_in_place
-from hansa.aggregation.secure.groups import per_group, split_role, split_roster
+from hansa.aggregation.secure.groups import find_local_group, per_group, split_roster
 from hansa.aggregation.secure.integer_sum import WORD_BITS, Integers, decode_integers, encode_integers
 from hansa.aggregation.secure.messages import (
     Delivery,
@@ -184,9 +184,10 @@ class SecureSum(SecureSumBase[S]):
         return (KeyRoster, Delivery, Survivors, Witnesses, Excused)
 
     def adapt_to_weights(self, weights: ClientWeights | None) -> SecureSum[S]:
-        # A user who lowered `bits` wants small messages, and is warned instead.
+        # Following the algorithm takes 64 bits. A user who lowered `bits` wants small messages, and is warned instead.
         can_follow = self.max_weight is None and self.bits == 32
-        return replace(self, follows_algorithm=can_follow and weights is not None and weights.is_binding)
+        algorithm_needs_weights = weights is not None and weights.is_binding
+        return replace(self, follows_algorithm=can_follow and algorithm_needs_weights)
 
     def requirements(self) -> Requirements:
         if self.follows_algorithm:
@@ -229,11 +230,11 @@ class SecureSum(SecureSumBase[S]):
             await self.join(me, answers, occasion, value, self.min_summands(occasion))
             return
 
-        group = next(group for group in split_role(me, me.name, n_groups) if me.name in group)
+        group = find_local_group(me, n_groups)
 
         # Client sampling fills the groups unevenly, so each needs only 90% of its share of the quorum.
         min_size = 9 * occasion.quorum // (10 * n_groups)
-        await self.join(me, answers, per_group(occasion, n_groups), value, min_size, group)
+        await self.join(me, answers, per_group(occasion, n_groups), value, least=min_size, group=group)
 
     async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[S]]:
         grouped = request.occasion is not None and _count_groups(request.occasion.cohort) > 1
@@ -263,7 +264,12 @@ class SecureSum(SecureSumBase[S]):
         round = occasion.round
         server = answers.aggregator
         min_size = max(least, min_summands(occasion.cohort, self.max_colluding_fraction))
-        secrets = Secrets(*(me.secret(name, round) for name in ("masking", "sealing", "own mask", "shares")))
+        secrets = Secrets(
+            masking=me.secret("masking", round),
+            sealing=me.secret("sealing", round),
+            self_seed=me.secret("own mask", round),
+            coins=me.secret("shares", round),
+        )
 
         # 1. Advertise keys: one to agree on the pairwise masks, and one to encrypt (seal) the shares.
         masking_key = public_key(secrets.masking)
