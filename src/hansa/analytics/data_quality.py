@@ -132,8 +132,9 @@ class DataQuality(Query):
 class Drift(Query):
     """Distribution shift between parties: Pearson's chi-squared test of homogeneity, and Cramer's V from 0 (none) to 1.
 
-    Each party compares its local histogram with the pooled one and sends its term of the statistic. Under secure
-    aggregation with three or more parties, only the party itself learns that it deviates.
+    The first round, in which the state is empty, computes the pooled histogram. In the second, each party compares its
+    local histogram with the pooled one and sends its term of the statistic. Under secure aggregation with three or more
+    parties, only the party itself learns that it deviates.
 
     Args:
         column: the column's name.
@@ -176,7 +177,8 @@ class Drift(Query):
         expected = observed.sum() * state["count"] / state["count"].sum()
         nonempty = expected > 0
         statistic = ((observed - expected)[nonempty] ** 2 / expected[nonempty]).sum()
-        return {"statistic": np.asarray(statistic), "parties": np.asarray(float(observed.any()))}
+        has_rows = observed.any()  # The sum of these flags is the number of parties in the test.
+        return {"statistic": np.asarray(statistic), "parties": np.asarray(float(has_rows))}
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""

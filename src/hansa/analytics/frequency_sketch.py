@@ -5,6 +5,9 @@ party that fills the sketch also sees the keys; here the server must discover th
 per prefix length, from one byte to eight, and the server extends frequent prefixes byte by byte. The second round counts
 the resulting candidates exactly, and a third spells those that are strings.
 
+A column's value is identified by its *kind* and a 64-bit *key* (:mod:`hansa.analytics.value_keys`). The public state shows
+the round: it is empty in the first, has the candidates' ``kinds`` and ``keys`` in the second, and ``counts`` in the third.
+
 :func:`~hansa.aggregation.compression.count_sketch` samples a bucket for each coordinate of a short vector. Here there
 are 2^64 possible keys, so buckets come from a hash function.
 
@@ -50,10 +53,16 @@ THREAT_MODEL: Final = ThreatModel(
 _BYTES: Final = 8
 """Bytes in a key."""
 _ROWS: Final = 5
+"""Rows in each Count Sketch, each with a hash function of its own."""
 _CANDIDATES_PER_VALUE: Final = 4
 """Candidates that the second round counts per value that the answer may hold."""
 _MAX_PREFIXES: Final = 1024
 """The maximum number of prefixes kept per length. It is large because a frequent prefix may cover only rare values."""
+
+
+def _is_spelling_round(state: State) -> bool:
+    """Return whether this is the third round, in which the parties reveal the text of the frequent strings."""
+    return "counts" in state
 
 
 @final
@@ -106,14 +115,14 @@ class FrequencySketch(Query):
         return {}
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        if "counts" in state:
+        if _is_spelling_round(state):
             return list_spelling_shapes(state)
         if state:
             return {"count": state["keys"].shape}
         return {"sketch": (_BYTES, _ROWS, self.width)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        counts_candidates = bool(state) and "counts" not in state
+        counts_candidates = bool(state) and not _is_spelling_round(state)
         return {"weight": state["keys"].shape} if counts_candidates else {}
 
     def check(self, table: Table) -> None:
@@ -121,7 +130,7 @@ class FrequencySketch(Query):
         table.read_column(self.column)
 
     def sums(self, table: Table, state: State) -> Sums:
-        if "counts" in state:
+        if _is_spelling_round(state):
             return spell_strings(table, self.column, state)
 
         rows = KeyedRows.read(table, self.column)
@@ -129,20 +138,24 @@ class FrequencySketch(Query):
             candidates = rows.find(state["kinds"], state["keys"])
             return count_indices(table, candidates, rows.weights, size=len(state["keys"]))
 
+        return {"sketch": self._fill_sketch(rows)}
+
+    def _fill_sketch(self, rows: KeyedRows) -> Array:
+        """Return this party's Count Sketch for each prefix length, shape (_BYTES, _ROWS, width)."""
         sketch = np.zeros((_BYTES, _ROWS, self.width))
         for level, row in np.ndindex(_BYTES, _ROWS):
             prefixes = rows.keys >> np.uint64(8 * (_BYTES - 1 - level))  # the first level + 1 bytes
             buckets, signs = self._hash(rows.kinds, prefixes, level, row)
             sketch[level, row] = np.bincount(buckets, weights=signs * rows.weights, minlength=self.width)
 
-        return {"sketch": sketch}
+        return sketch
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         if not state:
             return self._find_candidates(total["sketch"])
 
-        if "counts" in state:
+        if _is_spelling_round(state):
             result: State | Answer = list_heavy_hitters(state, total)
         else:
             frequent = reaches(total, self.min_count)

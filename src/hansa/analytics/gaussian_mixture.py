@@ -43,6 +43,10 @@ THREAT_MODEL: Final = ThreatModel(
 )
 _VARIANCE_FLOOR: Final = 1e-6
 """This fraction of a column's variance is added to each component's, so that one of identical rows is not singular."""
+_NEAR_FLOOR_RATIO: Final = 100
+"""A variance below this multiple of the floor is noticeably affected by it."""
+_DUPLICATE_DISTANCE: Final = 0.01
+"""Two components coincide if their means are closer than this many standard deviations in every column."""
 
 
 class _Mixture(NamedTuple):
@@ -104,7 +108,10 @@ class GaussianMixture(Query):
         require_ranges(self, self.columns, self.low, self.high)
 
     def first(self) -> State:
-        """Return the initial public state."""
+        """Return the initial public state: the parameters, the last mean log-likelihood and the number of rounds done.
+
+        The parameters describe the rescaled columns, and ``share`` holds the components' weights.
+        """
         width = len(self.columns)
         means = Key.root(self.seed).child("means").generator().uniform(-1, 1, (self.n_components, width))
         covariances = np.tile(np.eye(width) / self.n_components ** (2 / width), (self.n_components, 1, 1))
@@ -133,15 +140,20 @@ class GaussianMixture(Query):
         return {"weight": (self.n_components,)}
 
     def sums(self, table: Table, state: State) -> Sums:
+        """Run the E-step on this party's rows.
+
+        With the responsibilities r_ik and sample weights w_i, ``share`` is the sum of r_ik, ``weight`` of w_i r_ik,
+        ``sum`` of w_i r_ik x_i, and ``product`` of w_i r_ik x_i x_i^T.
+        """
         values, weights = select_weighted_rows(table, self.columns, complete=True)
         rows = self._rescale(values)
 
-        # The E-step, with the largest log density subtracted so that the exponential does not underflow.
+        # Each row's largest log density is subtracted so that the exponential does not underflow.
         log_density = np.log(state["share"]) + _log_density(rows, state["mean"], state["covariance"])
         highest = log_density.max(axis=1, keepdims=True, initial=-np.inf)
         unnormalized = np.exp(log_density - highest)
         responsibilities = unnormalized / unnormalized.sum(axis=1, keepdims=True)
-        weighted = weights[:, None] * responsibilities
+        weighted = weights[:, None] * responsibilities  # shape (rows, components)
 
         return {
             "rows": np.array(float(len(rows))),
@@ -218,7 +230,8 @@ def _maximize(state: State, total: Sums, total_weight: Array) -> _Mixture:
     pooled_variances = pooled_squares / total_weight - pooled_means**2
     rounding_error = 1e-14 * pooled_squares / total_weight
     floor = _VARIANCE_FLOOR * pooled_variances.clip(0, 1) + rounding_error + 1e-100
-    is_floored = (np.diagonal(covariances, axis1=1, axis2=2) < 100 * floor).any(axis=1)
+    variances = np.diagonal(covariances, axis1=1, axis2=2)
+    is_floored = (variances < _NEAR_FLOOR_RATIO * floor).any(axis=1)
     covariances += np.diag(floor)
 
     # A component keeps its parameters if its total responsibility is below 1 or was suppressed.
@@ -248,11 +261,15 @@ def _describe_degeneracies(mixture: _Mixture) -> list[str]:
 
 
 def _has_duplicate(means: Array, std: Array) -> bool:
-    return any((np.abs(first - second) < 0.01 * std).all() for first, second in combinations(means, 2))
+    """Return whether two components have nearly the same mean, given each column's standard deviation."""
+    return any((np.abs(first - second) < _DUPLICATE_DISTANCE * std).all() for first, second in combinations(means, 2))
 
 
 def _log_density(rows: Array, means: Array, covariances: Array) -> Array:
-    """Return each row's log density under each component, shape (rows, groups)."""
+    """Return each row's log density under each component, shape (rows, components).
+
+    With the Cholesky factor L of the covariance and d columns, it is -||L^-1 (x - mean)||^2 / 2 - log det L - d log(2 pi) / 2.
+    """
     factors = np.linalg.cholesky(covariances)
     whitened = np.linalg.solve(factors, (rows[:, None] - means).transpose(1, 2, 0))
     half_log_det = np.log(np.diagonal(factors, axis1=1, axis2=2)).sum(axis=1)

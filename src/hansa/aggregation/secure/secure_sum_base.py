@@ -471,8 +471,9 @@ def encode_weight(weight: float, parties: int) -> int:
 
 def validate_masked(vector: Tensor, numbers: bytes, total: EncodedInput, bits: int) -> str | None:
     """Return the reason why a packed vector and its metadata words cannot be added to ``total``, or None if they can."""
-    packed_dtype = pack(total.codes[:0], bits).dtype
-    packed_size = total.codes.size * bits // 8 // packed_dtype.itemsize
+    packed_dtype = pack(total.codes[:0], bits).dtype  # Packing no codes is a cheap way to learn the dtype.
+    packed_bytes = total.codes.size * bits // 8
+    packed_size = packed_bytes // packed_dtype.itemsize
     if vector.dtype != packed_dtype or vector.shape != (packed_size,):
         return f"a masked vector of dtype {vector.dtype} and shape {vector.shape}"
     if len(numbers) != total.words.nbytes:
@@ -678,6 +679,7 @@ class ServerRound:
 
     async def require_all(self, end: float, kind: type[M], waiting: Sequence[str], take: Take[M]) -> None:
         """Run a phase that tolerates no dropout; see :meth:`run_phase`."""
+        # No subset reaches the threshold, so the phase also waits for the clients that are offline.
         names = await self.run_phase(end, kind, waiting, take, has_threshold=lambda _: False)
         self.require(names, len(waiting))
 

@@ -73,7 +73,7 @@ def encode_side_values(
     # The loss is only reported, so one that is missing or too large may be left out.
     values = dict(update.scalars)
     absent = np.zeros(1, np.uint64)
-    loss = values.get("loss", MAX_MAGNITUDE)
+    loss = values.get("loss", MAX_MAGNITUDE)  # A missing loss is treated as one that is too large.
     if "loss" in scalars and MAX_MAGNITUDE <= abs(loss) < np.inf:
         values["loss"] = 0.0
         absent = np.frombuffer(keystream(subkey(seed, "absent"), 8), "<u8")
@@ -105,12 +105,18 @@ def decode_side_values(sums: Sequence[Array], weight: float, scalars: Sequence[s
 
 
 def _is_table(shape: tuple[int, ...]) -> bool:
+    """Return whether a buffer of this shape is taken to be constant, and is left out of the sum."""
     return len(shape) > 1 and int(np.prod(shape)) > MAX_TABLE_SIZE
 
 
 def _require_constant_tables(buffers: Array, layout: Layout) -> None:
+    """Check that every table is 0 in ``buffers``, which is the part of an update after the trainable parameters."""
     for name, shape, start, end in zip(layout.names, layout.shapes, layout.offsets, layout.offsets[1:], strict=False):
-        if name in layout.buffers and _is_table(shape) and buffers[start - layout.trained : end - layout.trained].any():
+        if name not in layout.buffers or not _is_table(shape):
+            continue
+
+        change = buffers[start - layout.trained : end - layout.trained]
+        if change.any():
             raise ConfigError(
                 f"training changes the buffer {name!r} of shape {shape}, but secure aggregation averages only buffers"
                 f" of one dimension or at most {MAX_TABLE_SIZE} elements; flatten it, or set the learner's"

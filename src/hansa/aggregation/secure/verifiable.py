@@ -323,7 +323,12 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
         """Run a client's side of one round."""
         round = occasion.round
         server = answers.aggregator
-        secrets = Secrets(*(me.secret(name, round) for name in ("masking", "blinding", "rounding", "proof")))
+        secrets = Secrets(
+            masking=me.secret("masking", round),
+            blinding=me.secret("blinding", round),
+            rounding=me.secret("rounding", round),
+            coins=me.secret("proof", round),
+        )
 
         # 1. Exchange keys. The blinding key takes the place of SecAgg's sealing key in the messages.
         masking_key = public_key(secrets.masking)
@@ -345,7 +350,8 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
 
         # 2. Commit to the update, and prove its bounds.
         assert isinstance(value, Bounded)
-        session = Session(occasion, roster, value.update.delta.array.size, self.share(value.bound))
+        linf_fraction = self.share(value.bound)
+        session = Session(occasion, roster, size=value.update.delta.array.size, largest=linf_fraction)
         point, proof = await me.compute(session.commit_and_prove, self, me.name, secrets, value)
         digest = session.committed.digest(me.name, point)
         await me.send(server, Committed(round, digest, await me.sign(_DIGEST_LABEL, session.binding + digest)))
@@ -509,7 +515,8 @@ class _Server:
             signatures=[advert.signature for advert in adverts],
         )
         assert request.bound is not None
-        self.session = Session(steps.context, roster, request.size, self.stage.share(request.bound))
+        linf_fraction = self.stage.share(request.bound)
+        self.session = Session(steps.context, roster, size=request.size, largest=linf_fraction)
         await broadcast(self.me, names, roster)
         return names
 
