@@ -186,6 +186,7 @@ LORA = "rolora|fedex_lora|flora|hetlora"
 OPTIMIZERS = {
     "*:*:*optimizer.nesterov": Change(given={".momentum": 0.5}),
     "*:*:*optimizer.schedule": Change(Exponential(0.5)),
+    "torch|mlp:cross_site|one_shot:optimizer.schedule": Change(Exponential(0.5, over="steps")),  # they have one round
     "*:*:*optimizer.betas": Change((0.5, 0.5)),
     "*:*:*optimizer.eps": Change(0.1),
 }

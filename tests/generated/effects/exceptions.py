@@ -7,6 +7,9 @@ EXCEPTIONS = {
     "learners|torch|mlp:*:engine": "the engines compute the same update, and differ only in speed",
     "learners|torch:*:expected_fits": "it decides only whether compiling the model pays off",
     "learners|torch:*:evaluation_batch_size": "it bounds the memory of evaluation, whose result is a mean over all examples",
+    "torch:dpsgd|gradient_tracking|exact_diffusion|d2|push_sum|gosgd|choco:drop_last": (
+        "their one step per round takes the first batch of an epoch, which is complete"
+    ),
     "protocols:fedper|fedrep|fedbn|lg_fedavg:evaluation.every|evaluation.keep_best": (
         "some layers stay with the clients, so the server has no whole model to test or to keep"
     ),

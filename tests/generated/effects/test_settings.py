@@ -34,6 +34,13 @@ def names_setting(message, setting):
     return re.search(rf"\b{name}\b", message, re.IGNORECASE) is not None
 
 
+def list_prerequisites(case):
+    """Return the settings without which this one cannot act: the groups that it is in, and those that its change needs."""
+    change = find_entry(CHANGES, case)
+    needed = [] if change is None or callable(change.given) else list(change.given)
+    return [*case[2].split(".")[:-1], *needed]
+
+
 def find_effect(case, folder):
     """Return what the change of a setting causes: ``"changed"``, ``"rejected"``, ``"warned"``, or empty for nothing."""
     scenario, path, value, aspect = prepare(case, folder)
@@ -45,9 +52,8 @@ def find_effect(case, folder):
     before = scenario.run()
     after = scenario.change({path: value}).run()
     if before.rejection and after.rejection:
-        # A group of settings, such as `dp_sgd`, can be rejected as a whole.
-        groups = case[2].split(".")[:-1]
-        assert any(names_setting(after.rejection, group) for group in groups), f"both are rejected: {after.rejection}"
+        message = after.rejection
+        assert any(names_setting(message, name) for name in list_prerequisites(case)), f"both are rejected: {message}"
         return "rejected"
 
     rejection = before.rejection or after.rejection
