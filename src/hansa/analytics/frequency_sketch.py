@@ -26,6 +26,7 @@ import numpy as np
 from hansa.analytics.heavy_hitters import (
     KeyedRows,
     count_indices,
+    is_spelling_round,
     list_heavy_hitters,
     list_spelling_shapes,
     rank_heavy_hitters,
@@ -58,11 +59,6 @@ _CANDIDATES_PER_VALUE: Final = 4
 """Candidates that the second round counts per value that the answer may hold."""
 _MAX_PREFIXES: Final = 1024
 """The maximum number of prefixes kept per length. It is large because a frequent prefix may cover only rare values."""
-
-
-def _is_spelling_round(state: State) -> bool:
-    """Return whether this is the third round, in which the parties reveal the text of the frequent strings."""
-    return "counts" in state
 
 
 @final
@@ -115,14 +111,14 @@ class FrequencySketch(Query):
         return {}
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        if _is_spelling_round(state):
+        if is_spelling_round(state):
             return list_spelling_shapes(state)
         if state:
             return {"count": state["keys"].shape}
         return {"sketch": (_BYTES, _ROWS, self.width)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        counts_candidates = bool(state) and not _is_spelling_round(state)
+        counts_candidates = bool(state) and not is_spelling_round(state)
         return {"weight": state["keys"].shape} if counts_candidates else {}
 
     def check(self, table: Table) -> None:
@@ -130,7 +126,7 @@ class FrequencySketch(Query):
         table.read_column(self.column)
 
     def sums(self, table: Table, state: State) -> Sums:
-        if _is_spelling_round(state):
+        if is_spelling_round(state):
             return spell_strings(table, self.column, state)
 
         rows = KeyedRows.read(table, self.column)
@@ -155,7 +151,7 @@ class FrequencySketch(Query):
         if not state:
             return self._find_candidates(total["sketch"])
 
-        if _is_spelling_round(state):
+        if is_spelling_round(state):
             result: State | Answer = list_heavy_hitters(state, total)
         else:
             frequent = reaches(total, self.min_count)

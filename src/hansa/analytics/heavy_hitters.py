@@ -185,7 +185,7 @@ class HeavyHitters(Query):
         }
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        if _is_spelling(state):
+        if is_spelling_round(state):
             return list_spelling_shapes(state)
         if self.values:
             return {"count": (len(self.values),)}
@@ -193,7 +193,7 @@ class HeavyHitters(Query):
         return {"count": (len(state["keys"]) * children_per_prefix,)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return {} if _is_spelling(state) else {"weight": self.shapes(state)["count"]}
+        return {} if is_spelling_round(state) else {"weight": self.shapes(state)["count"]}
 
     def check(self, table: Table) -> None:
         super().check(table)
@@ -202,7 +202,7 @@ class HeavyHitters(Query):
 
     def sums(self, table: Table, state: State) -> Sums:
         """Return this party's counts of the listed values or of the prefixes' children, or its spelled strings."""
-        if _is_spelling(state):
+        if is_spelling_round(state):
             return spell_strings(table, self.column, state)
 
         (size,) = self.shapes(state)["count"]
@@ -221,7 +221,7 @@ class HeavyHitters(Query):
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        if _is_spelling(state):
+        if is_spelling_round(state):
             return list_heavy_hitters(state, total)
 
         if self.values:
@@ -268,7 +268,7 @@ class HeavyHitters(Query):
         }
 
 
-def _is_spelling(state: State) -> bool:
+def is_spelling_round(state: State) -> bool:
     """Return whether the search has ended, so that the next round spells the frequent strings."""
     return "counts" in state
 

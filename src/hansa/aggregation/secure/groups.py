@@ -37,11 +37,6 @@ def split_role(me: Party, contributor: str, groups: int) -> Sequence[frozenset[s
     return split_names(tuple(role_members), groups)
 
 
-def find_local_group(me: Party, groups: int) -> frozenset[str]:
-    """Return the members of the group to which the client ``me`` belongs."""
-    return next(group for group in split_role(me, me.name, groups) if me.name in group)
-
-
 def split_roster(me: Party, groups: int, roster: list[str]) -> list[list[str]]:
     """Split a round's roster by group, omitting empty groups."""
     if groups == 1:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import Tolerant, medians
 from hansa.aggregation.robust.vectors import Vectors
-from hansa.aggregation.secure.groups import find_local_group, per_group, split_roster
+from hansa.aggregation.secure.groups import per_group, split_role, split_roster
 from hansa.aggregation.secure.secagg import SecureSum
 from hansa.aggregation.secure.secure_sum_base import (
     NORM_TOLERANCE,
@@ -189,7 +189,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         self, me: Party, to: str, context: RoundContext, value: Bounded, state: StageState
     ) -> StageState:
         """Run a client's side of SecAgg, with the other clients of its fixed group."""
-        local_group = find_local_group(me, self.groups)
+        local_group = next(group for group in split_role(me, me.name, self.groups) if me.name in group)
         with suppress(ExcusedFromRound):
             inbox = ClientInbox(me, to, context)
             group_context = per_group(context, self.groups)

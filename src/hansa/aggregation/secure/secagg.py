@@ -34,7 +34,7 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple, TypeAlias, final
 import numpy as np
 
 from hansa.aggregation.secure.fixed_point import add_packed, pack_in_place
-from hansa.aggregation.secure.groups import find_local_group, per_group, split_roster
+from hansa.aggregation.secure.groups import per_group, split_role, split_roster
 from hansa.aggregation.secure.integer_sum import WORD_BITS, Integers, decode_integers, encode_integers
 from hansa.aggregation.secure.messages import (
     Delivery,
@@ -230,7 +230,7 @@ class SecureSum(SecureSumBase[S]):
             await self.join(me, answers, occasion, value, self.min_summands(occasion))
             return
 
-        group = find_local_group(me, n_groups)
+        group = next(group for group in split_role(me, me.name, n_groups) if me.name in group)
 
         # Client sampling fills the groups unevenly, so each needs only 90% of its share of the quorum.
         min_size = 9 * occasion.quorum // (10 * n_groups)
