@@ -22,6 +22,7 @@ from hansa.errors import ConfigError, MessageError
 
 FILE: Final = "states.bin"
 _ENTRY: Final = struct.Struct("<HQ")
+"""The start of an entry: the lengths of the party's name and of its frame, which is its state as an encoded message."""
 
 
 @final
@@ -116,10 +117,12 @@ def find_run_folder(runs: Path, name: str) -> Path:
         match = re.fullmatch(re.escape(name) + r"-(\d+)", path.name)
         if match and path.is_dir():
             numbered[int(match[1])] = path
+
     if (runs / name).is_dir():
         candidates = [runs / name]
     else:
-        candidates = [numbered[number] for number in sorted(numbered, reverse=True)]
+        newest_first = sorted(numbered, reverse=True)
+        candidates = [numbered[number] for number in newest_first]
 
     if not candidates:
         raise ConfigError(f"no run called {name!r} has a folder in {runs}; run it first, or pass it as inputs")

@@ -122,9 +122,11 @@ def _decode_contribution(message: Contribution | Coded, params: Params, pipeline
         n_statistics = layout.size - layout.trained
         size = length + n_statistics
         if pipeline.adaptive is not None:
-            size += 1
-        delta = pipeline.decoded(message.parts, Expected(size, layout.dtype, n_statistics, message.round, layout)).array
+            size += 1  # An adaptive stage appends one scalar to the trainable coordinates.
+        expected = Expected(size, layout.dtype, n_statistics, message.round, layout)
+        delta = pipeline.decoded(message.parts, expected).array
 
+    # Drop everything that follows the trainable coordinates, and undo the projections from the last to the first.
     delta = delta[:length]
     for stage, input_length in zip(reversed(projections), reversed(input_lengths), strict=True):
         delta, _ = stage.restore(delta, input_length, message.round, NOTHING)

@@ -69,6 +69,7 @@ class CanaryStage(ClientStage[Update, Update]):
         return self._draw("joins", party) < 0.5
 
     def _draw(self, purpose: str, party: str) -> float:
+        """Return a uniform number in [0, 1) that depends only on the seed, so the auditor can recompute a party's draw."""
         return float(Key.root(self.seed).child(purpose).child(party).generator().random())
 
     def direction(self, party: str, size: int) -> Array:
@@ -128,8 +129,10 @@ def audit_run(
             " use more parties or increase share"
         )
 
+    # The claim under audit is the accountant's epsilon for the whole training.
     training = accounting_terms(terms, plan.aggregation).event(get_noise_event(plan.aggregation), len(data))
     claim = account(training, delta)
+
     run = simulate(replace(plan, aggregation=canaries | plan.aggregation), data, progress=False).raise_if_failed()
     if run.params is None:
         raise ConfigError("audit_run: this protocol ends without a model")
@@ -139,7 +142,9 @@ def audit_run(
     scores = np.array([canaries.direction(name, change.size) @ change for name in names])
     included = np.array([canaries.is_included(name) for name in names])
 
-    per_side = max(len(names) // 10, min(len(names) // 2, _MIN_GUESSES))
+    # Guess on the highest and the lowest tenth of the scores, or on more of them if the canaries are few.
+    min_per_side = min(len(names) // 2, _MIN_GUESSES)
+    per_side = max(len(names) // 10, min_per_side)
     guesses = 2 * per_side
     correct = count_correct_guesses(scores, included, per_side)
     epsilon = one_run_bound(len(names), guesses, correct, delta, confidence)

@@ -167,12 +167,16 @@ def _choose_label(data: FederatedData) -> tuple[int, Array]:
 def _cross_validate_auc(vectors: Array, has_property: Array) -> float:
     """Return the discriminant's AUC under stratified two-fold cross-validation."""
     # Every second vector of each side is in the first fold.
-    fold = np.zeros(len(vectors), bool)
+    first_fold = np.zeros(len(vectors), bool)
     for side in (has_property, ~has_property):
-        fold[np.flatnonzero(side)[::2]] = True
+        first_fold[np.flatnonzero(side)[::2]] = True
+    folds = (first_fold, ~first_fold)
 
     scores = np.zeros(len(vectors))
-    for train in (fold, ~fold):
-        scores[~train] = property_scores(vectors[~train], vectors[train & has_property], vectors[train & ~has_property])
+    for train in folds:
+        positives = vectors[train & has_property]
+        negatives = vectors[train & ~has_property]
+        scores[~train] = property_scores(vectors[~train], positives, negatives)
 
-    return float(np.mean([hit_rate(scores[test], has_property[test]) for test in (fold, ~fold)]))
+    fold_aucs = [hit_rate(scores[test], has_property[test]) for test in folds]
+    return float(np.mean(fold_aucs))

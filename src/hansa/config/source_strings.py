@@ -39,6 +39,7 @@ FILE_OPTIONS: Final = frozenset({"test", "codebook", "query_file", "catalog"})
 COMPRESSION_SUFFIXES: Final = (".gz", ".bz2", ".xz", ".zip")
 
 _SUFFIXES: Final = {".npz": "npz"} | {end: name for name, scheme in TABLE_SCHEMES.items() for end in scheme.suffixes}
+"""The scheme that each file suffix implies."""
 _SCHEME: Final = re.compile(r"[^:/\\?]{2,}:")  # one letter is a Windows drive
 _USER_INFO: Final = re.compile(r"(://[^:/@]*):(?!\d+[/?])(?:[^?]*|[^@]*)@")
 """Matches ``://user:password@`` in a URL, but not ``://host:port/``. The password may contain an ``@`` or a ``?``."""
@@ -67,7 +68,11 @@ def add_scheme(source: str) -> str:
     """
     if re.match(r"(?:postgres(?:ql)?(?:\+\w+)?|sqlite)://", source):
         return f"sql:{source}"
-    scheme = "" if _SCHEME.match(source) else find_scheme(source.partition("?")[0])
+    if _SCHEME.match(source):
+        return source
+
+    path, _, _ = source.partition("?")
+    scheme = find_scheme(path)
     return f"{scheme}:{source}" if scheme else source
 
 
@@ -122,7 +127,8 @@ def redact(source: str) -> str:
     >>> redact("sql:postgresql://ann:s3cr@t@db:5432/clinic"), redact("host=db password='a b' user=ann")
     ('sql:postgresql://ann:***@db:5432/clinic', 'host=db password=*** user=ann')
     """
-    return _PASSWORD_PARAMETER.sub(r"\1***", _USER_INFO.sub(r"\1:***@", source))
+    without_url_password = _USER_INFO.sub(r"\1:***@", source)
+    return _PASSWORD_PARAMETER.sub(r"\1***", without_url_password)
 
 
 def has_password(value: object) -> bool:

@@ -90,6 +90,7 @@ def select_primary(
     final: Mapping[str, float | None], best: Mapping[str, float], *, directions: Mapping[str, Better] | None = None
 ) -> str:
     """Return the primary metric, as the run's report selects it."""
+    # The report's selection takes round records, so the quality metrics are wrapped in one whose other fields are empty.
     metrics = {name: best[name] for name in final if name in best}
     record = RoundRecord(round=0, metrics=metrics, parties={}, note="", time=0.0, seconds=0.0)
     return metric_series.select_primary_metric([record], directions=directions)

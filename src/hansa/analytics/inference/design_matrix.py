@@ -135,7 +135,7 @@ def flag_weights(table: Table, weights: Array) -> Array:
 def describe_errors(flags: Array, robust: bool) -> list[str]:
     """Return the remark on how the standard errors treat the weights, from the sum of :func:`flag_weights`."""
     weighted_parties = flags[0]
-    is_weighted = weighted_parties > 0.5
+    is_weighted = weighted_parties > 0.5  # The count of parties is summed as a float, so this means "at least one".
     if robust and is_weighted:
         return ["Standard errors are robust (sandwich, HC0), with the weights as sampling weights."]
     if robust:

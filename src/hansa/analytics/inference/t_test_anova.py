@@ -91,7 +91,8 @@ class GroupComparison(FactorQuery):
             deviation = np.sqrt(squares / np.where(count > 1, count - 1, np.nan))
             notes = test(count, shifted_mean, squares)
 
-        if total["weighted"] > 0.5:
+        some_party_has_weights = total["weighted"] > 0.5
+        if some_party_has_weights:
             remarks.append("Weights count as frequencies, also in the test.")
 
         is_undefined = (count <= 1).any() if has_two_groups else count.sum() <= len(levels)

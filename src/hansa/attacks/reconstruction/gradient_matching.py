@@ -186,6 +186,7 @@ def _port_numpy_model(learner: Linear | Softmax | MLP, params: Params) -> Differ
 
     network = learner.network(params)
     tensors = [torch.from_numpy(value.astype(np.float64)).requires_grad_() for value in params.tensors().values()]
+    # The tensors alternate between each layer's weight and its bias.
     first_layer, *later_layers = zip(tensors[0::2], tensors[1::2], strict=True)
     activation = torch.relu if network.activation == "relu" else torch.tanh
 

@@ -91,7 +91,7 @@ def prove(location: str, key: str, record_or_run: str, home: Path, json: bool) -
         _prove_contributions(mirror, record_or_run, home, json)
         return
 
-    proof = mirror.prove(int(record_or_run) - 1)
+    proof = mirror.prove(int(record_or_run) - 1)  # Records are numbered from 1, and the mirror's entries from 0.
     if json:
         emit({"proof": proof})
     else:

@@ -82,6 +82,7 @@ def _losses_to_json(restored: Restored) -> dict[str, object]:
 
 
 def _print_next_steps(restored: Restored, home_option: str) -> None:
+    """Print what the user must do before and after starting the restored home."""
     recovered = restored.left
     if restored.manifest.kind == "hub":
         if recovered is not None and recovered.invitations:
@@ -98,6 +99,7 @@ def _print_next_steps(restored: Restored, home_option: str) -> None:
 
 
 def _print_recovered_runs(restored: Restored) -> None:
+    """Print what a hub has recovered, and which runs in progress did not survive the restore."""
     recovered = restored.left
     if recovered is None:
         return
