@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from hansa.algorithms import Algorithm, fedavg_step
 from hansa.core.capabilities import (
     PARTIAL_TRAINING,
     Capabilities,
@@ -17,8 +18,9 @@ from hansa.core.capabilities import (
     get_capabilities,
     list_requirements,
 )
+from hansa.core.learner import LocalWork
 from hansa.errors import PlanError
-from hansa.horizontal import Ditto
+from hansa.horizontal import Ditto, FedNova
 from hansa.testing import LeastSquares, regression
 
 DATA = regression((6, 9))
@@ -140,8 +142,25 @@ def test_optimizer_and_settings_are_read_from_their_usual_names():
 
 
 def test_unrelated_attribute_named_capabilities_is_not_a_declaration():
-    for attribute in (("gpu",), lambda self: {"gpu": True}):
+    for attribute in (("gpu",), lambda self: {"gpu": True}, lambda self, device: True):
         assert Feature.PROXIMAL_TERM in get_capabilities(declare(capabilities=attribute)()).assumed
+
+
+def test_type_error_within_a_declaration_is_not_hidden():
+    with pytest.raises(TypeError, match="unknown"):
+        get_capabilities(declare(capabilities=lambda self: Capabilities(unknown=True))())
+
+
+def test_attributes_with_other_meanings_are_not_settings():
+    learner = declare(optimizer=hs.learners.schedules.Exponential(0.9), batch_size="auto", epochs=np.array([1, 2]))()
+    capabilities = get_capabilities(learner)
+    assert (capabilities.optimizer, capabilities.settings) == (None, {})
+
+
+def test_defaults_of_a_wrapped_learner_do_not_count_as_chosen():
+    settings = get_capabilities(Wrapper(hs.learners.MLP(epochs=2))).settings
+    assert settings["batch_size"].is_default
+    assert not settings["epochs"].is_default
 
 
 def test_method_capabilities_replaces_the_attributes():
@@ -192,3 +211,41 @@ def test_reads_rows_of_a_protocol_rejects_lazy_data():
 def test_subclass_of_a_built_in_protocol_keeps_its_requirements():
     subclass = declare(hs.FedProx)(rounds=1, cohort=2, mu=1.0)
     assert list_codes(subclass, declare(supported_work=frozenset())()) == ["feature.unsupported"]
+
+
+@pytest.mark.parametrize("attribute", [("numpy",), lambda self: ["numpy"], lambda self, python: ["numpy"]])
+def test_unrelated_attribute_named_requirements_is_not_a_declaration(attribute):
+    protocol = make_protocol(requirements=attribute, reads_rows="counts labels")
+    assert list_requirements(protocol)[0].needs_arrays == "counts labels"
+    assert "weight" in protocol.supported_options
+
+
+def make_shrinking_protocol():
+    """Return an algorithm that declares nothing, and whose clients start from a shrunken model."""
+
+    def work(local):
+        return LocalWork(local.round, initial_params=0.5 * local.params.flat)
+
+    kind = declare(hs.horizontal.Synchronous, algorithm=lambda self, learner: Algorithm(fedavg_step, work=work))
+    return kind(rounds=2, cohort=2)
+
+
+def test_undeclared_request_to_an_undeclared_learner_runs_with_a_warning():
+    with pytest.warns(UserWarning, match="needs a custom starting point, but the learner Undeclared does not declare"):
+        run = hs.simulate(hs.Plan(make_shrinking_protocol(), Undeclared()), DATA).raise_if_failed()
+
+    expected = hs.simulate(hs.Plan(make_shrinking_protocol(), LeastSquares()), DATA)
+    np.testing.assert_allclose(run.params.flat, expected.params.flat)
+
+
+def test_undeclared_starting_point_takes_effect_under_dp_sgd():
+    learner = hs.learners.Linear(dp_sgd=hs.learners.DPSGDConfig(noise_multiplier=1e-9, bound=100.0))
+    shrunken = hs.simulate(hs.Plan(make_shrinking_protocol(), learner), DATA).raise_if_failed()
+    plain = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=2), learner), DATA)
+    assert not np.allclose(shrunken.params.flat, plain.params.flat)
+
+
+def test_fednova_with_a_steep_proximal_term_runs_with_a_warning():
+    one_step = hs.learners.Linear(optimizer=hs.SGD(0.1))
+    with pytest.warns(UserWarning, match="FedNova diverges with mu 30"):
+        hs.simulate(hs.Plan(FedNova(rounds=1, cohort=2, mu=30.0), one_step), DATA).raise_if_failed()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 import numpy as np
@@ -215,6 +215,29 @@ def test_earlier_releases_take_part_only_if_they_train_alike() -> None:
     assert summary_of(hs.Plan(hs.MOON(**COMMON), replace(MLP, epochs=2))).min_protocol == 3
 
 
+def test_earlier_releases_are_excluded_by_a_learners_own_defaults() -> None:
+    @dataclass(frozen=True)
+    class SmallBatches(UndeclaredWithGradients):
+        batch_size: int = 8
+
+    assert summary_of(hs.Plan(hs.FedSAM(**COMMON), UndeclaredWithGradients())).min_protocol == 1
+    assert summary_of(hs.Plan(hs.FedSAM(**COMMON), SmallBatches())).min_protocol == 3
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, 1),
+        ({"roles": {"0.*": "local"}}, 3),
+        ({"buffers": "local"}, 3),
+        ({"loss": "torch.nn.functional:cross_entropy"}, 3),
+    ],
+)
+def test_earlier_releases_run_fedlc_only_if_shifted_biases_give_the_same(settings: Any, expected: int) -> None:
+    learner = hs.learners.Torch(model="torch.nn:Identity", **settings)
+    assert summary_of(hs.Plan(hs.FedLC(**COMMON), learner)).min_protocol == expected
+
+
 @pytest.mark.parametrize("optimizer", [hs.Adam(0.01), hs.SGD(0.05, momentum=0.9, nesterov=True, weight_decay=0.1)])
 def test_perfedavg_personalizes_with_a_plain_step_under_any_optimizer(optimizer: Any) -> None:
     learner = replace(MLP, optimizer=optimizer)
@@ -315,6 +338,36 @@ def test_a_learner_of_another_package_trains_as_a_built_in_one(kind: Any, make_l
     protocol = kind(**COMMON, **({"inner_steps": 2} if kind is hs.PFedMe else {}))
     expected = train(protocol, replace(MLP, **settings))
     np.testing.assert_allclose(train(protocol, make_learner(**settings)), expected, atol=1e-9)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Borrowing(hs.horizontal.Synchronous):
+    """An algorithm of another package that reuses a built-in one's hooks, and declares nothing."""
+
+    lender: Any
+
+    def algorithm(self, learner: Any) -> Any:
+        return self.lender.algorithm(learner)
+
+
+@pytest.mark.parametrize("kind", [hs.FedSAM, hs.FedLC])
+def test_borrowed_hooks_take_effect_on_a_learner_of_another_package(kind: Any) -> None:
+    borrowing = Borrowing(lender=kind(**COMMON), **COMMON)
+    np.testing.assert_allclose(train(borrowing, UndeclaredWithGradients()), train(kind(**COMMON), MLP), atol=1e-9)
+
+
+class OwnTraining(hs.learners.MLP):
+    """A subclass whose own training passes on only the round."""
+
+    def fit_many(self, params: Any, datas: Any, works: Any, rngs: Any) -> Any:
+        known = [LocalWork(work.round, initial_params=work.initial_params) for work in works]
+        return super().fit_many(params, datas, known, rngs)
+
+
+@pytest.mark.parametrize("kind", [hs.FedSAM, hs.FedLC])
+def test_a_subclass_with_its_own_training_does_not_lose_the_algorithm(kind: Any) -> None:
+    subclass = OwnTraining(**{field.name: getattr(MLP, field.name) for field in fields(MLP) if field.init})
+    np.testing.assert_allclose(train(kind(**COMMON), subclass), train(kind(**COMMON), MLP), atol=1e-9)
 
 
 def test_shifted_biases_reject_known_weight_decay_and_survive_unknown() -> None:

@@ -13,9 +13,11 @@ from typing import Any, Final
 
 from hansa.core.capabilities.data_options import OPTIONS
 from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, Feature
+from hansa.core.capabilities.lookup import find_declaration
 from hansa.core.capabilities.optimizer import OptimizerInfo
 from hansa.core.capabilities.records import Capabilities, Requirements, TrainingSetting
 from hansa.core.learner import (
+    Learner,
     SupportsGradients,
     SupportsPredict,
     SupportsRepresentations,
@@ -24,6 +26,7 @@ from hansa.core.learner import (
     uses_dp_sgd,
 )
 from hansa.core.model.roles import has_local_tensors
+from hansa.learners.optimizers import Optimizer
 
 WORK_FEATURES: Final[Mapping[str, Feature]] = {
     "proximal": Feature.PROXIMAL_TERM,
@@ -39,9 +42,26 @@ WORK_FEATURES: Final[Mapping[str, Feature]] = {
 
 _WORK_SPELLINGS: Final = {"gradient_correction": "linear", "lr_scale": "learning_rate"}
 _BASE_PACKAGES: Final = ("hansa.", "abc", "typing", "builtins")
+_USUAL_DEFAULTS: Final = {"batch_size": 32, "epochs": 1}
+"""The defaults of Hansa's learners, which stand in for those of a wrapper that has none of its own."""
 
 
-def derive_capabilities(learner: Any) -> Capabilities:
+def adapt_capabilities(learner: Any, record: Capabilities | None) -> Capabilities:
+    """Return the record of another package's learner, given what its method ``capabilities`` returns, if it has one."""
+    if record is None:
+        return _derive_capabilities(learner)
+
+    has_own_training = _defines(learner, "fit") or _defines(learner, "fit_many")
+    if _defines(learner, "capabilities") or not has_own_training:
+        return record
+
+    # A subclass of a built-in learner inherits its record, but its own training may predate step rules and offsets.
+    inherited = {Feature.STEP_RULE, Feature.LOGIT_OFFSETS}.intersection(record.features)
+    emulated = inherited.intersection(_list_emulated_features(learner, record.optimizer))
+    return replace(record, features=set(record.features) - emulated, emulated={*record.emulated, *emulated})
+
+
+def _derive_capabilities(learner: Any) -> Capabilities:
     """Return the record of a learner that has no method ``capabilities``."""
     features: set[Feature] = set()
     assumed: set[Feature | str] = set()
@@ -107,13 +127,12 @@ def _list_emulated_features(learner: Any, optimizer: OptimizerInfo | None) -> li
 
 def _describe_optimizer(learner: Any) -> OptimizerInfo | None:
     """Return the learner's optimizer, if it is one of Hansa's."""
-    optimizer: Any = getattr(learner, "optimizer", None)
-    if not type(optimizer).__module__.startswith("hansa."):
+    optimizer = getattr(learner, "optimizer", None)
+    if not isinstance(optimizer, Optimizer):
         return None
 
     has_layer_rates = bool(getattr(learner, "rates", None) or getattr(learner, "unfreezes", None))
-    info: OptimizerInfo = optimizer.describe()
-    return replace(info, has_layer_rates=has_layer_rates)
+    return replace(optimizer.describe(), has_layer_rates=has_layer_rates)
 
 
 def _read_settings(learner: Any) -> dict[str, TrainingSetting]:
@@ -121,18 +140,22 @@ def _read_settings(learner: Any) -> dict[str, TrainingSetting]:
     parameters = inspect.signature(type(learner).__init__).parameters
 
     settings = {}
-    for name in ("optimizer", "batch_size", "epochs"):
-        if hasattr(learner, name):
-            value = getattr(learner, name)
-            default = parameters[name].default if name in parameters else getattr(type(learner), name, None)
-            settings[name] = TrainingSetting(value, value == default)
+    for name, kind in (("optimizer", Optimizer), ("batch_size", int), ("epochs", int)):
+        value = getattr(learner, name, None)
+        if not isinstance(value, kind):  # such as batch_size = "auto", whose meaning only the learner knows
+            continue
+
+        default = parameters[name].default if name in parameters else getattr(type(learner), name, None)
+        if not isinstance(default, kind):
+            default = _USUAL_DEFAULTS.get(name)
+        settings[name] = TrainingSetting(value, value == default)
 
     return settings
 
 
 def adapt_requirements(protocol: Any, records: list[Requirements]) -> list[Requirements]:
     """Return the records of another package's protocol, amended by the attributes that its own classes define."""
-    if _defines(protocol, "requirements") and callable(protocol.requirements):
+    if _defines(protocol, "requirements") and find_declaration(protocol, "requirements", Requirements):
         return records
 
     assumed: set[str] = set()
@@ -153,8 +176,9 @@ def adapt_requirements(protocol: Any, records: list[Requirements]) -> list[Requi
 
 def derive_attribute(name: str, component: Any) -> Any:
     """Return the value that a former property of one of Hansa's own classes would have."""
-    if hasattr(component, "requirements"):
-        records = [component.requirements(), *getattr(component, "shared_requirements", tuple)()]
+    if not isinstance(component, Learner):
+        own = find_declaration(component, "requirements", Requirements) or Requirements()
+        records = [own, *getattr(component, "shared_requirements", tuple)()]
         if name == "reads_rows":
             return records[0].needs_arrays
         return tuple(dict.fromkeys(option for record in records for option in record.data_options))

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import inspect
+from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from hansa.core.capabilities.records import Capabilities, Requirements
 from hansa.core.capabilities.updates import UpdateHandling
 from hansa.core.capabilities.weights import WeightHandling
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.site import uses_site
+
+Record = TypeVar("Record")
 
 _WEIGHTS_UNDER_DP: Final = WeightHandling(
     "uniform", reason="differential privacy bounds every client's influence alike"
@@ -21,12 +24,11 @@ _UPDATES_UNDER_DP: Final = UpdateHandling("unknown", reason="adds noise")
 
 def get_capabilities(learner: Any) -> Capabilities:
     """Return what a learner supports with its current settings."""
-    declare = getattr(type(learner), "capabilities", None)
-    record = declare(learner) if callable(declare) else None
-    if not isinstance(record, Capabilities):
-        from hansa._compat.declarations import derive_capabilities  # it builds on this package's records
+    record = find_declaration(learner, "capabilities", Capabilities)
+    if record is None or not type(learner).__module__.startswith("hansa."):
+        from hansa._compat.declarations import adapt_capabilities  # it builds on this package's records
 
-        record = derive_capabilities(learner)
+        record = adapt_capabilities(learner, record)
 
     return replace(record, name=record.name or type(learner).__name__)
 
@@ -69,6 +71,31 @@ def _keeps_optimizer_state(learner: Any) -> bool:
 
 def _get_requirements(component: Any) -> Requirements:
     """Return what a protocol's or stage's method ``requirements`` declares, or an empty record."""
-    # A class that predates the contract may use the name for something else.
-    record = component.requirements() if callable(component.requirements) else None
-    return record if isinstance(record, Requirements) else Requirements()
+    return find_declaration(component, "requirements", Requirements) or Requirements()
+
+
+def find_declaration(component: Any, method: str, kind: type[Record]) -> Record | None:
+    """Return the record that a method of the component's class returns, or None if it has no such method.
+
+    A class that predates the contract may use the method's name for a field, or for a method with another purpose.
+    """
+    if not callable(getattr(type(component), method, None)):
+        return None
+
+    declare = getattr(component, method)
+    try:
+        record = declare() if callable(declare) else None
+    except TypeError:
+        if _needs_arguments(declare):
+            return None
+        raise
+
+    return record if isinstance(record, kind) else None
+
+
+def _needs_arguments(function: Callable[..., object]) -> bool:
+    try:
+        inspect.signature(function).bind()
+    except TypeError:
+        return True
+    return False

@@ -67,11 +67,12 @@ def check_proximal_stability(required: Requirements, offered: Capabilities) -> I
     if optimizer.nesterov:
         limit /= 1 + 2 * optimizer.momentum
 
+    severity: Severity = "warning" if required.tolerates_divergence else "error"
     for name, mu in required.proximal_terms.items():
         if mu * optimizer.learning_rate >= limit:
             settings = f"{name} {mu:g} and learning rate {optimizer.learning_rate:g}"
             message = f"{required.name} diverges with {settings}: lower one of them"
-            yield Conflict("error", "optimizer.diverges", f"protocol.{name}", message)
+            yield Conflict(severity, "optimizer.diverges", f"protocol.{name}", message)
 
 
 def check_layer_rates(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:

@@ -74,8 +74,8 @@ class Capabilities:
 class Requirements:
     """What a protocol or stage needs with its current settings. A component sets only the fields that concern it.
 
-    - **Local training**: ``features``, ``remedy``, ``optimizer``, ``proximal_terms``, ``rejects_dp_sgd``,
-      ``rejects_layer_rates``, ``allows_local_tensors`` and ``further_learners``.
+    - **Local training**: ``features``, ``remedy``, ``optimizer``, ``proximal_terms``, ``tolerates_divergence``,
+      ``rejects_dp_sgd``, ``rejects_layer_rates``, ``allows_local_tensors`` and ``further_learners``.
     - **The learner's settings**: ``overrides``, ``defaults`` and ``restated``.
     - **Data**: ``data_options``, ``needs_arrays``, ``prefers_arrays`` and ``opens_data``.
     - **Aggregation**: an algorithm declares ``weights`` and ``update_tracking``, which are compared with the
@@ -89,6 +89,7 @@ class Requirements:
         optimizer: the optimizers for which it is correct; None for any.
         proximal_terms: the coefficient of its proximal term by the name of the setting that holds it, such as ``{"mu": 0.1}``.
             SGD diverges if that is too large for the learning rate.
+        tolerates_divergence: whether such a coefficient gives a warning, and not an error.
         overrides: the learner's settings that it replaces in the training whose update is sent, with their new values, such
             as ``{"steps": 1}``. The user is warned if they chose another value.
         defaults: like ``overrides``, but each value applies only if the user left the learner's own at its default.
@@ -117,6 +118,7 @@ class Requirements:
     features: Collection[Feature] = frozenset()
     optimizer: OptimizerConstraint | None = None
     proximal_terms: Mapping[str, float] = field(default_factory=dict)
+    tolerates_divergence: bool = False
     overrides: Mapping[str, object] = field(default_factory=dict)
     defaults: Mapping[str, int] = field(default_factory=dict)
     restated: Mapping[str, object] = field(default_factory=dict)

@@ -47,6 +47,7 @@ from hansa.core.update import Update, sanitize_update
 from hansa.errors import PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, count_update_elements
 from hansa.horizontal.engine.commit import prepare_contribution
+from hansa.horizontal.engine.emulation import needs_emulation
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines
 from hansa.horizontal.engine.local_tensors import omit_local_tensors, omit_model, reduce_update
@@ -356,6 +357,8 @@ class _Client(CohortProgram):
 
         works = list_cohort_works(algorithm, cohort, task.round, task.params, _to_arrays(task.shared))
         if works is None:
+            return None
+        if not algorithm.has_default_work and needs_emulation(self.learner, works):
             return None
 
         make_state = None

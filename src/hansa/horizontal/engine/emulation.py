@@ -7,6 +7,7 @@ epochs and batch size, but not its dropout or clipping. Logit offsets are added 
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, final
 
@@ -35,24 +36,49 @@ _DEFAULT_BATCH_SIZE: Final = 32
 """The batch size of a step rule's loop, if the learner declares none."""
 
 
-def emulate_features(algorithm: Algorithm, protocol: Any, learner: Learner) -> Algorithm:
-    """Return ``algorithm`` with a ``fit`` that provides the protocol's features which the learner leaves to the engine."""
-    required = list_requirements(protocol)[0]
+def needs_emulation(learner: Learner, works: Sequence[LocalWork]) -> bool:
+    """Return whether one of the works asks for a feature that the learner leaves to the engine.
+
+    The work decides, and not the protocol's requirements, because an algorithm of another package may reuse the hooks of a
+    built-in one without declaring anything.
+    """
+    requested = set()
+    for work in works:
+        if work.step_rule is not None:
+            requested.add(Feature.STEP_RULE)
+        if work.logit_offsets is not None:
+            requested.add(Feature.LOGIT_OFFSETS)
+
+    return bool(requested) and not requested.isdisjoint(get_capabilities(learner).emulated)
+
+
+def select_fit(learner: Learner, work: LocalWork) -> Callable[[Params, Examples, LocalWork, Key], Update]:
+    """Return the function that carries out ``work``: the learner's ``fit``, or one that adds the features that it lacks."""
+    if needs_emulation(learner, [work]):
+        return _Emulation(learner, get_capabilities(learner)).fit
+    return learner.fit
+
+
+def guard_emulated_model(algorithm: Algorithm, protocol: Any, learner: Learner) -> Algorithm:
+    """Return ``algorithm`` such that it rejects, before round 1, a model on which the engine cannot run its step rule."""
     capabilities = get_capabilities(learner)
-    emulated = list_emulated_features(required, capabilities)
-    if not emulated or algorithm.fit is not None:
+    emulated = list_emulated_features(list_requirements(protocol)[0], capabilities)
+    if Feature.STEP_RULE not in emulated or algorithm.fit is not None:
         return algorithm
 
     def init_server_state(params: Params) -> Slots:
-        if Feature.STEP_RULE in emulated and params.layout.buffers:
-            raise ConfigError(
-                f"the learner {capabilities.name} does not run step rules itself, so it cannot train a model with running"
-                " statistics under this algorithm; use group or layer normalization, or the learner Torch or Jax"
-            )
+        _reject_running_statistics(params, capabilities)
         return algorithm.init_server_state(params)
 
-    fit = _Emulation(learner, capabilities).fit
-    return dataclasses.replace(algorithm, fit=fit, init_server_state=init_server_state)
+    return dataclasses.replace(algorithm, init_server_state=init_server_state)
+
+
+def _reject_running_statistics(params: Params, capabilities: Capabilities) -> None:
+    if params.layout.buffers:
+        raise ConfigError(
+            f"the learner {capabilities.name} does not run step rules itself, so it cannot train a model with running"
+            " statistics under this algorithm; use group or layer normalization, or the learner Torch or Jax"
+        )
 
 
 @final
@@ -69,6 +95,7 @@ class _Emulation:
         if work.logit_offsets is not None and Feature.LOGIT_OFFSETS in emulated:
             return self._fit_with_shifted_biases(params, data, work, rng)
         if work.step_rule is not None and Feature.STEP_RULE in emulated:
+            _reject_running_statistics(params, self.capabilities)
             return self._fit_with_rule(params, data, work, rng)
 
         update: Update = self.learner.fit(params, data, work, rng)

@@ -8,6 +8,7 @@ wrote to them would therefore change the result silently. Hansa's own algorithms
 from __future__ import annotations
 
 import dataclasses
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -16,8 +17,9 @@ from typing import Any, NoReturn, TypeVar, final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.core.capabilities import check_work, list_features
-from hansa.core.learner import Learner, LocalWork
+from hansa.core.capabilities import Capabilities, check_work, list_features
+from hansa.core.capabilities.lookup import find_declaration
+from hansa.core.learner import Learner, LocalWork, uses_dp_sgd
 from hansa.core.params import Params
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean, Update
@@ -30,13 +32,23 @@ T = TypeVar("T")
 def guard_work(algorithm: Algorithm, learner: Learner) -> Algorithm:
     """Return ``algorithm`` with hooks that raise ``ConfigError`` if they ask for work that the learner would ignore.
 
-    A plan is checked against what its algorithm declares, so this matters only if that declaration is incomplete.
+    A plan is checked against what its algorithm declares, so this matters only if that declaration is incomplete. A learner
+    without a method ``capabilities`` may do more than its attributes say, and such plans have always run, so they give a warning.
     """
+    is_declared = find_declaration(learner, "capabilities", Capabilities) is not None
 
     def check(work: LocalWork) -> None:
+        # A learner with DP-SGD does train from another model. It omits that feature only to rule out personalization.
+        if work.initial_params is not None and uses_dp_sgd(learner):
+            work = replace(work, initial_params=None)
+
         try:
             check_work(learner, work)
         except ConfigError as error:
+            if not is_declared:
+                _warn_of_undeclared_work(learner, work)
+                return
+
             features = ", ".join(f"Feature.{feature.name}" for feature in list_features(work))
             raise ConfigError(
                 f"{error}. To have such a plan rejected before round 1, list {features} in the algorithm's requirements()"
@@ -64,6 +76,15 @@ def guard_work(algorithm: Algorithm, learner: Learner) -> Algorithm:
         work=guard(algorithm.work) if reaches_learner else algorithm.work,
         passes=None if algorithm.passes is None else make_checked_passes,
         tune=None if algorithm.tune is None else guard(algorithm.tune),
+    )
+
+
+def _warn_of_undeclared_work(learner: Learner, work: LocalWork) -> None:
+    requests = " and ".join(feature.value for feature in list_features(work))
+    warnings.warn(
+        f"the algorithm needs {requests}, but the learner {type(learner).__name__} does not declare that it supports"
+        " all of that, and may ignore it; give it a method capabilities() that lists its features",
+        stacklevel=1,
     )
 
 

@@ -28,6 +28,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots
+from hansa.horizontal.engine.emulation import select_fit
 from hansa.horizontal.engine.extra_tensors import prepare_extras
 from hansa.horizontal.engine.personal_layers import PERSONAL_KEY, insert_personal, make_personal_mask, split_personal
 from hansa.horizontal.engine.tuning import select_tuning_fit
@@ -197,7 +198,7 @@ async def _run_passes(
         # The pass that sends uses the round's own key, so it sees the same minibatches as FedAvg.
         data = me.data.train if local_pass.sends else _with_pass_folder(me.data.train, index)
         pass_key = key if local_pass.sends else key.child("pass", index)
-        fit = local_pass.fit or algorithm.fit or learner.fit
+        fit = local_pass.fit or algorithm.fit or select_fit(learner, work)
         update: Update = await me.compute(fit, params, data, work, pass_key)
 
         gradient = None

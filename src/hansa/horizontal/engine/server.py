@@ -56,7 +56,7 @@ from hansa.horizontal.engine.client import (
     needs_confirmation,
 )
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
-from hansa.horizontal.engine.emulation import emulate_features
+from hansa.horizontal.engine.emulation import guard_emulated_model
 from hansa.horizontal.engine.evaluation import Evaluation, Scores, check_stop, make_best_model_getter, report
 from hansa.horizontal.engine.extra_tensors import check_extras, list_contribution_kinds, size_extras
 from hansa.horizontal.engine.hook_guards import guard_hooks, guard_work
@@ -192,7 +192,7 @@ class Synchronous(Protocol):
 
     def make_local_step(self, learner: Learner) -> LocalStep:
         algorithm = add_local_tensors(self.algorithm(learner), learner)
-        return partial(compute_stateless_update, emulate_features(algorithm, self, learner), learner)
+        return partial(compute_stateless_update, algorithm, learner)
 
     def terms(self) -> Terms:
         skips = self.missed_quorum == "skip"
@@ -304,7 +304,7 @@ class Synchronous(Protocol):
         self._check_combination(algorithm, learner, aggregation)
         if not type(self).__module__.startswith("hansa."):  # tests verify the declarations of Hansa's own algorithms
             algorithm = guard_work(guard_hooks(algorithm), learner)
-        algorithm = emulate_features(algorithm, self, learner)
+        algorithm = guard_emulated_model(algorithm, self, learner)
 
         scores = (Scores,) if self.allowance is None else ()  # under a privacy budget, clients never evaluate
         noise_warning = describe_excess_noise(stages(aggregation), self.cohort)

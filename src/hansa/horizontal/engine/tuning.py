@@ -17,6 +17,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.horizontal.engine.algorithm import Algorithm, get_optimizer
+from hansa.horizontal.engine.emulation import select_fit
 
 Fit: TypeAlias = Callable[[Params, Examples, LocalWork, Key], Update]
 
@@ -29,11 +30,17 @@ def select_tuning_fit(algorithm: Algorithm, learner: Learner) -> Fit:
     optimizer = get_optimizer(learner)
     if not optimizer.has_state and not optimizer.weight_decay:
         return learner.fit
-    return partial(_take_plain_step, algorithm.fit or learner.fit, optimizer.learning_rate)
+    return partial(_take_plain_step, algorithm, learner, optimizer.learning_rate)
 
 
 def _take_plain_step(
-    fit: Fit, learning_rate: float, params: Params, data: Examples, work: LocalWork, rng: Key
+    algorithm: Algorithm,
+    learner: Learner,
+    learning_rate: float,
+    params: Params,
+    data: Examples,
+    work: LocalWork,
+    rng: Key,
 ) -> Update:
     """Take the one step of ``work`` by plain SGD, whatever the learner's optimizer is.
 
@@ -45,7 +52,9 @@ def _take_plain_step(
         gradients.append(np.array(step.gradient()))
         return np.zeros_like(step.params)
 
-    update = fit(params, data, replace(work, lr_scale=0.0, step_rule=record_gradient), rng)
+    recording = replace(work, lr_scale=0.0, step_rule=record_gradient)
+    fit = algorithm.fit or select_fit(learner, recording)
+    update = fit(params, data, recording, rng)
     delta = update.delta.array
     if gradients:  # a client without examples takes no step
         delta = delta - learning_rate * work.lr_scale * gradients[0]

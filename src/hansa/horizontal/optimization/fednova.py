@@ -88,7 +88,10 @@ class FedNova(Synchronous):
             waived_by=Feature.STEP_SIZES,
         )
         return Requirements(
-            features={Feature.PROXIMAL_TERM} if self.mu else (), optimizer=constraint, proximal_terms={"mu": self.mu}
+            features={Feature.PROXIMAL_TERM} if self.mu else (),
+            optimizer=constraint,
+            proximal_terms={"mu": self.mu},
+            tolerates_divergence=True,  # earlier releases ran such plans, which are correct with one local step
         )
 
     def algorithm(self, learner: Learner) -> Algorithm:
