@@ -26,6 +26,9 @@ LOG_FOLDER: Final = "logs"
 """The folder beside it that holds the output of the parties' scripts."""
 EXCHANGE_FOLDER: Final = "exchange"
 """The folder in a node's home through which running scripts exchange models with it."""
+
+# In a party's folder: the prefixes of a round's state and of one that is still being written, and the file that names
+# the state which a simulation's last checkpoint needs.
 _COMMITTED = "round-"
 _PENDING = "pending-"
 _PINNED = "pinned"
@@ -120,12 +123,23 @@ class Site:
             shutil.rmtree(pending, ignore_errors=True)
 
     def _commit(self, pending: Path, round: int) -> None:
+        """Sync ``pending`` to disk, delete the states that no recovery needs, and rename it to the state after ``round``."""
         for file in filter(Path.is_file, pending.rglob("*")):
             with file.open("ab") as stream:  # Windows cannot fsync a read-only file
                 fsync(stream.fileno())
 
         rounds = self._list_rounds()
-        earlier = [other for other in rounds if other < round]
+        needed = self._select_needed_states(earlier=[other for other in rounds if other < round], round=round)
+        for other in set(rounds) - needed:
+            shutil.rmtree(self._get_path(other))
+
+        os.rename(pending, self._get_path(round))
+
+    def _select_needed_states(self, earlier: Sequence[int], round: int) -> set[int]:
+        """Return which of the sorted ``earlier`` rounds must keep their state when ``round`` is committed.
+
+        The first call after a simulation's checkpoint also pins the state that this checkpoint needs.
+        """
         last_checkpoint = (round - 1) // self.checkpoint_every * self.checkpoint_every
         checkpointed = [other for other in earlier if other <= last_checkpoint]
 
@@ -134,11 +148,7 @@ class Site:
         pinned = self._pin_checkpointed_state(earlier)
         if pinned in earlier:
             needed.add(pinned)
-
-        for other in set(rounds) - needed:
-            shutil.rmtree(self._get_path(other))
-
-        os.rename(pending, self._get_path(round))
+        return needed
 
     def _pin_checkpointed_state(self, rounds: Sequence[int]) -> int:
         """Return which of ``rounds`` was the latest when the simulation's last checkpoint was taken; 0 if none was."""

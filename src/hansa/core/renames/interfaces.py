@@ -39,6 +39,8 @@ def with_standard_names(learner: T) -> T:
 
 @final
 class _StandardView:
+    """A proxy that looks up a renamed method under the name that the learner defines, and anything else unchanged."""
+
     def __init__(self, learner: object) -> None:
         self._learner = learner
 
@@ -111,11 +113,13 @@ class RenamedInterface(_ProtocolMeta):
     if not TYPE_CHECKING:  # a type checker would accept any attribute
 
         def __getattr__(cls, name: str) -> Function:
-            method = _RENAMED_METHODS.get(cls, {}).get(_STANDARD_NAMES.get(name, name))
+            standard = _STANDARD_NAMES.get(name, name)
+            method = _RENAMED_METHODS.get(cls, {}).get(standard)
             if method is None:
                 raise AttributeError(f"type object {cls.__name__!r} has no attribute {name!r}")
             return method
 
 
 def _has_renamed_methods(learner: object, interface: type) -> bool:
+    """Return whether a learner, or a class of learners, has each renamed method of an interface under either name."""
     return all(_find_method_name(learner, standard) for standard in _RENAMED_METHODS.get(interface, ()))

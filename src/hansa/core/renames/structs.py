@@ -61,6 +61,7 @@ class RenamedStruct(StructMeta):
             add_other_names(subclass, FormerNames(members=subclass.__former_names__.members))
             return subclass
 
+        # The fields with the standard names are keyword-only, and live in a base class of their own.
         renamed = former_names.fields
         annotations = namespace["__annotations__"]
         keyword_fields = [(standard, annotations[standard], UNSET) for standard in renamed]
@@ -68,7 +69,8 @@ class RenamedStruct(StructMeta):
             f"_{name}Keywords", keyword_fields, bases=bases, module=namespace["__module__"], kw_only=True, **options
         )
 
-        # A required field gets a default too, because its value may arrive under the other name.
+        # The class's own fields get the former names. A required field gets a default too, because its value may arrive
+        # under the other name.
         required = frozenset(former for standard, former in renamed.items() if standard not in namespace)
         for standard, former in renamed.items():
             namespace[former] = namespace.pop(standard, UNSET)
@@ -79,6 +81,8 @@ class RenamedStruct(StructMeta):
         namespace.update(__former_names__=former_names, _required=required)
 
         struct = super().__new__(mcs, name, (keywords,), namespace, **options)
+
+        # Each keyword field's slot moves to a private name, so that the standard name can read the slot with the value.
         for standard, former in renamed.items():
             setattr(struct, f"_keyword_{standard}", vars(keywords)[standard])
             setattr(struct, standard, vars(struct)[former])
@@ -136,6 +140,8 @@ def _compile_keyword_mover(renamed: Mapping[str, str], required: frozenset[str])
 
 
 def _move_keywords_before(post_init: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Return a subclass's ``__post_init__``, preceded by the inherited step that it would otherwise override."""
+
     def move_and_check(self: Any) -> None:
         self._move_keywords()
         post_init(self)
@@ -144,6 +150,7 @@ def _move_keywords_before(post_init: Callable[[Any], None]) -> Callable[[Any], N
 
 
 def _repr(self: Any) -> str:
+    """Return a struct's ``repr`` with the standard names of its fields."""
     kind = type(self)
     standard_names = {former: standard for standard, former in kind.__former_names__.fields.items()}
     values = [f"{standard_names.get(field, field)}={getattr(self, field)!r}" for field in kind.__struct_fields__]

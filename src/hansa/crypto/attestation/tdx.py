@@ -81,7 +81,16 @@ class TdxPolicy:
 @final
 @dataclass(frozen=True, slots=True)
 class TdxReport:
-    """The fields of a quote's TD report body that are checked."""
+    """The fields of a quote's TD report body that are checked.
+
+    Args:
+        versions: the 16 security version numbers (SVNs) of the trusted computing base (TCB).
+        module_signer, module_attributes: the identity of Intel's TDX module, which runs the VM.
+        attributes: the VM's attributes, such as whether it can be debugged.
+        measurement: ``MRTD``.
+        registers: the four RTMRs.
+        data: the report data that the guest chose.
+    """
 
     versions: bytes
     module_signer: bytes

@@ -9,7 +9,9 @@ which is 0 at that position only. The dealer shares the z_i as affine functions 
 a random non-zero factor modulo 251, in a random order. A secret flip bit decides whether a zero means "less" or
 "greater"; in the other case no term is zero. The parties then open the terms, and see a zero with probability 1/2.
 
-DGK evaluates the terms under homomorphic encryption; here they are correlated randomness from a dealer.
+DGK evaluates the terms under homomorphic encryption; here they are correlated randomness from a dealer. Each party
+expands that randomness from a seed (:func:`expand_comparison`), and one party, the *leader*, adds the dealer's correction.
+It then calls :func:`start_comparison`, :func:`evaluate_dgk_terms` and :func:`finish_comparison`, in this order.
 
 *Guarantees*: the result is exact if |x - u| < 2^31. The view of all parties but one is independent of the inputs,
 provided that all are semi-honest, none colludes with the dealer, and each seed and label serves one comparison.

@@ -72,8 +72,8 @@ def verify_ssh_signature(signature: str, message: bytes, namespace: str) -> byte
     Raises:
         TrustError: the signature is malformed, or was made for another message or namespace.
     """
-    lines = signature[:MAX_SIGNATURE].split()
-    text = " ".join(lines)
+    words = signature[:MAX_SIGNATURE].split()
+    text = " ".join(words)
     if not (text.startswith(_BEGIN) and text.endswith(_END)):
         raise TrustError("not an SSH signature; create one with: ssh-keygen -Y sign")
 
@@ -89,7 +89,9 @@ def verify_ssh_signature(signature: str, message: bytes, namespace: str) -> byte
         raise TrustError(
             f"the SSH signature has the wrong namespace {signed_namespace[:60]!a}; sign with: ssh-keygen -Y sign -n {namespace}"
         )
-    if not data.startswith(_MAGIC) or reserved or hash_name not in _HASHES or algorithm != KEY_TYPE.encode():
+    has_known_format = data.startswith(_MAGIC) and not reserved
+    has_known_algorithms = hash_name in _HASHES and algorithm == KEY_TYPE.encode()
+    if not has_known_format or not has_known_algorithms:
         raise TrustError("unsupported SSH signature format; sign with ssh-keygen -Y sign and an Ed25519 key")
 
     digest = hashlib.new(hash_name.decode(), message).digest()

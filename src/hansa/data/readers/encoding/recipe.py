@@ -49,6 +49,7 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
     )
     recipe = {"columns": [column.name for column in parsed], "reading": schema.write(inference_options)}
 
+    # The recipe also records which imputed values the user's codebook gave, and so were not derived from the rows.
     declared = [name for name in codes if options.codebook.get(name, CodebookEntry()).fill is not None]
     if declared:
         recipe["declared_fills"] = declared
@@ -166,7 +167,8 @@ def _require_missing_category(columns: Sequence[Column], provenance: Provenance,
 def _require_numbers(columns: Sequence[Column], provenance: Provenance, options: TableOptions) -> None:
     """Reject strings in a column that was numeric in the training data."""
     for column in columns:
-        if column.numbers is None and len(column.absent) and not options.codebook[column.name].categories:
+        holds_strings = column.numbers is None and len(column.absent) > 0
+        if holds_strings and not options.codebook[column.name].categories:
             are_numbers = (column_types.are_numbers([text], frozenset()) for text in column.strings)
             bad_row = next((row for row, is_number in enumerate(are_numbers) if not is_number), 0)
             raise DataError(

@@ -22,6 +22,8 @@ PADDING: Final = 32
 _MAX_LENGTH: Final = 23
 """The longest number that is parsed, without its sign: its 10^f is at most 10^22, the last that float64 holds exactly."""
 _POWERS: Final = np.array([float(10**exponent) for exponent in range(_MAX_LENGTH)])
+_FAST_PATH_LIMIT: Final = 1e15
+"""A number below this has at most 15 digits, which Clinger's fast path requires."""
 _EACH_BYTE: Final = 0x0101010101010101
 """A byte times this constant is a word with that byte in each position."""
 
@@ -82,9 +84,10 @@ def parse_decimals(data: bytes, ends: Array, lengths: Array, negative: Array) ->
             scale = _POWERS.take(fraction.max() if is_uniform else fraction)
             values = _remove_point(values, points, scale) / scale
 
+    # A number has at most one point, and at least one digit.
     parsed &= (points <= 1) & (lengths > points)
     if has_signs:
-        values *= 1.0 - 2.0 * negative
+        values *= 1.0 - 2.0 * negative  # The factor is -1 for a negative field, and otherwise 1.
 
     return values, parsed
 
@@ -122,7 +125,7 @@ def _merge_words(words: _ParsedWords) -> tuple[Array, Array, Array]:
         is_valid &= words.is_valid[word]
 
     scale = _POWERS.take(exponent, mode="clip")
-    if estimate.max() < 1e15:  # Clinger's fast path
+    if estimate.max() < _FAST_PATH_LIMIT:
         return estimate / scale, total_points, is_valid
 
     is_valid &= (estimate >= 0) & (estimate < 1e19)
