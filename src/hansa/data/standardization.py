@@ -146,8 +146,8 @@ def moments(x: Array) -> tuple[Array, Array]:
         mean = x.mean(axis=0, dtype=np.float64)
         std = x.std(axis=0, dtype=np.float64)
 
-        # In the other columns, rounding in the mean may dominate the deviations, or their squares may overflow or
-        # underflow.
+        # The deviation is unreliable if it is so small that rounding in the mean may dominate it, or if the squares may
+        # have overflowed or underflowed.
         is_reliable = np.isfinite(std) & (std > np.maximum(1e-7 * np.abs(mean), 1e-140))
         if len(x) and not is_reliable.all():
             mean[~is_reliable], std[~is_reliable] = _compute_stable_moments(x[:, ~is_reliable].astype(np.float64))

@@ -101,7 +101,8 @@ class ValueFormat:
 
         marks: dict[int, str | None] = {ord("\N{MINUS SIGN}"): "-"}
         if self.decimal != ".":
-            marks |= {ord("."): "_", ord(self.decimal): "."}  # makes a period invalid in a number
+            # A period becomes an underscore, which `parse_number` rejects.
+            marks |= {ord("."): "_", ord(self.decimal): "."}
 
         object.__setattr__(self, "_translation", marks)
 
@@ -152,7 +153,10 @@ class ValueFormat:
 
         mark = re.escape(thousands)
         point = re.escape(self.decimal)
-        if not re.fullmatch(rf"\D?\d{{1,3}}({mark}\d{{3}})+({point}\d*)?%?", text):
+        sign = r"\D?"
+        groups = rf"\d{{1,3}}({mark}\d{{3}})+"
+        fraction = rf"({point}\d*)?"
+        if not re.fullmatch(f"{sign}{groups}{fraction}%?", text):
             raise ValueError(text)
         return text.replace(thousands, "")
 

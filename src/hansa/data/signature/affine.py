@@ -93,6 +93,7 @@ class Affine:
         # A recipe without columns gives scalars, which apply to all features.
         mean, deviation, fill = np.array(maps or _FeatureMap(), np.float64).T
 
+        # Compose the maps: ((x - m1) / d1 - m2) / d2 = (x - (m1 + d1 m2)) / (d1 d2).
         deviation = deviation * recipe.get("scale", 1.0)
         if "mean" in recipe:
             mean = mean + deviation * np.array(recipe["mean"])

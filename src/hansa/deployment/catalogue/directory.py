@@ -77,12 +77,14 @@ class Directory:
             )
 
     def list_nodes(self, kind: str, name: str, request: ListNodes) -> NodeList:
-        """Return a page of the nodes for an authorized caller. A node is shown only itself."""
+        """Return a page of the nodes for the authorized caller of this ``kind`` and ``name``. A node sees only itself."""
         names = sorted(member.name for member in self._members.all() if member.kind == "node" and not member.revoked)
         entries: list[NodeEntry] = []
         size = 0
         for node in names:
-            if node <= request.after or (kind == "node" and node != name):
+            is_on_earlier_page = node <= request.after
+            is_hidden = kind == "node" and node != name
+            if is_on_earlier_page or is_hidden:
                 continue
             if size > MAX_PAGE_BYTES:
                 return NodeList(tuple(entries), more=True)

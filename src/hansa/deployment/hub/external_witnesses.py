@@ -90,15 +90,9 @@ class WitnessClient:
         size = read_checkpoint(note).size
         response = self._ask(address, old_size, size, note)
 
-        # A conflict means that the witness last saw another size, which it returns. Ask again from that size.
+        # A conflict means that the witness last saw another size, as after a restart of the hub. Ask again from that size.
         if response.status == HTTPStatus.CONFLICT:
-            if response.content_type != SIZE_CONTENT_TYPE or not re.fullmatch(rb"\d{1,19}\n?", response.body):
-                raise AuditError(f"the witness returned {response.status_text} without a tree size")
-            old_size = int(response.body)  # after a restart, the hub does not know the size that the witness last saw
-            if old_size > size:
-                raise AuditError(
-                    f"the witness has a checkpoint of {old_size} records, but the audit log has only {size}"
-                )
+            old_size = _read_witnessed_size(response, size)
             response = self._ask(address, old_size, size, note)
 
         if response.status != HTTPStatus.OK:
@@ -122,6 +116,21 @@ class WitnessClient:
         body = write_request(old_size, proof, note).encode()
         url = join_url(address, "add-checkpoint")
         return request("POST", url, body=body, timeout=REQUEST_TIMEOUT, max_bytes=MAX_NOTE)
+
+
+def _read_witnessed_size(conflict: Response, log_size: int) -> int:
+    """Return the size that a witness last cosigned, from its response with the status 409.
+
+    Raises:
+        AuditError: the response has no size, or one above ``log_size``.
+    """
+    if conflict.content_type != SIZE_CONTENT_TYPE or not re.fullmatch(rb"\d{1,19}\n?", conflict.body):
+        raise AuditError(f"the witness returned {conflict.status_text} without a tree size")
+
+    size = int(conflict.body)
+    if size > log_size:
+        raise AuditError(f"the witness has a checkpoint of {size} records, but the audit log has only {log_size}")
+    return size
 
 
 def _run_in_daemon_thread(function: Callable[..., str], *arguments: str) -> asyncio.Future[str]:

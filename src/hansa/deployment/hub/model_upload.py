@@ -130,6 +130,7 @@ class ModelUpload:
         return Body(tag="", size=draft.size, inline=None, blob=draft.name)
 
     async def _write(self, name: str, expected_digest: str, draft: Draft) -> None:
+        """Append a file's chunks to ``draft``, checking its size and the quota for each, and its digest at the end."""
         digest = sha256()
         incoming = self.mailbox.incoming
         while True:
@@ -150,6 +151,7 @@ class ModelUpload:
             )
 
     async def _read_chunk(self, name: str) -> api.FilePart:
+        """Return the next chunk, which must belong to the file ``name``. Only the last one may be empty."""
         try:
             async with asyncio.timeout(CHUNK_TIMEOUT):
                 frame = await self.read()

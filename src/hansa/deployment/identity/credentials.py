@@ -37,11 +37,11 @@ from hansa.deployment.process.formats import MARKER_FILE, require_folder_format
 from hansa.errors import IdentityError, StoreError
 
 _FOLDER = "identity"
-_AUTHORITY = "authority.pem"
-_TLS = "tls.pem"
-_SEALING = "sealing.pem"
-_HUB = "hub.json"
-_PINS = "pins.json"
+_AUTHORITY_FILE = "authority.pem"
+_TLS_FILE = "tls.pem"
+_SEALING_FILE = "sealing.pem"
+_HUB_FILE = "hub.json"
+_PINS_FILE = "pins.json"
 HOME_FORMAT: Final = "hansa.home/1"
 """The content of ``identity/format``: the version of a home's layout, and of its JSON and text files."""
 _RENEW_AT: Final = 2 / 3
@@ -96,7 +96,7 @@ class Credentials:
 
     def pins(self) -> Pins:
         """Open this party's store of pinned keys. Call it only once."""
-        return Pins(self.home / _FOLDER / _PINS)
+        return Pins(self.home / _FOLDER / _PINS_FILE)
 
     @staticmethod
     def save_new(
@@ -130,10 +130,10 @@ class Credentials:
         )
         contents = {
             MARKER_FILE: f"{HOME_FORMAT}\n".encode(),
-            _AUTHORITY: authority_pem,
-            _TLS: key_pem + certificate.pem,
-            _SEALING: sealing.pem,
-            _HUB: msgspec.json.encode(_Hub(credentials.addresses, invitation)),
+            _AUTHORITY_FILE: authority_pem,
+            _TLS_FILE: key_pem + certificate.pem,
+            _SEALING_FILE: sealing.pem,
+            _HUB_FILE: msgspec.json.encode(_Hub(credentials.addresses, invitation)),
         }
         if has_identity(home):
             raise IdentityError(f"{home} already has an identity; use another home, or move {home / _FOLDER} away")
@@ -167,14 +167,14 @@ class Credentials:
         """
         folder = home / _FOLDER
         require_folder_format(folder, HOME_FORMAT)
-        authority_pem = read_private(folder / _AUTHORITY)
-        tls = read_private(folder / _TLS)
-        sealing = SealingKeys.from_pem(read_private(folder / _SEALING))
+        authority_pem = read_private(folder / _AUTHORITY_FILE)
+        tls = read_private(folder / _TLS_FILE)
+        sealing = SealingKeys.from_pem(read_private(folder / _SEALING_FILE))
 
         try:
-            hub = msgspec.json.decode(read_private(folder / _HUB), type=_Hub)
+            hub = msgspec.json.decode(read_private(folder / _HUB_FILE), type=_Hub)
         except msgspec.DecodeError as error:
-            raise StoreError(f"{folder / _HUB} is damaged ({error}); restore it from its backup") from None
+            raise StoreError(f"{folder / _HUB_FILE} is damaged ({error}); restore it from its backup") from None
 
         certificates = b"".join(block for label, block in pem_blocks(tls) if label == "CERTIFICATE")
         certificate = read_undated(certificates, authority_pem)
@@ -220,7 +220,7 @@ class Credentials:
             )
 
         renewed = replace(self, certificate=certificate, tls_key_pem=private_pem(new_key))
-        write_private(self.home / _FOLDER / _TLS, renewed.tls_key_pem + certificate.pem, replace=True)
+        write_private(self.home / _FOLDER / _TLS_FILE, renewed.tls_key_pem + certificate.pem, replace=True)
         return renewed
 
     def joined_by(self, invitation: str) -> Credentials:
@@ -230,7 +230,7 @@ class Credentials:
             StoreError: the write failed; nothing was changed.
         """
         hub = msgspec.json.encode(_Hub(self.addresses, invitation))
-        write_private(self.home / _FOLDER / _HUB, hub, replace=True)
+        write_private(self.home / _FOLDER / _HUB_FILE, hub, replace=True)
         return replace(self, invitation=invitation)
 
 
@@ -246,6 +246,8 @@ def mark_home(home: Path) -> None:
 
 
 class _Hub(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of ``hub.json``. The fields are those of :class:`Credentials`."""
+
     addresses: tuple[str, ...]
     invitation: str = ""
 

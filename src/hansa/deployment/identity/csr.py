@@ -92,16 +92,16 @@ def read_request(data: bytes, max_bytes: int = MAX_REQUEST) -> EnrolmentRequest:
 
     try:
         parsed = x509.load_der_x509_csr(data)
-        name = _subject(parsed)
-        proof = _proof(parsed)
+        name = _read_name(parsed)
+        proof = _read_proof(parsed)
         tls = public_der(require_p256(parsed.public_key()))
         is_ecdsa_sha256 = parsed.signature_algorithm_oid == SignatureAlgorithmOID.ECDSA_WITH_SHA256
-        signed = is_ecdsa_sha256 and parsed.is_signature_valid
+        has_valid_signature = is_ecdsa_sha256 and parsed.is_signature_valid
         require_canonical_signature(data, parsed.signature)
     except PARSE_ERRORS as error:
         raise IdentityError(f"invalid CSR: {error}") from None
 
-    if not signed:
+    if not has_valid_signature:
         raise IdentityError(f"the CSR of '{name}' has an invalid TLS key signature; it was altered")
 
     sealing = SealingPublic.from_raw(proof[:_KEYS_BYTES])
@@ -138,14 +138,16 @@ def _proof_message(name: str, tls: bytes, sealing: SealingPublic) -> bytes:
     return b"hansa enrolment v1\0" + tls + sealing.raw + name.encode("ascii")
 
 
-def _subject(parsed: x509.CertificateSigningRequest) -> str:
+def _read_name(parsed: x509.CertificateSigningRequest) -> str:
+    """Return the party's name, which must be the whole subject."""
     attributes = list(parsed.subject)
     if len(attributes) != 1 or attributes[0].oid != NameOID.COMMON_NAME:
         raise IdentityError("invalid CSR: its subject must be one common name")
     return party_name(str(attributes[0].value))
 
 
-def _proof(parsed: x509.CertificateSigningRequest) -> bytes:
+def _read_proof(parsed: x509.CertificateSigningRequest) -> bytes:
+    """Return the value of the PROOF extension, which must be all that the CSR requests."""
     attributes = list(parsed.attributes)
     extensions = list(parsed.extensions)
     if [attribute.oid for attribute in attributes] == [_EXTENSION_REQUEST] and len(extensions) == 1:

@@ -140,7 +140,8 @@ class Absentees:
         offline = [seat.party for seat in seats if seat.host in self._offline and not seat.finished]
 
         # Without a quorum among the rest, rounds wait as if nothing were known; none is skipped for lack of parties.
-        if any(is_irreplaceable(plan, party) for party in offline) or explain_shortfall(plan, seats, {*gone, *offline}):
+        lacks_essential_party = any(is_irreplaceable(plan, party) for party in offline)
+        if lacks_essential_party or explain_shortfall(plan, seats, {*gone, *offline}):
             offline = []
         return _Absent(offline, gone)
 
@@ -155,7 +156,10 @@ class Absentees:
 
         for run in self._list_runs(node):
             self.announce(run)
-            if any(seat.host == node and seat.party in self.get_offline(run) for seat in self._list_seats(run)):
+            is_skipped = any(
+                seat.host == node and seat.party in self.get_offline(run) for seat in self._list_seats(run)
+            )
+            if is_skipped:
                 self._run_events.record(run, events.NodeSkipped(node), party=node)
                 self.on_offline(run)
 

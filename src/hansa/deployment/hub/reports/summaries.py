@@ -29,7 +29,7 @@ _MAX_SECONDS: Final = 2.0
 _MAX_SETTINGS_BYTES: Final = 1 << 16
 _MAX_NAME_CHARS: Final = 100
 """Longer metric names are left out, so that one summary always fits in a packet."""
-_MAX_BYTES: Final = packets.MAX_PACKET // 2
+_MAX_RESPONSE_BYTES: Final = packets.MAX_PACKET // 2
 
 
 @dataclass
@@ -87,7 +87,7 @@ class Summaries:
             if record is not None and may_see(record):
                 summary = await self._summarize(record)
                 size += len(msgspec.msgpack.encode(summary))
-                if summaries and size > _MAX_BYTES:
+                if summaries and size > _MAX_RESPONSE_BYTES:
                     break
                 summaries.append(summary)
 
