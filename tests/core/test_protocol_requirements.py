@@ -99,8 +99,9 @@ def test_settings_that_would_fail_during_the_run_are_rejected_with_the_plan():
     with pytest.raises(PlanError, match="remove pretrain_epochs"):
         hs.Plan(FedMD(rounds=2, pretrain_epochs=3), Softmax(dp_sgd=DPSGDConfig(1.0)))
     knn_per = hs.Evaluation(compare=PersonalizationBaselines(("global", "knn_per")))
+    plan = hs.Plan(hs.FedAvg(rounds=2, cohort=2, evaluation=knn_per), Softmax())  # 0.3.0 stored such plans
     with pytest.raises(PlanError, match="remove 'knn_per'"):
-        hs.Plan(hs.FedAvg(rounds=2, cohort=2, evaluation=knn_per), Softmax())
+        hs.simulate(plan, hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=2, seed=0))
 
     assert list_warned_settings(OneShot(learners={"b": layered}), Softmax()) == set()  # that client never distils
 

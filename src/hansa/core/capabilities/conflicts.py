@@ -10,6 +10,7 @@ Each rule is a function that yields its conflicts. The rules are grouped by subj
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from hansa.core.capabilities.data_conflicts import check_lazy_data, check_missing_loader, compare_data_option
 from hansa.core.capabilities.data_options import DataDescription
@@ -52,6 +53,8 @@ def find_conflicts(
     if offered is not None:
         for requirements in required:
             conflicts += compare_features(requirements, offered)
+            if data is not None:
+                conflicts += compare_features(replace(requirements, features=requirements.deferred_features), offered)
             conflicts += report_fallbacks(requirements, offered)
             conflicts += check_emulation(requirements, offered)
             conflicts += compare_optimizer(requirements, offered)

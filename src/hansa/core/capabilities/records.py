@@ -86,6 +86,8 @@ class Requirements:
 
     Args:
         features: the requests that it makes of the learner.
+        deferred_features: further requests, which are compared only when a run starts and its data is known. Earlier releases
+            stored plans whose learner lacks them, and those must still load.
         optimizer: the optimizers for which it is correct; None for any.
         proximal_terms: the coefficient of its proximal term by the name of the setting that holds it, such as ``{"mu": 0.1}``.
             SGD diverges if that is too large for the learning rate.
@@ -116,6 +118,7 @@ class Requirements:
     """
 
     features: Collection[Feature] = frozenset()
+    deferred_features: Collection[Feature] = frozenset()
     optimizer: OptimizerConstraint | None = None
     proximal_terms: Mapping[str, float] = field(default_factory=dict)
     tolerates_divergence: bool = False

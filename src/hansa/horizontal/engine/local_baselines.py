@@ -87,10 +87,11 @@ class PersonalizationBaselines:
         if "tuned" in self.baselines and self.finetune_lr_scale != 1:
             features.add(Feature.LR_SCALE)
 
+        deferred_features = set()
         removable = "'finetuned' and 'local'"
         if "neighbours" in self.baselines:
             removable = "'finetuned', 'local' and 'knn_per'" if features else "'knn_per'"
-            features.add(Feature.REPRESENTATIONS)
+            deferred_features.add(Feature.REPRESENTATIONS)
 
         needs_arrays = ""
         if "prior" in self.baselines:
@@ -100,6 +101,7 @@ class PersonalizationBaselines:
 
         return Requirements(
             features=features,
+            deferred_features=deferred_features,
             needs_arrays=needs_arrays,
             remedy=f"remove {removable} from its models",
             name="PersonalizationBaselines",
