@@ -192,14 +192,14 @@ def _require_methods(trial: LearnerTrial, interface: type, methods: str) -> Any:
 
 
 def _check_representations(trial: LearnerTrial) -> None:
-    learner = _require_methods(trial, SupportsRepresentations, "represent and representation_vjp")
+    standard_view = _require_methods(trial, SupportsRepresentations, "represent and representation_vjp")
     x = trial.batch.x
 
     # Half the squared norm has the representation as its cotangent, so the order of the examples does not matter.
     def half_squared_norm(model: Array) -> float:
-        return 0.5 * float(np.sum(np.square(learner.represent(trial.to_params(model), x), dtype=np.float64)))
+        return 0.5 * float(np.sum(np.square(standard_view.represent(trial.to_params(model), x), dtype=np.float64)))
 
-    gradient = learner.representation_vjp(trial.params, x, learner.represent(trial.params, x))
+    gradient = standard_view.representation_vjp(trial.params, x, standard_view.represent(trial.params, x))
     fault = f"{trial.name}.representation_vjp is not the gradient of (represent(params, x) * cotangent).sum()."
     _expect_gradient_of(trial, half_squared_norm, gradient, fault)
 
@@ -274,14 +274,14 @@ def _shift_output_bias(trial: LearnerTrial, offsets: Array) -> Array:
 
 
 def _check_split_training(trial: LearnerTrial) -> None:
-    learner = _require_methods(trial, SupportsSplit, "forward, backward and loss_and_grad")
+    standard_view = _require_methods(trial, SupportsSplit, "forward, backward and loss_and_grad")
     batch = Examples(trial.batch.x, trial.batch.y)
     model = trial.params.flat + trial.draw_vector("split", 0.5)
     params = trial.to_params(model)
     key = Key.root(0)
 
-    _, output_gradient = learner.loss_and_grad(learner.forward(params, batch.x, key), batch.y)
-    gradient, _ = learner.backward(params, batch.x, output_gradient, key)
+    _, output_gradient = standard_view.loss_and_grad(standard_view.forward(params, batch.x, key), batch.y)
+    gradient, _ = standard_view.backward(params, batch.x, output_gradient, key)
     fault = f"{trial.name}.backward does not return the gradient of the loss on the outputs of its forward."
     trial.expect_close(gradient, trial.make_gradient(batch)(model), fault)
 
