@@ -103,7 +103,7 @@ class SettingsReloader(Generic[S]):
         if self._stat() != self._seen:
             return None  # written again meanwhile
 
-        settings, deferred = self._merge(loaded)
+        settings, deferred = self._merge(loaded)  # The deferred changes take effect only after a restart.
         changed = tuple(
             name for name in RELOADED if getattr(settings, name, None) != getattr(self.settings, name, None)
         )

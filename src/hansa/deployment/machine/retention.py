@@ -153,6 +153,7 @@ class Retention:
             del self._purges[run]
 
     def _delete_files(self, run: str) -> bool:
+        """Delete a run's folders and purge the spool. Return False if that fails, so that the tombstone stays."""
         try:
             self._remove(run)
             self._spool.purge()
@@ -172,6 +173,7 @@ class Retention:
         self._db.write("DELETE FROM removals WHERE run = ?", run)
 
     def _remove(self, run: str) -> None:
+        """Delete a run's folders. Only a well-formed run ID is used as a path."""
         for folder in self._folders:
             if _RUN.fullmatch(run) and (folder / run).is_dir():
                 shutil.rmtree(folder / run)

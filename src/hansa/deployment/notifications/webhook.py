@@ -5,7 +5,8 @@ Each request has the headers ``webhook-id``, ``webhook-timestamp`` and ``webhook
     signature = "v1," + base64(HMAC-SHA256(secret, id + "." + timestamp + "." + body))
 
 A notification is stored in the transaction of the event that it reports, and delivered at least once. All attempts
-carry the same ID, by which a receiver drops duplicates.
+carry the same ID, by which a receiver drops duplicates. In the table ``notifications``, a row with a ``body`` is still to be
+delivered, at the time ``due``. A row without one only remembers the ID of a notification that was delivered or given up.
 """
 
 from __future__ import annotations
@@ -75,7 +76,11 @@ class Webhook:
     def add(self, event: str, key: str, text: str, data: Mapping[str, object]) -> None:
         """Queue a notification, unless the settings omit ``event`` or one with this ``key`` was queued before."""
         message_id = "msg_" + hashlib.sha256(f"{event} {key}".encode()).hexdigest()[:32]
-        if event not in self._settings.events or self._db.read("SELECT 1 FROM notifications WHERE id = ?", message_id):
+        if event not in self._settings.events:
+            return
+
+        was_queued = self._db.read("SELECT 1 FROM notifications WHERE id = ?", message_id)
+        if was_queued:
             return
 
         if count_queued(self._db) >= MAX_QUEUED:
@@ -98,7 +103,7 @@ class Webhook:
                 " ORDER BY due, created, id LIMIT 1"
             )
 
-            delay = None
+            delay = None  # With an empty outbox, only a new notification ends the wait.
             if rows:
                 message_id, body, created, attempts, due = rows[0]
                 delay = due - self._clock()

@@ -45,6 +45,8 @@ class IdleConnections:
 
     def __init__(self, connections: int) -> None:
         self._max_connections = connections - min(rpc.EXTRA_CONNECTIONS, connections // 5)
+
+        # The number of calls in progress, by remote port.
         self._calls: Counter[int] = Counter()
 
         # Remote ports of connections that have carried a call; these are evicted last.
@@ -52,6 +54,8 @@ class IdleConnections:
 
         # The connections, in the order in which they were first seen.
         self._seen: dict[Peer, None] = {}
+
+        # The original client of each connection that comes through the tunnel, by its remote address and port.
         self.origins: Origins = {}
 
     def address_of(self, context: Any) -> str:

@@ -23,6 +23,7 @@ _MAX_BUFFERED_BYTES: Final = 1 << 16
 _LENGTH = struct.Struct("<Q")
 _REPORTS_MAGIC: Final = b"HNSR"
 _INDICES: Final = {kind: index for index, kind in enumerate(FROM_WORKER)}
+"""The index by which a frame of several reports names each one's class."""
 _ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=lambda scalar: scalar.item())  # a time or round may be NumPy's
 _PAIRS_DECODER: Final = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw]])
 

@@ -47,7 +47,8 @@ def wrap_message(result: object, role: Role) -> Result:
     if not answer and not role.owns_data and isinstance(result, Tabular):
         answer = {"csv": to_csv(result)}
 
-    return Result(None, encode(result) if isinstance(result, Message) else b"", answer=answer or UNSET)
+    frame = encode(result) if isinstance(result, Message) else b""
+    return Result(None, frame, answer=answer or UNSET)
 
 
 def _fits(result: Result, max_bytes: int) -> bool:
@@ -64,6 +65,7 @@ def fit_result(final: Params, best: Params | None, state: Message | None, max_by
     if not max_bytes or _fits(result, max_bytes) or not isinstance(state, HasParams):
         return result
 
+    # The final model can be cut down only if it starts with the checkpoint's tensors, and the frozen ones follow.
     layout = state.params.layout
     if not layout.frozen or final.layout.names[: len(layout.names)] != layout.names:
         return result

@@ -158,7 +158,7 @@ def migrate(connection: sqlite3.Connection) -> None:
     migrations.require_known(version)
     (application,) = connection.execute("PRAGMA application_id").fetchone()
     steps = migrations.MIGRATIONS[version:]
-    if steps or application != APPLICATION_ID:
+    if steps or application != APPLICATION_ID:  # A database of an earlier release may lack only the application ID.
         header = f"PRAGMA user_version = {len(migrations.MIGRATIONS)}; PRAGMA application_id = {APPLICATION_ID}"
         connection.executescript(f"BEGIN IMMEDIATE; {';'.join(steps)}; {header}; COMMIT;")
 

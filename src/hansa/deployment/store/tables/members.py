@@ -1,4 +1,8 @@
-"""The federation's members, their certificate serial numbers, and their invitations."""
+"""The federation's members, their certificate serial numbers, and their invitations.
+
+Serial numbers are stored in hexadecimal. In every table, ``revoked`` is the time of revocation or NULL. An invitation's
+``used`` is the fingerprint of the request that redeemed it, and is empty until then.
+"""
 
 from __future__ import annotations
 
@@ -156,17 +160,17 @@ class MemberTable:
         if not rows:
             raise IdentityError("unknown invitation: this hub did not issue it; ask the operator for a new one")
 
-        name, expires, used, certificate, revoked = rows[0]
+        name, expires, redeemed_by, certificate, revoked = rows[0]
         if revoked is not None:
             raise IdentityError(f"the invitation of {name} was revoked; ask the operator for a new one")
-        if used and used != fingerprint:
+        if redeemed_by and redeemed_by != fingerprint:
             raise IdentityError(
                 f"the invitation of {name} was already used; if not by you, warn the operator that the token has leaked"
             )
-        if not used and now > expires:
+        if not redeemed_by and now > expires:
             raise IdentityError(f"the invitation of {name} has expired; ask the operator for a new one")
 
-        return bytes(certificate) if used else None
+        return bytes(certificate) if redeemed_by else None
 
     def use_invitation(self, serial: int, fingerprint: str, certificate: bytes) -> None:
         """Mark an invitation as used and store the certificate issued for it."""
