@@ -31,6 +31,9 @@ from hansa.simulation.run import Run
 from hansa.simulation.settings import TABLES, build_settings
 from hansa.simulation.simulate import simulate
 
+INTERRUPTED_NOTE = "interrupted before it finished"
+"""The note of a trial that started but did not finish."""
+
 
 @final
 @dataclass(frozen=True)
@@ -97,7 +100,7 @@ class TrialRunner:
             provisional: the provisional record.
             curves: the learning curves (metric by round) of the trials completed so far.
         """
-        if provisional.note != INTERRUPTED_NOTE:  # its plan is invalid
+        if not has_valid_plan(provisional):
             return provisional
 
         plan, tables = self.plan(provisional.number, provisional.settings)
@@ -147,8 +150,9 @@ def _record_outcome(provisional: Trial, run: Run, pruner: MedianPruner, metric: 
     return structs.replace(provisional, state="complete", value=value, epsilon=spent, note="")
 
 
-INTERRUPTED_NOTE = "interrupted before it finished"
-"""The note of a trial that started but did not finish."""
+def has_valid_plan(provisional: Trial) -> bool:
+    """Return whether a record from :meth:`TrialRunner.prepare` can run. The note of any other holds the plan's error."""
+    return provisional.note == INTERRUPTED_NOTE
 
 
 def get_trial_budget(plan: Plan, search: Search) -> tuple[float, float]:

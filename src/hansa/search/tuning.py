@@ -53,7 +53,7 @@ from hansa.search.sampler import Sampler
 from hansa.search.settings import Search, resolve_mode
 from hansa.search.space import read
 from hansa.search.trial import Trial
-from hansa.search.trial_runner import INTERRUPTED_NOTE, TrialRunner, get_trial_budget, with_settings
+from hansa.search.trial_runner import TrialRunner, get_trial_budget, has_valid_plan, with_settings
 from hansa.simulation.parallel_runs import process_pool_map
 from hansa.simulation.settings import TABLES
 
@@ -117,19 +117,18 @@ def tune(
     search = _apply_overrides(tables["search"], change or {})
     search = resolve_mode(search, own_metrics(plan.learner))
     trial_epsilon, _ = get_trial_budget(plan, search)  # rejects an unaccounted privacy loss before anything is written
-    samples_epsilon = any("epsilon" in setting or "privacy" in setting for setting in search.space)
-    if search.epsilon is not None and not trial_epsilon and not samples_epsilon:
+    if search.epsilon is not None and not trial_epsilon and not _samples_privacy_setting(search):
         warnings.warn(
             "[search] epsilon has no effect, and the trials are not differentially private, because the plan has no"
             " [privacy] table; add one, or remove epsilon",
             stacklevel=2,
         )
 
-    data = {name: table for name, table in tables_of(read_toml_text(file)).items() if name != "search"}
-    runner = TrialRunner(search, data, file, folder)
+    plan_tables = {name: table for name, table in tables_of(read_toml_text(file)).items() if name != "search"}
+    runner = TrialRunner(search, plan_tables, file, folder)
 
     folder.mkdir(parents=True, exist_ok=True)
-    trials = _load_trials(folder, _build_key(plan, data, search))
+    trials = _load_trials(folder, _build_key(plan, plan_tables, search))
     if hasattr(plan.protocol, "label_epsilon"):
         trials = [_charge_labels(trial, runner) for trial in trials]
 
@@ -138,18 +137,26 @@ def tune(
     (folder / PLOT).write_text(plot, encoding="utf-8")
 
     best = _select_best(trials, search.minimizes)
-    best_plan = ""
-    if best is not None:
-        best_tables = to_standard(with_settings(data, best.settings))
-        best_plan = plans.to_toml(make_paths_absolute(best_tables, file.parent))
-        (folder / BEST).write_text(best_plan, encoding="utf-8")
-
+    best_plan = "" if best is None else _write_best_plan(best, runner)
     return SearchResult(trials, best, best_plan, privacy=_describe_spend(trials, runner))
 
 
-def _build_key(plan: plans.Plan, data: Mapping[str, Any], search: Search) -> str:
+def _samples_privacy_setting(search: Search) -> bool:
+    """Return whether the search space has a setting that may give a trial an epsilon."""
+    return any("epsilon" in setting or "privacy" in setting for setting in search.space)
+
+
+def _write_best_plan(best: Trial, runner: TrialRunner) -> str:
+    """Write the plan with the best trial's settings into the search folder, and return its text."""
+    tables = to_standard(with_settings(runner.data, best.settings))
+    text = plans.to_toml(make_paths_absolute(tables, runner.file.parent))
+    (runner.folder / BEST).write_text(text, encoding="utf-8")
+    return text
+
+
+def _build_key(plan: plans.Plan, plan_tables: Mapping[str, Any], search: Search) -> str:
     """Return, as JSON, the settings that must be equal for a search to be resumed."""
-    key = [plans.plain(plan), data.get("simulation"), schema.write(search.space), search.metric, search.seed]
+    key = [plans.plain(plan), plan_tables.get("simulation"), schema.write(search.space), search.metric, search.seed]
     if search.parallel > 1:
         key.append(search.parallel)
     return dumps(key)
@@ -169,7 +176,7 @@ def _run_trials(trials: list[Trial], runner: TrialRunner, watch: Callable[[Trial
                 break
 
             for pending in batch:
-                if pending.note == INTERRUPTED_NOTE:  # its plan is valid
+                if has_valid_plan(pending):
                     plan, _ = runner.plan(pending.number, pending.settings)
                     warning_log.show_new(plan)
 

@@ -139,6 +139,7 @@ class HistogramNoise:
 
         column_edges = []
         for low, high in ranges:
+            # One bin is for missing values, and the ends of the range are no edges.
             edges = np.linspace(low, high, max_bins)[1:-1]
             # Move each edge to a float32 rounding boundary, if there is one within a thousandth of a bin.
             boundaries = to_rounding_boundary(edges)

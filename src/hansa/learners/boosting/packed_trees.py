@@ -64,9 +64,13 @@ class PackedTrees(Sequence[Tree]):
             return False
 
         node_in_tree = np.arange(len(self._column)) - np.repeat(self._offsets[:-1], sizes)
-        has_later_children = (self._child > node_in_tree) & (self._child < np.repeat(sizes, sizes) - 1)
+        last_in_tree = np.repeat(sizes, sizes) - 1
+
+        # `child` is the first of a split's two adjacent children, so it cannot be the tree's last node.
+        has_later_children = (self._child > node_in_tree) & (self._child < last_in_tree)
         is_valid = has_later_children & (self._column < columns)
-        return bool(is_valid[self._column >= 0].all())
+        is_split = self._column >= 0
+        return bool(is_valid[is_split].all())
 
     def digest(self, count: int) -> bytes:
         """Return a hash of all that determines the predictions of the first ``count`` trees."""
@@ -102,6 +106,7 @@ class ScoreCache:
         with self._lock:
             count, digest, scores = self._entries.pop(key, _CachedScores(0, b"", start))
 
+        # A miss has an empty digest, so it starts from the base scores, like an entry for other trees.
         if count > len(trees) or digest != trees.digest(count):
             count = 0
             scores = np.tile(start, (codes.shape[1], 1))

@@ -158,6 +158,8 @@ class Runtime:
 
         # Compute results that are due now but run only when the ready queue is empty.
         self.results: deque[DueEvent] = deque()
+
+        # The events that are due later.
         self.heap: list[FutureEvent] = []
 
         # The number of stale timers in the heap.
@@ -168,6 +170,8 @@ class Runtime:
 
         # What parties sent to their owners.
         self.answers: dict[str, list[Message]] = {}
+
+        # The cache of `accepting`.
         self._accepting: dict[tuple[str, type[Message]], frozenset[str]] = {}
 
         # The seat cache: single-party roles, the observer, the owner and parties that were already looked up.
