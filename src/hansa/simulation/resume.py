@@ -88,7 +88,7 @@ class Resumption:
             )
 
         start_again = f"start a new run from its model: inputs={{'model': 'run:{path.name}'}}"
-        difference = self._explain_difference(saved)
+        difference = self._explain_difference(saved)  # It is shown only if the fingerprints turn out to differ.
         scheduler.runtime.former_secure_sums = self.origin == "0.2.0" and self.plan.aggregation.is_secure
         checkpoint.restore(
             scheduler,

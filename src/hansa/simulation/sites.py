@@ -1,8 +1,8 @@
 """The sites of a simulated run's parties: where their learner keeps state between rounds.
 
 Some learners run the user's own code, such as a training script, which keeps files and may be launched as a separate
-program. Others keep their optimizer's state. A :class:`~hansa.core.site.Site` gives it a party's folder and the run's programs. It reaches the learner
-attached to that party's examples, which :class:`SitedData` arranges.
+program. Others keep their optimizer's state. A :class:`~hansa.core.site.Site` gives such a learner a party's folder and the
+run's programs. It reaches the learner attached to that party's examples, which :class:`SitedData` arranges.
 
 A plan may also carry its code as a *bundle*. The *launcher* is the program that runs the bundle.
 """

@@ -27,6 +27,7 @@ from hansa.errors import ConfigError, MessageError
 from hansa.vertical.linear.glm import FEATURE_FRAC_BITS, TERM_INT_BITS, Family, check_terms
 
 TERM_FRAC_BITS: Final = 24
+"""Fractional bits of a *term*, which is one party's part of a residual; see :meth:`EncryptedGLM.residuals`."""
 ROW_WEIGHT_BITS: Final = 16
 """Fractional bits of a row weight that multiplies an encrypted sum of terms, which needs twice as many bits of headroom."""
 _HEADROOM_BITS: Final = 48
@@ -97,7 +98,7 @@ class EncryptedGLM:
         """Combine this party's term with the encrypted terms of the preceding hosts (None at the first host)."""
         if accumulated is None:
             return self.key.encrypt(encode_fixed_point(term), coins)
-        if self.factors > 1:
+        if self.factors > 1:  # The exponential and Poisson families multiply the terms, and the others add them.
             return self.key.refresh(self.key.scale(accumulated, encode_fixed_point(term)), coins)
         return self.key.add(accumulated, self.key.encrypt(encode_fixed_point(term), coins))
 

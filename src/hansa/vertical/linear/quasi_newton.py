@@ -14,7 +14,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, final
+from functools import partial
+from typing import Final, NamedTuple, final
 
 import numpy as np
 
@@ -44,6 +45,23 @@ class Iterate:
     change: float
 
 
+class _Progress(NamedTuple):
+    """The solver's state after all evaluations so far. Vectors are coefficients in the basis of the gradients.
+
+    Args:
+        point, gradient: the current point, and the gradient there.
+        pairs: each accepted step s with the change y of the gradient over it, oldest first.
+        last_step_norm: the norm of the last accepted step.
+        shortened_step: the step to try instead if the last one has overshot, and otherwise None.
+    """
+
+    point: Array
+    gradient: Array
+    pairs: list[tuple[Array, Array]]
+    last_step_norm: float
+    shortened_step: Array | None
+
+
 def find_next_point(gram: Array, points: Array, rate: float, *, is_quadratic: bool) -> Iterate:
     """Return the next point to evaluate.
 
@@ -53,14 +71,37 @@ def find_next_point(gram: Array, points: Array, rate: float, *, is_quadratic: bo
         rate: the initial inverse Hessian is ``rate * I``.
         is_quadratic: whether the loss is quadratic.
     """
+    dot = partial(_dot, gram)
+    norm = partial(_norm, gram)
 
-    def dot(a: Array, b: Array) -> float:
-        return float(a @ gram @ b)
+    progress = _replay_steps(gram, points, is_quadratic=is_quadratic)
+    if rate * norm(progress.gradient) <= _GRADIENT_TOLERANCE:
+        return Iterate(progress.point, is_optimal=True, change=0.0)
 
-    def norm(a: Array) -> float:
-        return math.sqrt(max(dot(a, a), 0.0))
+    step = _apply_inverse_hessian(-progress.gradient, progress.pairs, rate, dot)
+    change = max(norm(step), progress.last_step_norm)
+    if progress.shortened_step is not None:
+        step = progress.shortened_step
+    elif not is_quadratic:
+        radius = max(_MIN_RADIUS, norm(progress.point))
+        step = step * min(1.0, radius / norm(step))
 
-    # The solver keeps no state, so it replays all earlier steps to find its current point and its curvature pairs.
+    next_point = progress.point + step
+    return Iterate(next_point, is_optimal=False, change=change / norm(next_point))
+
+
+def _dot(gram: Array, a: Array, b: Array) -> float:
+    """Return the inner product of two vectors that are given by their coefficients."""
+    return float(a @ gram @ b)
+
+
+def _norm(gram: Array, a: Array) -> float:
+    """Return the L2 norm of a vector that is given by its coefficients."""
+    return math.sqrt(max(_dot(gram, a, a), 0.0))
+
+
+def _replay_steps(gram: Array, points: Array, *, is_quadratic: bool) -> _Progress:
+    """Replay the line searches of all earlier steps, since the solver keeps no state; see :func:`find_next_point`."""
     # In the basis of the gradients, gradient i is the i-th unit vector.
     gradients = np.eye(len(gram))
     point = points[0]
@@ -71,8 +112,8 @@ def find_next_point(gram: Array, points: Array, rate: float, *, is_quadratic: bo
     for trial, trial_gradient in zip(points[1:], gradients[1:], strict=True):
         s = trial - point
         y = trial_gradient - gradient
-        descent = -dot(gradient, s)
-        curvature = dot(s, y)
+        descent = -_dot(gram, gradient, s)
+        curvature = _dot(gram, s, y)
         shortened_step = None
         if curvature <= 0:  # the step is below the fixed-point resolution
             continue
@@ -86,21 +127,9 @@ def find_next_point(gram: Array, points: Array, rate: float, *, is_quadratic: bo
         pairs.append((s, y))
         point = point + length * s
         gradient = gradient + length * y
-        last_step_norm = abs(length) * norm(s)
+        last_step_norm = abs(length) * _norm(gram, s)
 
-    if rate * norm(gradient) <= _GRADIENT_TOLERANCE:
-        return Iterate(point, is_optimal=True, change=0.0)
-
-    step = _apply_inverse_hessian(-gradient, pairs, rate, dot)
-    change = max(norm(step), last_step_norm)
-    if shortened_step is not None:
-        step = shortened_step
-    elif not is_quadratic:
-        radius = max(_MIN_RADIUS, norm(point))
-        step = step * min(1.0, radius / norm(step))
-
-    next_point = point + step
-    return Iterate(next_point, is_optimal=False, change=change / norm(next_point))
+    return _Progress(point, gradient, pairs, last_step_norm, shortened_step)
 
 
 def _apply_inverse_hessian(

@@ -10,6 +10,10 @@ knows all of them except r[i, b_i]. Each tree derives fresh masks from the same 
     guest           G_b = S_b - sum_{i in leaf} r[i, b]  =  sum of g_i over the leaf's rows in bin b
 
 Bins without a training row get no masks. In shapes, ``masks`` is the number of non-empty bins over all features.
+
+Two kinds of tree occur here. A *GGM tree* expands one key into a pseudorandom leaf per bin; the attributes ``trees`` and
+``leaves`` refer to those. Otherwise, a tree is the decision tree that is being grown, and a leaf is a set of rows, as in
+``sum_leaves``.
 """
 
 from __future__ import annotations
@@ -119,7 +123,7 @@ class GuestMasks:
             rows, nonce: the tree's, as in :meth:`mask_gradients`.
         """
         if self._masks.nonce != nonce:
-            self._masks.refresh(rows, nonce, lambda *_: None)
+            self._masks.refresh(rows, nonce, visit=lambda *_: None)
         return self._masks.sum_leaves(leaves)
 
 

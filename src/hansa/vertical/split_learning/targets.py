@@ -31,7 +31,8 @@ def fit_target_scale(top: Learner, y: Array, weights: Array | None) -> Array | N
     has_only_built_in_metrics = all(
         isinstance(name, str) and name in registry.BUILT_IN["metrics"] for name in metric_names
     )
-    if getattr(top, "loss", None) not in _HOMOGENEOUS_LOSSES or y.ndim > 2 or not has_only_built_in_metrics:
+    has_homogeneous_loss = getattr(top, "loss", None) in _HOMOGENEOUS_LOSSES
+    if not has_homogeneous_loss or y.ndim > 2 or not has_only_built_in_metrics:
         return None
 
     if weights is not None:
@@ -77,7 +78,7 @@ def compute_loss_and_grad(
 
     loss, grad = with_standard_names(top).loss_and_grad(output, targets)
     if weights is not None:
-        grad = (grad.T * weights).T.astype(grad.dtype)
+        grad = (grad.T * weights).T.astype(grad.dtype)  # Transposing puts the rows last, so the weights broadcast.
 
     # The learner's loss is unweighted and in standardized units, so either option needs another value to report.
     if scale is not None:
