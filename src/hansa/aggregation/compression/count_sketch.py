@@ -45,8 +45,9 @@ THREAT_MODEL: Final = ThreatModel(
 V = TypeVar("V", Update, Bounded)
 
 _RESIDUAL_KEY: Final = "left"
-
+"""The key of the accumulated error E in the server's state."""
 _MIN_USEFUL_LENGTH: Final = 100
+"""A sketch with fewer counters than this gets a warning."""
 
 
 @final

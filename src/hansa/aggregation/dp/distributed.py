@@ -113,6 +113,7 @@ class DistributedNoise(Codec[Bounded, Discretized]):
 
     @property
     def _min_levels(self) -> int:
+        """The levels per clip norm in any dimension. Noise above the clip norm needs proportionally fewer."""
         return math.ceil(_MIN_LEVELS / max(self.noise_multiplier, 1.0))
 
 

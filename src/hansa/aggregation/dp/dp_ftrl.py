@@ -89,7 +89,8 @@ class DPFTRL(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
             round_noise, noise_state = self.correlation.step(normals, round, noise_state)
             noise += round_noise
 
-        # The state holds noise in units of the clip norm, so the clip norm may change between rounds.
+        # The state holds noise in units of the clip norm, so the clip norm may change between rounds. `share` is one
+        # client's weight in the mean, so the mean's sensitivity is bound * share.
         std = self.noise_multiplier * value.bound * value.share
         delta = add_noise_on_grid(value.delta, std, noise)
 

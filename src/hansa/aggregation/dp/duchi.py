@@ -108,7 +108,8 @@ def randomize_direction(
     norm = largest * float(np.linalg.norm(x))
 
     # A vector inside the ball is a convex combination of two antipodal points on the sphere.
-    (coin,) = (np.frombuffer(keystream(subkey(key, "side"), 8), "<u8") * 2.0**-64).tolist()
+    uniforms = np.frombuffer(keystream(subkey(key, "side"), 8), "<u8") * 2.0**-64
+    (coin,) = uniforms.tolist()
     sign = 1 if coin < (1 + norm / bound) / 2 else -1
 
     sample = sample_direction(sign * direction, epsilon, cap_fraction, subkey(key, "vector"))
