@@ -66,11 +66,11 @@ class RoundClock:
         """Record a party's response and charge the wait to ``phase``. ``now`` may be an in-flight message's arrival time."""
         if party in self._sent_at:
             sent_at = self._sent_at.pop(party)
-            longest_wait = None
+            is_slowest = True
             if party in self._slowest_response:
                 earlier_sent_at, earlier_received_at = self._slowest_response[party]
-                longest_wait = earlier_received_at - earlier_sent_at
-            if longest_wait is None or now - sent_at > longest_wait:
+                is_slowest = now - sent_at > earlier_received_at - earlier_sent_at
+            if is_slowest:
                 self._slowest_response[party] = sent_at, now
 
         self._advance(phase, now)

@@ -33,6 +33,7 @@ _CANARY_NORM_RATIO: Final = 100.0
 _LEARNING_RATE: Final = 0.001
 """A small learning rate, so that the model barely moves and the canary's gradient keeps its direction."""
 _MAX_RESCALINGS: Final = 8
+"""The number of scales, each ten times the last, at which the canary is tried until its gradient is large enough."""
 _TRIALS_PER_BATCH: Final = 250
 _LIMITATIONS: Final = (
     "noise that is reused across rounds",

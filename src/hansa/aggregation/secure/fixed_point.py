@@ -154,7 +154,7 @@ def pack_in_place(codes: Array, bits: int) -> Array:
 
 def add_packed(total: Array, packed: Array, bits: int) -> None:
     """Add the result of :func:`pack` to ``total`` in place, without unpacking more than a block."""
-    width = bits // 8 // packed.itemsize
+    width = bits // 8 // packed.itemsize  # The number of elements of `packed` per code.
     for start in range(0, total.size, BLOCK):
         total[start : start + BLOCK] += unpack(packed[start * width : (start + BLOCK) * width], bits, total.itemsize)
 

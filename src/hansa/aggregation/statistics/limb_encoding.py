@@ -120,4 +120,5 @@ class LimbEncoding:
 
     @property
     def _scale(self) -> float:
+        """The factor that gives a vector of limbs, each at most 2^(bits - 1) in magnitude, an L2 norm of at most 1."""
         return 2.0 ** (1 - self._limbs.bits) / math.sqrt(self.length)

@@ -110,6 +110,7 @@ def compute_ranks(rows: Array, quantiles: Sequence[float]) -> Array:
     >>> compute_ranks(np.array([10.0]), [0.25, 0.3]).tolist()
     [[3.0, 3.0]]
     """
+    # The small offset keeps a product that rounding error has put just above an integer from reaching the next rank.
     return np.ceil(np.rint(rows)[:, None] * np.array(quantiles) - 1e-9)
 
 

@@ -86,7 +86,8 @@ class Contingency(FactorQuery):
         is_suppressed = np.isnan(total["count"])
         count = np.where(is_suppressed, np.nan, join_floats(total["weight"])).reshape(len(rows), -1)
         notes, remarks = _test_independence(count, [*rows, *columns])
-        if total["weighted"] > 0.5:
+        some_party_has_weights = total["weighted"] > 0.5
+        if some_party_has_weights:
             remarks.append("Weights count as frequencies, also in the test.")
 
         table = dict(zip(columns, count.T.tolist(), strict=True))

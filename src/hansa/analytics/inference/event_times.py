@@ -5,6 +5,8 @@ a checksum to one cell in each of four hash tables. A cell that holds a single t
 that time from its other cells frees more (peeling). The total is a function of the pooled event times alone, so it does
 not reveal which party has which.
 
+The public state holds the ``width`` of each hash table and the number of the ``attempt``, which salts the hashes.
+
 Reference: Goodrich and Mitzenmacher, "Invertible Bloom Lookup Tables", Allerton 2011.
 """
 

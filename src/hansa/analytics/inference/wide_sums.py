@@ -1,7 +1,8 @@
 """Sums whose magnitude is unknown in advance, sent as small signed limbs.
 
 Secure aggregation has a fixed range and resolution, which a column in yen or in nanograms would leave. Limbs of a
-wide fixed-point number each fit that range, and they add up exactly.
+wide fixed-point number each fit that range, and they add up exactly. There are two encodings: :func:`encode_moments` for
+a column's moments, in rational arithmetic, and the shorter :func:`split_floats` for any array of floats.
 """
 
 from __future__ import annotations

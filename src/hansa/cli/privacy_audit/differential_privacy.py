@@ -92,7 +92,8 @@ def _load_neighbour(plan: Plan, data: FederatedData, neighbour: str) -> Federate
     spec = plan.data
     assert spec is not None
     scheme, location, query = split_source(spec.source)
-    if split_path(scheme, location)[0]:
+    non_path_prefix, _ = split_path(scheme, location)
+    if non_path_prefix:
         raise ConfigError(f"[data] source must be a table or npz: file to have a neighbour, not {spec.source}")
     if len(data) > 1 and not isinstance(spec.partition, ByColumn | None):
         raise ConfigError(

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, final
+from typing import Any, ClassVar, Final, final
 
 import numpy as np
 
@@ -26,6 +26,8 @@ from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Mean, Update
 from hansa.errors import ConfigError
+
+_PREVIOUS_AGGREGATE_KEY: Final = "last"
 
 
 @final
@@ -61,8 +63,8 @@ class CenteredClip(Rule[U]):
             )
 
     def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
-        if "last" in context.memory:
-            previous = context.memory["last"].array
+        if _PREVIOUS_AGGREGATE_KEY in context.memory:
+            previous = context.memory[_PREVIOUS_AGGREGATE_KEY].array
         else:
             previous = np.zeros(vectors.size, vectors.dtype)
         count = vectors.count
@@ -74,7 +76,8 @@ class CenteredClip(Rule[U]):
         v = np.eye(count + 1)[-1]
         for _ in range(self.steps):
             v_products = gram @ v
-            distances = np.sqrt(np.maximum(gram.diagonal() - 2 * v_products + v @ v_products, 0))[:count]
+            squared_distances = gram.diagonal() - 2 * v_products + v @ v_products  # |x_i - v|^2
+            distances = np.sqrt(np.maximum(squared_distances, 0))[:count]
             clip_factors = np.minimum(1, self.radius / np.maximum(distances, self.radius))
             v *= 1 - clip_factors.mean()
             v[:count] += clip_factors / count
@@ -82,7 +85,7 @@ class CenteredClip(Rule[U]):
         delta = vectors.weighted_sum(v[:count]) + previous.dtype.type(v[count]) * previous
         next_center = delta.copy()
         next_center[vectors.trained :] = 0  # a change in running statistics must be applied only once
-        return Combined(delta, memory={"last": Tensor(next_center)})
+        return Combined(delta, memory={_PREVIOUS_AGGREGATE_KEY: Tensor(next_center)})
 
 
 def centered_clip(radius: float, *, steps: int = 3) -> Aggregation[U, Mean[Update]]:

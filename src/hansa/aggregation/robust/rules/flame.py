@@ -80,7 +80,7 @@ class Flame(Rule[U]):
         admitted = find_majority_cluster(1 - vectors.cosines)
         norms = vectors.norms
         bound = float(np.median(norms))
-        clip_factors = np.minimum(1, bound / np.maximum(norms, bound or 1))
+        clip_factors = np.minimum(1, bound / np.maximum(norms, bound or 1))  # The 1 avoids 0 / 0 if the median is 0.
         weights = admitted / admitted.sum() * clip_factors
         delta = vectors.weighted_sum(weights)
         if self.noise:
