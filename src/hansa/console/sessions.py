@@ -130,7 +130,7 @@ class Sessions:
         return token
 
     def require(self, name: str) -> Session:
-        """Return the session of a token, and reset its idle timer.
+        """Return the session whose token is ``name``, and reset its idle timer.
 
         Raises:
             TrustError: the session is unknown or expired.
@@ -142,7 +142,7 @@ class Sessions:
         return session
 
     def close(self, name: str) -> None:
-        """End a session, if it exists."""
+        """End the session whose token is ``name``, if it exists."""
         self._sessions.pop(_hash(name), None)
 
     def _is_valid(self, session: Session) -> bool:

@@ -120,11 +120,13 @@ def verify_nitro(
     fields = read_document(payload)
     signer, *_ = verify_chain([fields.certificate, *reversed(fields.issuers)], roots, at)
 
+    # COSE stores the ECDSA signature as r and s, and signs a structure that wraps the payload.
     r = int.from_bytes(signature[:_SCALAR_BYTES])
     s = int.from_bytes(signature[_SCALAR_BYTES:])
     external_data = b""
     signed = _SIG_STRUCTURE_PREFIX + write_bytes(_PROTECTED) + write_bytes(external_data) + write_bytes(payload)
     verify_signature(signer.key, ECDSA_SHA384, encode_dss_signature(r, s), signed)
+
     if fields.data != data:
         raise TrustError("the document is bound to another nonce, connection or plan; ask the machine for a new one")
 

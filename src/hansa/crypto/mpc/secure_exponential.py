@@ -94,7 +94,7 @@ def exponential_correction(seeds: Sequence[bytes], label: str, count: int, bits:
 
     # For an input in range, c has the same q as r, or the next one if k has wrapped around.
     has_wrapped = k < r_k
-    q_mask = np.uint64(2 ** (59 - bits) - 1)
+    q_mask = np.uint64(2 ** (59 - bits) - 1)  # q is what remains of 64 bits above the lowest bits + 5.
     expected_q = (r_q + has_wrapped) & q_mask
     check_table = factors[:, None] * expected_q
 

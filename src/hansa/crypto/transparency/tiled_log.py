@@ -131,6 +131,7 @@ class TiledLog:
         return row[0]
 
     def _read_tile(self, level: int, index: int) -> bytes:
+        """Fetch the concatenated hashes of a tile. Only their number is checked here."""
         hashes_in_level = self.head.size >> (level * TILE_HEIGHT)
         width = min(TILE_WIDTH, hashes_in_level - index * TILE_WIDTH)
         path = f"tile/{level}/{tile_path(index, width)}"
@@ -141,6 +142,7 @@ class TiledLog:
         return tile
 
     def _read_bundle(self, index: int) -> list[bytes]:
+        """Fetch the entries of a bundle. The caller verifies them against the checkpoint."""
         width = min(TILE_WIDTH, self.head.size - index * TILE_WIDTH)
         path = f"tile/entries/{tile_path(index, width)}"
 
