@@ -84,7 +84,9 @@ def test_every_feature_has_a_check():
     [
         *sample([case for case in LEARNER_CASES if case[0] in ("linear", "softmax", "mlp")], fast=4, slow=6),
         *sample([case for case in LEARNER_CASES if case[0] not in {"linear", "softmax", "mlp", *FRAMEWORKS}], 0, 3),
-        *sample([case for case in LEARNER_CASES if case[0] in FRAMEWORKS], fast=0, slow=1),
+        *sample([case for case in LEARNER_CASES if case[0] in FRAMEWORKS - {"script"}], fast=0, slow=1),
+        # The script is launched again for each training, so only the exhaustive run has the time.
+        *sample([case for case in LEARNER_CASES if case[0] == "script"], fast=0, slow=0),
     ],
 )
 def test_learner_does_what_it_declares(name, variant, monkeypatch):

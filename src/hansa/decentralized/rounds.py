@@ -266,7 +266,7 @@ def init_shared_model(protocol: Gossip, learner: Learner, me: Party) -> Params:
     params = init_model(protocol, learner, me)
     if has_local_statistics(learner, params):
         raise ConfigError(
-            f"{type(protocol).__name__} sends running statistics, but this learner keeps them local; use DecentralizedSGD"
+            f"{type(protocol).__name__} sends running statistics, but this learner keeps them local with buffers = 'local'; use DecentralizedSGD"
         )
 
     return params

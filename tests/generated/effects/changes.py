@@ -194,6 +194,8 @@ MANAGED_LEARNERS = {
     f"{LEARNERS}:*:dp_sgd": Change(DP_SGD),
     f"{LEARNERS}:*:metrics": Change(("balanced_accuracy",), "records"),
     f"{LEARNERS}:*:keep_optimizer": Change(given={".optimizer.momentum": 0.5}),
+    # A round is one party's turn, and the state acts in its second.
+    "torch|mlp:cyclic:keep_optimizer": Change(given={".optimizer.momentum": 0.5, "protocol.rounds": 6}),
     f"{LEARNERS}:*:hidden": Change((5,)),
     f"{LEARNERS}:*:class_weights|class_weight": Change((1.0, 2.0, 3.0)),
     f"{LEARNERS}:*:roles": Change({"*0.bias": "local"}),
@@ -204,6 +206,9 @@ MANAGED_LEARNERS = {
     f"{LEARNERS}:*:model": Change(small_learners.make_network),
     f"{LEARNERS}:*:loss": Change({"name": "cross_entropy", "weight": [1.0, 2.0, 3.0]}),
     f"{LEARNERS}:*:device": Change("cuda:99"),
+    f"torch:{LORA}|fedmd|fedgkt:buffers": Change(),
+    "torch:perfedavg|pfedme:steps": Change(3),  # their own local_steps are 2 here
+    "mlp:fedgkt:classes": Change(aspect="course"),
     f"torch:{LORA}:roles": Change({"body.base_layer.bias": "local"}),
     f"torch:{LORA}:layer_lr_scales": Change({"body": 0.5}),
     f"torch:{LORA}:unfreeze_at_round": Change({"body": 2}),
