@@ -105,7 +105,7 @@ def check_columns(name: str | Path, columns: int) -> None:
 def check_one_hot_size(rows: int, widths: Mapping[str, int], itemsize: int) -> None:
     """Raise if one-hot encoding makes the feature matrix too large; ``widths`` holds each column's feature count."""
     features = sum(widths.values())
-    if features <= len(widths):
+    if features <= len(widths):  # The encoding adds no features.
         return
 
     size = rows * features * itemsize

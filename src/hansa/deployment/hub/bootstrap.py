@@ -86,6 +86,7 @@ def create(home: Path, federation: str, operator: str, settings: HubSettings, no
 def _create_operator(
     home: Path, name: str, authority: Authority, database: Database, settings: HubSettings, now: float
 ) -> None:
+    """Certify the founding operator, record it as a member, and save its credentials in its own ``home``."""
     with database.transaction():
         key = make_tls_key()
         sealing = SealingKeys.make()

@@ -62,9 +62,9 @@ class Cosigning:
         self._rates = Rates(MAX_REQUESTS_PER_MINUTE, clock, "member")
         self._clock = clock
         self._witnessed = witnessed
-        self._published = ""
+        self._published = ""  # The signed checkpoint that is served; empty before the first.
         self._published_at = 0.0
-        self._sent_checkpoints: dict[str, str] = {}
+        self._sent_checkpoints: dict[str, str] = {}  # By node, the checkpoint whose cosignature is awaited.
 
     def receive(self, node: str, message: ReadHead | Cosignature) -> None:
         """Answer a node's checkpoint request, or store its cosignature on the checkpoint that it was sent.

@@ -46,7 +46,7 @@ class OperatorRenewal:
         self._certify = certify
         self._log = log
         self._clock = clock
-        self._problem = ""
+        self._problem = ""  # Why the last renewal failed, so that the same reason is not logged again.
 
     def renew(self) -> None:
         """Renew the operator's certificate if it is due, even if it has expired.

@@ -138,6 +138,7 @@ def _identity(invitation: Invitation) -> Identity:
 
 
 def _path(home: Path, invitation: Invitation) -> Path:
+    """Return the file that holds the keys of an enrolment until it is finished."""
     return home / f"enrolment-{_serial(invitation)}.pem"
 
 

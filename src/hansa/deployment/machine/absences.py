@@ -31,6 +31,8 @@ class AbsentParties:
         deliver: delivers a body from a remote party to a local one.
         collectors: the local parties that wait for others: servers, edges and peers.
         peers: those of them that also wait for parties to which they send nothing.
+        gone: the remote parties that have left the run for good.
+        offline: the remote parties that are not connected now.
     """
 
     deliver: Callable[[str, str, Body], object]

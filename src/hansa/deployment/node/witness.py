@@ -75,7 +75,7 @@ class Witness:
         self._log = log
         self._clock = clock
         self._required = required
-        self._requested_size: int | None = None
+        self._requested_size: int | None = None  # The old size in the unanswered request, if there is one.
 
     def ask(self) -> None:
         """Request the current checkpoint of the hub's log."""

@@ -36,8 +36,12 @@ class Failures:
     def __init__(self, run_events: RunEvents, end: Callable[[str, Ending], None]) -> None:
         self._run_events = run_events
         self._end = end
+
+        # By run and party, the first failure that the run may do without: for good, or for the current round.
         self._permanent: dict[str, dict[str, Ending]] = {}
         self._in_round: dict[str, dict[str, Ending]] = {}
+
+        # By run, the failure that will end it once its root cause has arrived or the grace period is over.
         self._unexplained: dict[str, _SecondaryFailure] = {}
 
     def note(self, run: str, failure: Ending, *, permanent: bool) -> None:
@@ -92,6 +96,7 @@ class Failures:
             by_run.pop(run, None)
 
     def _end_unexplained(self, run: str) -> None:
+        """Stop waiting for the root cause, and end the run with what is known."""
         self._end(run, self._trace(self._unexplained[run]))
 
     def _find_root(self, failure: _SecondaryFailure) -> Ending | None:

@@ -4,6 +4,9 @@ The single row of the table ``hub`` holds the token, which a hub increments when
 ends by checking that the token is unchanged, under a lock that blocks a takeover. A hub that was paused, partitioned
 or presumed dead therefore commits nothing after a takeover. Safety does not depend on clocks: the lease's expiry only
 decides when a standby tries to take over.
+
+In that row, ``fence`` is the token, ``owner`` a random ID of the lease's holder, ``until`` its expiry, and ``backend`` the
+process ID of the holder's connection on the database server.
 """
 
 from __future__ import annotations
