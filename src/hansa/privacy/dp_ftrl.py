@@ -143,6 +143,7 @@ class Banded(Toeplitz):
     def step(
         self, fresh: Iterator[Floats], round: int, state: Mapping[str, Floats]
     ) -> tuple[Floats, dict[str, Floats]]:
+        # This solves C n = z for the round's noise n. The state holds the noise of the latest rounds, newest first.
         noise = next(fresh)
         past = state.get("past", np.zeros((0, noise.size)))
         noise -= self.weights(self.bands)[1 : len(past) + 1] @ past
@@ -179,6 +180,7 @@ class BLT(Toeplitz):
     def step(
         self, fresh: Iterator[Floats], round: int, state: Mapping[str, Floats]
     ) -> tuple[Floats, dict[str, Floats]]:
+        # This solves C n = z for the round's noise n. Each buffer is a geometrically decaying sum of the earlier noise.
         decays, scales = self._buffer_parameters()
         noise = next(fresh)
         buffers = state.get("sums", np.zeros((_BUFFERS, noise.size)))

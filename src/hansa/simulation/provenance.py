@@ -87,6 +87,7 @@ def trace_inputs(plan: Plan, overrides: Mapping[str, Any], runs: Path) -> tuple[
 
 
 def _trace_override(source: Any, reference: str, runs: Path) -> tuple[Ancestor, ...]:
+    """Return the lineage of an input that the caller passed: a model file's path, a saved run or a run in memory."""
     if isinstance(source, str | Path):
         return trace_file(Path(source), runs)
 

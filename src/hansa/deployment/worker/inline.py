@@ -71,7 +71,7 @@ class InlineWorker:
     """One party's programs in this loop; see :class:`hansa.deployment.worker.process.Worker`."""
 
     def __init__(self, setup: Setup, load: Load, receive: Receiver) -> None:
-        self._receive: Receiver | None = receive
+        self._receive: Receiver | None = receive  # None once the worker has been stopped
         self._party: DeployedParty | None = None
         self._learner: object = None
         self._backlog: list[Delivery] = []  # the messages that arrive before the party is prepared

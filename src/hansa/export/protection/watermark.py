@@ -92,7 +92,7 @@ class Watermark:
         for name, groups, signs, scale in self._iter_keyed_tensors(tensors):
             views[name][...] += (shift[groups] * signs * scale).reshape(views[name].shape).astype(marked.flat.dtype)
 
-        marked = marked.replaced(marked.flat)
+        marked = marked.replaced(marked.flat)  # This rounds a 16-bit model's values to its dtype again.
         matched = self.matches(marked.tensors())
         if matched < BITS:
             raise ConfigError(
@@ -110,7 +110,8 @@ class Watermark:
         Raises:
             ConfigError: the model has none of the marked tensors, or has non-finite weights.
         """
-        return int((self._project(tensors)[0] > 0).sum())
+        sums, _ = self._project(tensors)
+        return int((sums > 0).sum())
 
     def _project(self, tensors: Mapping[str, Array]) -> tuple[Array, Array]:
         """Return each group's sum of signed weights, and its number of weights."""

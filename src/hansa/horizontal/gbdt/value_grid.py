@@ -88,7 +88,8 @@ class ValueGrid:
             isolated = 16 * (self.high - self.low) < nearest_gap
 
         heavy = (masses > bin_mass) | ((masses > bin_mass / 4) & ~isolated)
-        return self._subdivide(heavy & (self.totals[:, 0] > 1), _THRESHOLDS_PER_BIN * max(bins, 32))
+        has_several_rows = self.totals[:, 0] > 1
+        return self._subdivide(heavy & has_several_rows, budget=_THRESHOLDS_PER_BIN * max(bins, 32))
 
     def propose_median_thresholds(self, tolerance: float) -> Array:
         """Return the thresholds that narrow the median's cell; none if it is at most ``tolerance`` wide."""

@@ -76,6 +76,8 @@ def merge_bins(sums: Array, min_rows: float, categorical: Array) -> Array:
 
         class_totals = sums[column, :, :2].sum(axis=0)
         groups = find_monotonic_groups(sums[column, order], class_totals, min_rows)
+
+        # `groups` and `group_starts` refer to the bins in sorted order, which `order` maps back.
         _, group_starts = np.unique(groups, return_index=True)
         first_bins[column, order] = order[group_starts[groups]]
 

@@ -119,6 +119,7 @@ class S3Replicas:
             return [str(entry["path"]) for page in obstore.list(self._store) for entry in page]
 
     def _envelope(self, name: str) -> Envelope:
+        """Return the envelope of a message from the hub to itself, which binds a sealed frame to its name and epoch."""
         return Envelope(
             federation="hansa",
             run=self._epoch,

@@ -1,4 +1,8 @@
-"""The ledger of privacy loss on a node's data. It outlives the runs, since they all share one privacy budget."""
+"""The ledger of privacy loss on a node's data. It outlives the runs, since they all share one privacy budget.
+
+An *answer* is the node's response in one round. A row of ``expenses`` has a run's encoded ``expense``, the number of answers
+that are reserved (``most``) and given (``answers``), and the ``attempt`` and ``round`` of the last one.
+"""
 
 from __future__ import annotations
 
