@@ -41,8 +41,11 @@ def fit_calibration(
         l1, l2: the penalties of the uncalibrated weights.
     """
     c, residual_std = _regress_host_score(u, y, weights, host_moments)
-    test_residuals = sample[:, 2] - sample[:, :2] @ c[:2]
-    errors, error_masses = _estimate_shape(test_residuals, weights=sample[:, 3])
+    test_regressors = sample[:, :2]  # u and y; the constant does not affect the shape of the residuals
+    test_host_scores = sample[:, 2]
+    test_weights = sample[:, 3]
+    test_residuals = test_host_scores - test_regressors @ c[:2]
+    errors, error_masses = _estimate_shape(test_residuals, test_weights)
 
     # Approximate the distribution of (v, y) by cells: each bin of the expected score, plus each value of the error e.
     expected = u + _make_design(u, y) @ c

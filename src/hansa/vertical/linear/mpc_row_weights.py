@@ -60,6 +60,9 @@ def deal_row_weights(seeds: Sequence[bytes], step: int, rows: int, bits: int) ->
 class RowWeighting:
     """One party's side of weighting one batch's residuals, in two communication rounds.
 
+    The party calls :meth:`start`, :meth:`mask` and :meth:`finish` once each, in this order. The last two take the other
+    parties' results of the previous call.
+
     Args:
         seed: this party's seed.
         step: the step number.

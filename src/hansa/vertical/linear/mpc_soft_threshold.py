@@ -53,6 +53,9 @@ def deal_soft_threshold(seeds: Sequence[bytes], steps: Iterable[int], count: int
 class SoftThreshold:
     """One party's side of one soft-thresholding step.
 
+    The party calls :meth:`mask`, :meth:`compare` and :meth:`finish` in this order. The last two take the other parties'
+    results of the previous call.
+
     Args:
         seed: this party's seed.
         correction: the dealer's correction terms for this step at the leader, else None.

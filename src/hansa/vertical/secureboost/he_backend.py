@@ -40,7 +40,7 @@ class HEGuest:
     level: Level
     bins: int
     trees: int
-    _rows: int = field(default=0, init=False)
+    _rows: int = field(default=0, init=False)  # The number of rows sampled for the current tree; see `send_gradients`.
     saved_state: ClassVar = b""
     """Nothing to checkpoint: the public key is sent with every tree."""
 
