@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 import hansa as hs
 from hansa.config.bundles.folder import collect_bundle, describe_bundle
 from hansa.config.bundles.format import MAX_BYTES, MAX_FILE_BYTES, MAX_FILES, Bundle
+from hansa.core.capabilities import check_components
 from hansa.errors import ConfigError, PlanError
 from hansa.learners import Script
 from hansa.plan import parse
@@ -210,6 +211,22 @@ def test_example_level_budget_is_rejected_for_a_bundled_model(tmp_path):
     )
     with pytest.raises(PlanError, match="no DP-SGD"):
         hs.Plan.load(tmp_path / "plan.toml")
+
+
+@pytest.mark.parametrize(
+    ("learner", "loses_state"),
+    [
+        ('"keras", model = "model:build"', True),
+        ('"torch_loop", model = "model:Net", train = "model:train"', True),
+        ('"torch", model = "model:Net"', False),
+    ],
+)
+def test_state_that_a_bundled_learner_loses_is_reported(tmp_path, learner, loses_state):
+    write(tmp_path, {"src/model.py": "", "plan.toml": PLAN.replace('"script", program = "train.py"', learner)})
+    plan = hs.Plan.load(tmp_path / "plan.toml")
+
+    warnings = check_components(plan.protocol, plan.learner)
+    assert any("no storage between rounds" in warning for warning in warnings) == loses_state
 
 
 def test_received_plan_cannot_name_a_folder(tmp_path, monkeypatch):

@@ -86,6 +86,16 @@ def test_malformed_update_is_named(fields, message):
         check_learner(Malformed(), DATA)
 
 
+@pytest.mark.parametrize("weight", [0.0, -3.0, np.nan, np.inf, 1.0])
+def test_wrong_update_weight_is_named(weight):
+    class ConstantWeight(Altered):
+        def fit(self, params, data, work, rng):
+            return msgspec.structs.replace(super().fit(params, data, work, rng), weight=weight)
+
+    with pytest.raises(AssertionError, match=rf"Update\.weight = {weight}"):
+        check_learner(ConstantWeight(), DATA)
+
+
 def test_ignored_steps_are_named():
     with pytest.raises(AssertionError, match=r"LocalWork\.steps"):
         check_learner(Altered(alter_work=reset("steps")), DATA)

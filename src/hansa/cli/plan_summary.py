@@ -24,6 +24,7 @@ from hansa.errors import ConfigError
 from hansa.plan import Plan
 from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.statement import Disclosure, Statement, models_in, statement
+from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.plan_data import load_data, require_stable_preprocessing, select_form, split_for_plan
 from hansa.simulation.provenance import fingerprint_data
 from hansa.simulation.simulate import check
@@ -157,7 +158,8 @@ def _measure(plan: Plan) -> _Measurements:
 
     # A plan is explained even if its data cannot be loaded here. What was measured before the error is kept.
     try:
-        data = split_for_plan(plan, select_form(plan, load_data(plan)))
+        loaded = load_data(plan)
+        data = split_for_plan(plan, select_form(plan, loaded))
         measured.data = data
         measured.population = len(data)
         measured.party_sizes = data.sizes.tolist()
@@ -165,6 +167,7 @@ def _measure(plan: Plan) -> _Measurements:
         params = check(plan, data)
         measured.model_bytes = params.flat.nbytes or _measure_model_file(plan)
         measured.remarks = [*check_support(plan, data), *list_size_warnings(plan, params.layout.size)]
+        measured.remarks += list_loader_warnings(plan, loaded)
     except ConfigError as error:
         measured.remarks = [*_list_plan_warnings(plan), f"sizes are not known: {error}"]
 

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, final
 
+from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.distillation.client import Method
@@ -46,6 +47,9 @@ class OneShot(Distilling):
     """
 
     learners: Mapping[str, Learner] = field(default_factory=dict)
+
+    def requirements(self) -> Requirements:
+        return Requirements(trains_once=True)
 
     @property
     def method(self) -> Method:

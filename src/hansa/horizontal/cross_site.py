@@ -152,7 +152,7 @@ class CrossSiteEvaluation(Protocol):
     uses = frozenset(("learner",))
 
     def requirements(self) -> Requirements:
-        return Requirements(data_options=("weight", "missing", "event", "split_by", "inputs.model"))
+        return Requirements(data_options=("weight", "missing", "event", "split_by", "inputs.model"), trains_once=True)
 
     def terms(self) -> Terms:
         return Terms(1, self.deadline, cohort=1)

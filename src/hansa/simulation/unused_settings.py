@@ -18,6 +18,7 @@ from hansa.data.federated import Packed
 from hansa.data.forms import check_options, check_support
 from hansa.errors import ConfigError
 from hansa.plan import DataSpec, Plan
+from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.settings import Simulation
 
 _MAX_MAGNITUDE: Final = 1e3
@@ -49,6 +50,13 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
 
     for text in dict.fromkeys(texts):
         warnings.warn(text, stacklevel=3)
+
+
+def check_loaders(plan: Plan, data: object) -> None:
+    """Warn of each batch size or loader setting that will not apply to ``data``, as the user passed it."""
+    for part in data.values() if isinstance(data, Mapping) else [data]:
+        for text in list_loader_warnings(plan, part):
+            warnings.warn(text, stacklevel=3)
 
 
 def list_size_warnings(plan: Plan, size: int) -> list[str]:

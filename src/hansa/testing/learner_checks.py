@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -9,9 +10,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import numpy as np
+
 from hansa.artifacts import model_file
 from hansa.core.capabilities import Feature, Requirements, get_capabilities
-from hansa.core.examples import Shard
+from hansa.core.examples import LocalData, Shard
 from hansa.core.learner import Learner
 from hansa.core.rng import Key
 from hansa.core.site import RunContext, Site, SupportsSite
@@ -87,6 +90,7 @@ def check_learner(
         )
         if set(declared) - {Feature.TRAINING_LOSS}:
             _check_update_form(trial)
+            _check_update_weight(trial)
             _check_plain_training(trial)
             _check_optimizer_state(trial, programs or {})
 
@@ -141,6 +145,29 @@ def _check_update_form(trial: LearnerTrial) -> None:
         raise AssertionError(
             f"{trial.name}.fit must report the number of steps that it took as 'steps' in Update.scalars, because SCAFFOLD"
             " and FedNova divide by it."
+        )
+
+
+def _check_update_weight(trial: LearnerTrial) -> None:
+    """Check that ``Update.weight`` can weight an average: it is positive and finite, and grows with the data."""
+    meaning = (
+        "It must be the number of training examples, or their total weight, because FedAvg weights the update by it."
+    )
+    weight = trial.fit(trial.examples).weight
+    if not 0 < weight < math.inf:
+        raise AssertionError(f"{trial.name}.fit returns Update.weight = {weight}. {meaning}")
+
+    # Lazy data has no rows to select, and DP-SGD may hide the number of examples.
+    count = len(trial.examples)
+    if isinstance(trial.examples, LocalData) or trial.capabilities.uses_dp_sgd or count < 2:
+        return
+
+    half = trial.examples.subset(np.arange(count // 2))
+    weight_of_half = trial.fit(half).weight
+    if half.total < trial.examples.total and not weight_of_half < weight:
+        raise AssertionError(
+            f"{trial.name}.fit returns Update.weight = {weight_of_half} for {len(half)} examples, and {weight} for {count}."
+            f" {meaning}"
         )
 
 

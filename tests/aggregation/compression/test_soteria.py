@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -9,6 +10,7 @@ import pytest
 
 import hansa as hs
 from hansa.aggregation import Contribution
+from hansa.algorithms import Algorithm, Extra, Synchronous, fedavg_step
 from hansa.attacks import invert_first_layer
 from hansa.auditing import audit_leak
 from hansa.errors import ConfigError
@@ -63,3 +65,33 @@ def test_invalid_settings_are_rejected() -> None:
 def test_unknown_layer_is_named() -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), LeastSquares(), hs.soteria(layer="head.weight") | hs.mean())
     assert "soteria: the model has no layer 'head.weight'" in hs.simulate(plan, regression((6,))).cause
+
+
+@pytest.mark.parametrize("name", ["Scaffold", "MimeLite", "IFCA"])
+def test_the_same_columns_are_zeroed_in_every_vector(name: str) -> None:
+    rng = np.random.default_rng(0)
+    data = hs.data.from_parties({f"p{i}": (rng.normal(size=(20, 10)), (np.arange(20) * i) % 3) for i in range(4)})
+    protocol = getattr(hs.horizontal, name)(rounds=3, cohort=4)
+    run = hs.simulate(hs.Plan(protocol, LEARNER, hs.soteria(0.5) | hs.mean()), data, record=("server",))
+    layout = run.raise_if_failed().params.layout
+
+    positions = set()
+    for _, message in run.view("server").messages:
+        if isinstance(message, Contribution):
+            vectors = message.delta.array.reshape(-1, layout.size)
+            is_sent = np.array([layout.views(vector)["layers.0.weight"].any(axis=0) for vector in vectors])
+            assert is_sent.any(axis=0).sum() == 5
+            positions |= set(np.flatnonzero(is_sent.any(axis=1)))
+
+    assert len(positions) > 1
+
+
+def test_extra_tensors_are_reported_as_not_pruned() -> None:
+    @dataclass(frozen=True, kw_only=True)
+    class SendsFisher(Synchronous):
+        def algorithm(self, learner: Any) -> Algorithm:
+            fisher = Extra(lambda layout: (layout.trained,), "the diagonal of the Fisher information")
+            return Algorithm(fedavg_step, extras={"fisher": fisher}, compute_extras=lambda *_: {})
+
+    with pytest.warns(UserWarning, match="'fisher'.*soteria does not prune"):
+        SendsFisher(rounds=1, cohort=1).roles(LEARNER, hs.soteria() | hs.mean())

@@ -14,8 +14,12 @@ from hansa.core.capabilities import (
     OptimizerInfo,
     Requirements,
     TrainingSetting,
+    compare_components,
     find_conflicts,
 )
+from hansa.distillation import OneShot
+from hansa.horizontal.cross_site import CrossSiteEvaluation
+from hansa.learners import MLP, optimizers
 
 SGD = OptimizerInfo(kind="SGD", learning_rate=0.1)
 ADAM = OptimizerInfo(kind="Adam", learning_rate=0.1)
@@ -215,6 +219,14 @@ def test_schedule_within_a_training_cannot_act_in_a_single_step(unit):
 def test_plain_sgd_has_no_state_to_keep():
     conflicts = find_conflicts([needs()], offers(optimizer=replace(SGD, keeps_state=True)))
     assert_conflict(conflicts, "warning", "optimizer.stateless", "learner.keep_optimizer", "keep_optimizer")
+
+
+@pytest.mark.parametrize("protocol", [CrossSiteEvaluation(), OneShot()])
+def test_one_training_has_no_later_round_for_the_kept_state(protocol):
+    learner = MLP(optimizer=optimizers.SGD(0.1, momentum=0.9), keep_optimizer=True)
+    conflicts = compare_components(protocol, learner)
+    assert_conflict(conflicts, "warning", "optimizer.trains_once", "learner.keep_optimizer", "trains only once")
+    assert compare_components(protocol, replace(learner, keep_optimizer=False)) == []
 
 
 def test_data_option_needs_both_the_protocol_and_the_learner():

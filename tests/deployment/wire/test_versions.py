@@ -157,6 +157,8 @@ def test_layer_groups_are_rejected_before_round_1_with_a_protocol_1_node(tmp_pat
     [
         ('name = "scaffold"', "", 1),
         ('name = "scaffold"', CLIP, 3),
+        ('name = "mimelite"', '[[aggregation]]\nname = "soteria"\n', 3),
+        ('name = "fedavg"', '[[aggregation]]\nname = "soteria"\n', 1),
         ('name = "scaffold"', '[[aggregation]]\nname = "top_k"\nfraction = 0.1\n', 1),
         ('name = "feddyn"', '[[aggregation]]\nname = "top_k"\nfraction = 0.1\n', 3),
         ('name = "fedavg"\nbroadcast = { name = "quantize" }', "", 1),

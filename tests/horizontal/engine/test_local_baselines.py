@@ -134,3 +134,25 @@ def test_knn_baseline_supports_binary_labels() -> None:
     )
     outcome = hs.simulate(hs.Plan(protocol, learner), data).raise_if_failed()
     assert outcome.metrics["party_neighbours_accuracy"] > 0.7
+
+
+def test_prior_without_predict_is_skipped_with_a_warning() -> None:
+    class WithoutPredict:
+        def capabilities(self) -> Any:
+            return LEARNER.capabilities()
+
+        def init(self, rng: Any, example: Any) -> Any:
+            return LEARNER.init(rng, example)
+
+        def fit(self, *arguments: Any) -> Any:
+            return LEARNER.fit(*arguments)
+
+        def evaluate(self, params: Any, data: Any) -> Any:
+            return LEARNER.evaluate(params, data)
+
+    with pytest.warns(UserWarning, match="skips the baseline 'prior'.* has no method predict"):
+        outcome = run(PersonalizationBaselines(("global", "prior")), learner=WithoutPredict())
+
+    metrics = outcome.raise_if_failed().metrics
+    assert "party_common_accuracy" in metrics
+    assert "party_prior_accuracy" not in metrics

@@ -7,6 +7,9 @@ the most salient features from a reconstruction.
 The paper ranks each feature by its magnitude divided by its sensitivity to the input, which needs the model's Jacobian.
 Here the column norm decides, which is equivalent for the first layer.
 
+An algorithm may send several vectors of the model's size, such as SCAFFOLD's control variate or MimeLite's gradient. Each
+of them reveals the same features, so the same columns are zeroed in all.
+
 Source: Sun, Li, Wang, Yang, Li and Chen, "Soteria: Provable Defense against Privacy Leakage in Federated Learning from
 Representation Perspective", CVPR 2021.
 """
@@ -33,7 +36,8 @@ from hansa.errors import ConfigError, nearest
 
 THREAT_MODEL: Final = ThreatModel(
     "A heuristic defence against known reconstruction attacks, with no guarantee. The pruned update still leaks the"
-    " rest of the input and the labels. Only DP noise gives a bound."
+    " rest of the input and the labels. An algorithm's extra tensors are not pruned, and may reveal the pruned columns."
+    " Only DP noise gives a bound."
 )
 
 
@@ -72,19 +76,25 @@ class Soteria(ClientStage[Update, Update]):
         if name not in layout.names:
             raise ConfigError(f"soteria: the model has no layer {name!r}; {nearest(name, layout.names)}")
 
-        columns = layout.views(pruned)[name]  # a view, so that writing to it prunes the update
-        if columns.ndim != 2:
+        # The vectors follow each other. These are views, so that writing to them prunes the update.
+        n_vectors = max(1, len(trainable) // layout.trained)
+        matrices = [layout.views(pruned[index * layout.trained :])[name] for index in range(n_vectors)]
+        if matrices[0].ndim != 2:
             raise ConfigError(
-                f"soteria: layer {self.layer!r} is not a dense weight matrix: its shape is {columns.shape}"
+                f"soteria: layer {self.layer!r} is not a dense weight matrix: its shape is {matrices[0].shape}"
             )
 
         if name in layout.groups.get("transposed", ()):
-            columns = columns.T
+            matrices = [matrix.T for matrix in matrices]
 
-        squared_norms = np.square(columns, dtype=np.float64).sum(0)
+        # The model update ranks the columns. It comes first, except that IFCA sends zeros for the other clusters.
+        model_update = next((matrix for matrix in matrices if matrix.any()), matrices[0])
+        squared_norms = np.square(model_update, dtype=np.float64).sum(0)
         n_pruned = share_of(len(squared_norms), self.fraction)
         largest = np.argsort(-squared_norms, kind="stable")[:n_pruned]
-        columns[:, largest] = 0
+
+        for matrix in matrices:
+            matrix[:, largest] = 0
         return Update(Tensor(pruned).cast(value.delta.dtype), value.weight, value.scalars), state
 
 

@@ -18,10 +18,12 @@ from hansa.core.capabilities.feature_conflicts import (
     check_dp_sgd,
     check_emulation,
     check_local_tensors,
+    check_predict,
     compare_features,
     report_fallbacks,
 )
 from hansa.core.capabilities.finding import Conflict
+from hansa.core.capabilities.loader_conflicts import compare_loaders
 from hansa.core.capabilities.optimizer_conflicts import (
     check_kept_state,
     check_layer_rates,
@@ -59,6 +61,7 @@ def find_conflicts(
             conflicts += check_emulation(requirements, offered)
             conflicts += compare_optimizer(requirements, offered)
             conflicts += check_proximal_stability(requirements, offered)
+            conflicts += check_predict(requirements, offered)
             conflicts += check_dp_sgd(requirements, offered)
             conflicts += check_layer_rates(requirements, offered)
 
@@ -66,7 +69,7 @@ def find_conflicts(
         conflicts += compare_settings(required, offered)
         conflicts += check_restated_settings(required, offered)
         conflicts += check_single_step(required, offered)
-        conflicts += check_kept_state(offered)
+        conflicts += check_kept_state(required, offered)
 
     conflicts += compare_weights(required)
     conflicts += compare_update_handling(required)
@@ -76,6 +79,8 @@ def find_conflicts(
             conflicts += compare_data_option(name, required, offered)
         if data.is_lazy and offered is not None:
             conflicts += check_lazy_data(required, offered)
+        if data.loader_batch_sizes and offered is not None:
+            conflicts += compare_loaders(required, offered, data)
         if data.has_only_options:
             conflicts += check_missing_loader(required)
 

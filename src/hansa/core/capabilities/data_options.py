@@ -78,8 +78,13 @@ class DataDescription:
         options: the keys of :data:`OPTIONS` that are in use.
         is_lazy: whether the examples are read lazily, so that only the learner can open them.
         has_only_options: whether there is not even a loader, because the user's own code reads the data from a party's options.
+        loader_batch_sizes: the batch sizes of the parties' own ``DataLoader`` objects. None stands for a loader that forms its
+            batches in another way, such as with a batch sampler of its own.
+        is_in_memory: whether those loaders only batch and shuffle tensors, so that arrays lose no sampler or transform.
     """
 
     options: Collection[str] = ()
     is_lazy: bool = False
     has_only_options: bool = False
+    loader_batch_sizes: Collection[int | None] = ()
+    is_in_memory: bool = False

@@ -69,6 +69,16 @@ def check_emulation(required: Requirements, offered: Capabilities) -> Iterator[C
         yield Conflict("error", "optimizer.unsupported", "learner.optimizer.weight_decay", message)
 
 
+def check_predict(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
+    """Report what a protocol leaves out because the learner does not predict."""
+    if required.without_predict and not offered.predicts:
+        message = (
+            f"{required.name} {required.without_predict}, because the learner {offered.name} has no method predict; add that"
+            " method, or remove the setting"
+        )
+        yield Conflict("warning", "predict.missing", "learner", message)
+
+
 def check_dp_sgd(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
     """Report an algorithm that would release something about the training data without noise."""
     if required.rejects_dp_sgd and offered.uses_dp_sgd:

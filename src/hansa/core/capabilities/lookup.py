@@ -30,7 +30,7 @@ def get_capabilities(learner: Any) -> Capabilities:
 
         record = adapt_capabilities(learner, record)
 
-    return replace(record, name=record.name or type(learner).__name__)
+    return replace(record, name=record.name or type(learner).__name__, predicts=hasattr(learner, "predict"))
 
 
 def list_requirements(protocol: Any, stages: Iterable[Any] = ()) -> list[Requirements]:

@@ -110,10 +110,20 @@ def check_single_step(required: Sequence[Requirements], offered: Capabilities) -
         yield Conflict("warning", "optimizer.schedule_unused", "learner.optimizer.schedule", message)
 
 
-def check_kept_state(offered: Capabilities) -> Iterator[Conflict]:
-    """Report a learner that is asked to keep the state of an optimizer which has none."""
+def check_kept_state(required: Sequence[Requirements], offered: Capabilities) -> Iterator[Conflict]:
+    """Report state that the learner should keep between rounds but cannot, and a request to keep state that has no effect."""
+    trains_once = any(requirements.trains_once for requirements in required)
+    if offered.lost_state and not trains_once:
+        yield Conflict("warning", "state.lost", "learner", f"the learner {offered.lost_state}")
+
     optimizer = offered.optimizer
-    if optimizer is not None and optimizer.keeps_state and not optimizer.has_state:
+    if optimizer is None or not optimizer.keeps_state:
+        return
+
+    if trains_once:
+        message = f"keep_optimizer has no effect, because each party trains only once in {required[0].name}; remove it"
+        yield Conflict("warning", "optimizer.trains_once", "learner.keep_optimizer", message)
+    elif not optimizer.has_state:
         message = (
             "keep_optimizer has no effect, because SGD without momentum has no state; set a momentum, or remove it"
         )

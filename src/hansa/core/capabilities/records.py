@@ -42,6 +42,9 @@ class Capabilities:
         has_local_tensors: whether its ``roles`` keep some tensors on each client.
         frozen_tensors: maps the model's layout and a round to the names of the tensors that it does not train in that round,
             although they are exchanged; None if it trains all of them. No stage or server optimizer then changes them.
+        lost_state: what it normally keeps between rounds but cannot keep here, with the reason and a remedy, as a warning for
+            the user. The text continues a sentence whose subject is the learner.
+        predicts: whether it has the method ``predict``. Hansa fills this in.
         limited_by: the setting without which it would support more, such as ``"dp_sgd"``; error messages name it.
         assumed: what earlier releases took for granted of a learner that declares nothing: features, data options and
             ``"lazy"``. Using them gives a warning in place of an error. Hansa fills this in.
@@ -59,6 +62,8 @@ class Capabilities:
     uses_dp_sgd: bool = False
     has_local_tensors: bool = False
     frozen_tensors: Callable[[Layout, int], frozenset[str]] | None = field(default=None, compare=False, repr=False)
+    lost_state: str = ""
+    predicts: bool = field(default=False, compare=False, repr=False)
     limited_by: str = ""
     assumed: Collection[Feature | str] = frozenset()
     emulated: Collection[Feature] = frozenset()
@@ -75,7 +80,8 @@ class Requirements:
     """What a protocol or stage needs with its current settings. A component sets only the fields that concern it.
 
     - **Local training**: ``features``, ``remedy``, ``optimizer``, ``proximal_terms``, ``tolerates_divergence``,
-      ``rejects_dp_sgd``, ``rejects_layer_rates``, ``allows_local_tensors`` and ``further_learners``.
+      ``rejects_dp_sgd``, ``rejects_layer_rates``, ``allows_local_tensors``, ``without_predict``, ``trains_once`` and
+      ``further_learners``.
     - **The learner's settings**: ``overrides``, ``defaults`` and ``restated``.
     - **Data**: ``data_options``, ``needs_arrays``, ``prefers_arrays`` and ``opens_data``.
     - **Aggregation**: an algorithm declares ``weights`` and ``update_tracking``, which are compared with the
@@ -106,6 +112,8 @@ class Requirements:
         opens_data: why it reads lazy data itself, such as "counts each party's labels". Such data then needs a loader.
         prefers_arrays: whether it takes the arrays of data that has both forms, although it can run on the lazy one.
         allows_local_tensors: whether its clients store the tensors whose role is local.
+        without_predict: what it leaves out if the learner has no method ``predict``, as a predicate; empty if nothing.
+        trains_once: whether each party trains only once, so that no optimizer state can carry over.
         weights: how an algorithm weights its clients. A synchronous algorithm that leaves this None weights them by examples.
         weight_handling: what a stage does with those weights; None if it passes them on.
         update_tracking: how an algorithm's client state follows the updates that were sent; None if it does not.
@@ -132,6 +140,8 @@ class Requirements:
     opens_data: str = ""
     prefers_arrays: bool = False
     allows_local_tensors: bool = False
+    without_predict: str = ""
+    trains_once: bool = False
     weights: ClientWeights | None = None
     weight_handling: WeightHandling | None = None
     update_tracking: UpdateTracking | None = None

@@ -92,6 +92,20 @@ def replace_loader(loader: DataLoader[Any], **attributes: Any) -> DataLoader[Any
     return clone
 
 
+def with_batch_size(source: Any, batch_size: int) -> Any:
+    """Return a copy of a loader with another batch size. Any other source, or a loader with batches of its own, is unchanged."""
+    if not isinstance(source, DataLoader) or type(source.batch_sampler) is not BatchSampler:
+        return source
+
+    batches = source.batch_sampler
+
+    # Dropping the last batch must not leave a small party without any batch.
+    is_too_small = hasattr(batches.sampler, "__len__") and len(batches.sampler) < batch_size
+    drop_last = batches.drop_last and not is_too_small
+    batch_sampler = BatchSampler(batches.sampler, batch_size, drop_last)
+    return replace_loader(source, batch_size=batch_size, batch_sampler=batch_sampler, drop_last=drop_last)
+
+
 def select(source: Any, positions: Rows, train: bool) -> Any:
     """Return the examples at ``positions`` of :func:`list_rows`. A test loader reads each of them once, in order."""
     rows = list_rows(source)[np.sort(positions)].tolist()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, final
@@ -9,6 +10,7 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.aggregation.clipping import Clip
+from hansa.aggregation.compression.soteria import Soteria
 from hansa.aggregation.contributions import Coded, Contribution, ContributionWithExtras
 from hansa.aggregation.extra_tensors import encode_extra
 from hansa.core.capabilities import Feature, require_features
@@ -50,6 +52,13 @@ def check_extras(name: str, algorithm: Algorithm, learner: Learner, aggregation:
                 f"{problem}, which the noise of {quote_name(stage)} does not cover;"
                 " remove that stage, or use an algorithm without extras"
             )
+
+    if any(isinstance(stage, Soteria) for stage in parts):
+        warnings.warn(
+            f"{problem}, which soteria does not prune; if they derive from gradients or representations, they may reveal"
+            " the pruned columns",
+            stacklevel=1,
+        )
 
     (aggregator,) = [stage for stage in parts if isinstance(stage, Aggregation)]
     if not aggregator.carries_extras:

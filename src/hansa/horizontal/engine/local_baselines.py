@@ -18,7 +18,7 @@ from hansa.config.settings import coerce_fields
 from hansa.config.spellings import renames_of
 from hansa.core.capabilities import Feature, Requirements
 from hansa.core.examples import Examples, LocalData
-from hansa.core.learner import Learner, LocalWork
+from hansa.core.learner import Learner, LocalWork, SupportsPredict
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.tensor import Array
@@ -103,6 +103,7 @@ class PersonalizationBaselines:
             features=features,
             deferred_features=deferred_features,
             needs_arrays=needs_arrays,
+            without_predict="skips the baseline 'prior'" if "prior" in self.baselines else "",
             remedy=f"remove {removable} from its models",
             name="PersonalizationBaselines",
         )
@@ -134,6 +135,9 @@ async def evaluate_baselines(
     """Return each baseline's metrics on the client's test set, prefixed with the baseline's name."""
     metrics: dict[str, float] = {}
     for name in comparison.baselines:
+        if name == "prior" and not isinstance(learner, SupportsPredict):  # the user was warned before round 1
+            continue
+
         if name == "neighbours":
             measured = await me.compute(evaluate_knn_per, learner, params, me.data.train, me.data.test)
         else:

@@ -57,6 +57,13 @@ from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_met
 
 _HEADER_KEYS: Final = {"lr_scale": "learning_rate"}
 """The fields of ``LocalWork`` that a task's header still calls by their former names, which every release accepts."""
+_STATE_BY_LEARNER: Final = {
+    "keras": "its optimizer's state, its random states and its epoch count",
+    "torch_loop": "whatever its loop stores with context.state or context.keep",
+    "lightning": "its optimizers' state and the position of its schedulers",
+    "hugging_face": "its optimizer's state and the position of its scheduler",
+}
+"""What each of these learners keeps in its party's site between rounds. Inside a bundle, it has no site."""
 
 
 @final
@@ -132,8 +139,20 @@ class Bundled:
         if self.table.get("name") == "torch":
             frozen_tensors = declare_frozen_tensors(self.table.get("rates", {}), self.table.get("unfreezes", {}))
 
+        name = self.table.get("name")
+        lost_state = ""
+        if name in _STATE_BY_LEARNER:
+            lost_state = (
+                f"{name} loses {_STATE_BY_LEARNER[name]} after each round, because the learner of a code bundle has no"
+                " storage between rounds; to keep that state, use the learner script, or install the model at the nodes"
+            )
+
         return Capabilities(
-            frozen_tensors=frozen_tensors, features=features, limited_by="code", data_options=("weight", "missing", "event")
+            lost_state=lost_state,
+            frozen_tensors=frozen_tensors,
+            features=features,
+            limited_by="code",
+            data_options=("weight", "missing", "event"),
         )
 
     def check_weights(self) -> None:

@@ -147,7 +147,7 @@ class Torch:
     pins to evaluation mode stays there. The torch, NumPy and Python RNGs are seeded from the training's key.
 
     Lazy data is read one batch at a time, in the forms of :mod:`hansa.learners.torch.lazy.forward`; a party's own
-    ``DataLoader`` keeps its batch size and sampler. ``dp_sgd`` and the fast engines need arrays. A loader that only batches and
+    ``DataLoader`` keeps its sampler, and its batch size unless the algorithm has one. ``dp_sgd`` and the fast engines need arrays. A loader that only batches and
     shuffles a ``TensorDataset`` is read into arrays too, so the learner's ``batch_size`` and shuffling apply to it.
 
     An algorithm's step rule, loss term and logit offsets (see :mod:`hansa.core.local_step`) apply inside the learner's own

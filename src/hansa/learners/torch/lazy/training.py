@@ -6,6 +6,7 @@ import copy
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, count, islice
 from typing import Any, final
 
@@ -17,6 +18,7 @@ from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
+from hansa.data.lazy.views import with_batch_size
 from hansa.errors import DataError
 from hansa.learners.optimizers import learning_rate
 from hansa.learners.torch.engines.config import TrainConfig
@@ -54,6 +56,9 @@ def fit_lazy(
 
     The update's weight is the number of examples; for a stream or a list of batches, those read in its first pass.
     """
+    if work.batch_size is not None:  # the algorithm's batch size also replaces that of the party's own loader
+        data = data.derive(partial(with_batch_size, batch_size=work.batch_size))
+
     cached.load(origin)
     cached.set_training(True)
 
