@@ -213,6 +213,22 @@ def test_subclass_of_a_built_in_protocol_keeps_its_requirements():
     assert list_codes(subclass, declare(supported_work=frozenset())()) == ["feature.unsupported"]
 
 
+def test_subclass_with_its_own_algorithm_is_only_warned_of_its_inherited_requirements():
+    subclass = declare(hs.Scaffold, algorithm=lambda self, learner: Algorithm(fedavg_step))(rounds=1, cohort=2)
+    conflicts = compare_components(subclass, declare(supported_work=frozenset())())
+    assert [(conflict.code, conflict.severity) for conflict in conflicts] == [
+        ("feature.unsupported", "warning"),
+        ("optimizer.unsupported", "warning"),
+    ]
+
+
+def test_inherited_requirements_stay_binding_under_dp_sgd():
+    subclass = declare(Ditto, algorithm=Ditto.algorithm)(rounds=1, cohort=2)
+    private = hs.learners.Linear(dp_sgd=hs.learners.DPSGDConfig(noise_multiplier=1.0))
+    with pytest.raises(PlanError, match="a custom starting point"):
+        hs.Plan(subclass, private)
+
+
 @pytest.mark.parametrize("attribute", [("numpy",), lambda self: ["numpy"], lambda self, python: ["numpy"]])
 def test_unrelated_attribute_named_requirements_is_not_a_declaration(attribute):
     protocol = make_protocol(requirements=attribute, reads_rows="counts labels")

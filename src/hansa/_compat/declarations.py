@@ -17,7 +17,6 @@ from hansa.core.capabilities.lookup import find_declaration
 from hansa.core.capabilities.optimizer import OptimizerInfo
 from hansa.core.capabilities.records import Capabilities, Requirements, TrainingSetting
 from hansa.core.learner import (
-    Learner,
     SupportsGradients,
     SupportsPredict,
     SupportsRepresentations,
@@ -155,10 +154,11 @@ def _read_settings(learner: Any) -> dict[str, TrainingSetting]:
 
 def adapt_requirements(protocol: Any, records: list[Requirements]) -> list[Requirements]:
     """Return the records of another package's protocol, amended by the attributes that its own classes define."""
-    if _defines(protocol, "requirements") and find_declaration(protocol, "requirements", Requirements):
+    declared = find_declaration(protocol, "requirements", Requirements)
+    if declared is not None and _defines(protocol, "requirements"):
         return records
 
-    assumed: set[str] = set()
+    assumed: set[Feature | str] = set()
     if _defines(protocol, "supported_options"):
         records = [replace(record, data_options=protocol.supported_options) for record in records]
     else:
@@ -170,13 +170,18 @@ def adapt_requirements(protocol: Any, records: list[Requirements]) -> list[Requi
     elif _defines(protocol, "roles") or _defines(protocol, "algorithm"):
         assumed.add("lazy")  # its code may read the rows
 
+    if _defines(protocol, "algorithm"):  # it may replace the hooks whose needs it inherits from a built-in protocol
+        assumed.update(own.features)
+        if own.optimizer is not None:
+            own = replace(own, optimizer=replace(own.optimizer, is_advisory=True))
+
     allows_local_tensors = own.allows_local_tensors or _defines(protocol, "list_personal_layers")
     return [replace(own, assumed=assumed, allows_local_tensors=allows_local_tensors), *shared]
 
 
 def derive_attribute(name: str, component: Any) -> Any:
     """Return the value that a former property of one of Hansa's own classes would have."""
-    if not isinstance(component, Learner):
+    if hasattr(component, "requirements") and not hasattr(component, "fit"):
         own = find_declaration(component, "requirements", Requirements) or Requirements()
         records = [own, *getattr(component, "shared_requirements", tuple)()]
         if name == "reads_rows":

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from hansa.core.capabilities.features import Feature
-from hansa.core.capabilities.finding import Conflict
+from hansa.core.capabilities.finding import Conflict, Severity
 from hansa.core.capabilities.records import Capabilities, Requirements
 
 
@@ -27,7 +27,11 @@ def compare_features(required: Requirements, offered: Capabilities) -> Iterator[
             message = f"{problem}; {required.remedy or 'use the learner Torch'}"
         else:
             message = f"{problem}; {required.remedy or 'use FedAvg, or a learner such as Softmax, MLP or Torch'}"
-        yield Conflict("error", "feature.unsupported", "learner", message)
+
+        # The limits of DP-SGD protect its guarantee, so they hold for inherited needs too.
+        is_only_inherited = all(feature in required.assumed for feature in undeclared)
+        severity: Severity = "warning" if is_only_inherited and not offered.uses_dp_sgd else "error"
+        yield Conflict(severity, "feature.unsupported", "learner", message)
 
     if assumed:
         message = (

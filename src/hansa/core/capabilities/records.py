@@ -121,7 +121,8 @@ class Requirements:
         further_learners: the protocol's own learners by the setting that holds them, such as ``"learners.north"``. They must
             meet its requirements too.
         remedy: what to do if the learner lacks a feature; by default, to choose another algorithm or learner.
-        assumed: the data options and ``"lazy"`` of a protocol that declares nothing; see :attr:`Capabilities.assumed`.
+        assumed: the data options and ``"lazy"`` of a protocol that declares nothing, and the features that it only inherits from
+            its base class. They give a warning in place of an error.
         name: the component's name in messages; by default that of its class.
     """
 
@@ -148,5 +149,5 @@ class Requirements:
     update_handling: UpdateHandling = field(default_factory=UpdateHandling)
     further_learners: Mapping[str, Any] = field(default_factory=dict)
     remedy: str = ""
-    assumed: Collection[str] = frozenset()
+    assumed: Collection[Feature | str] = frozenset()
     name: str = ""

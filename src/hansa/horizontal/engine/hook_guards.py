@@ -36,10 +36,11 @@ def guard_work(algorithm: Algorithm, learner: Learner) -> Algorithm:
     without a method ``capabilities`` may do more than its attributes say, and such plans have always run, so they give a warning.
     """
     is_declared = find_declaration(learner, "capabilities", Capabilities) is not None
+    trains_once = algorithm.passes is None and algorithm.tune is None
 
     def check(work: LocalWork) -> None:
-        # A learner with DP-SGD does train from another model. It omits that feature only to rule out personalization.
-        if work.initial_params is not None and uses_dp_sgd(learner):
+        # A learner with DP-SGD does train from another model, and its accounting covers one such training in each round.
+        if work.initial_params is not None and trains_once and uses_dp_sgd(learner):
             work = replace(work, initial_params=None)
 
         try:
