@@ -25,7 +25,6 @@ from hansa.core.learner import (
     uses_dp_sgd,
 )
 from hansa.core.model.roles import has_local_tensors
-from hansa.learners.optimizers import Optimizer
 
 WORK_FEATURES: Final[Mapping[str, Feature]] = {
     "proximal": Feature.PROXIMAL_TERM,
@@ -126,20 +125,24 @@ def _list_emulated_features(learner: Any, optimizer: OptimizerInfo | None) -> li
 
 def _describe_optimizer(learner: Any) -> OptimizerInfo | None:
     """Return the learner's optimizer, if it is one of Hansa's."""
-    optimizer = getattr(learner, "optimizer", None)
-    if not isinstance(optimizer, Optimizer):
+    optimizer = find_declaration(getattr(learner, "optimizer", None), "describe", OptimizerInfo)
+    if optimizer is None:
         return None
 
     has_layer_rates = bool(getattr(learner, "rates", None) or getattr(learner, "unfreezes", None))
-    return replace(optimizer.describe(), has_layer_rates=has_layer_rates)
+    return replace(optimizer, has_layer_rates=has_layer_rates)
 
 
 def _read_settings(learner: Any) -> dict[str, TrainingSetting]:
     """Return the training settings that the learner has under their usual names."""
     parameters = inspect.signature(type(learner).__init__).parameters
 
+    kinds: dict[str, type] = {"batch_size": int, "epochs": int}
+    if _describe_optimizer(learner) is not None:
+        kinds = {"optimizer": type(learner.optimizer), **kinds}
+
     settings = {}
-    for name, kind in (("optimizer", Optimizer), ("batch_size", int), ("epochs", int)):
+    for name, kind in kinds.items():
         value = getattr(learner, name, None)
         if not isinstance(value, kind):  # such as batch_size = "auto", whose meaning only the learner knows
             continue
