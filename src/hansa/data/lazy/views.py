@@ -9,7 +9,7 @@ if a loader's sampler covers only a part of its dataset.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from itertools import chain
 from typing import Any, Final
 
@@ -100,7 +100,7 @@ def with_batch_size(source: Any, batch_size: int) -> Any:
     batches = source.batch_sampler
 
     # Dropping the last batch must not leave a small party without any batch.
-    is_too_small = hasattr(batches.sampler, "__len__") and len(batches.sampler) < batch_size
+    is_too_small = isinstance(batches.sampler, Sized) and len(batches.sampler) < batch_size
     drop_last = batches.drop_last and not is_too_small
     batch_sampler = BatchSampler(batches.sampler, batch_size, drop_last)
     return replace_loader(source, batch_size=batch_size, batch_sampler=batch_sampler, drop_last=drop_last)
