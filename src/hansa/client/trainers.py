@@ -7,6 +7,7 @@ as long.
 
 from __future__ import annotations
 
+import warnings
 from typing import Any, Final
 
 from hansa.client import loop
@@ -56,6 +57,12 @@ def patch(
 
         trainer.hansa_adapter = PatchedLightning(trainer, restore_state, local_epochs, local_steps)
     elif hasattr(trainer, "register_step_pre_hook"):
+        if local_epochs is not None or local_steps is not None or not restore_state:
+            warnings.warn(
+                "local_epochs, local_steps and restore_state have no effect on an optimizer, because the script's own"
+                " loop decides how long a round is and when its optimizer is created; remove them",
+                stacklevel=2,
+            )
         patch_optimizer(getattr(trainer, "optimizer", trainer))  # accelerate and Fabric wrap theirs
     else:
         raise TypeError(

@@ -61,7 +61,7 @@ from hansa.errors import (
     Unavailable,
     Unreachable,
 )
-from hansa.reporting import html as blocks
+from hansa.reporting.style_sheet import STYLE
 
 if TYPE_CHECKING:
     from hansa.console.member_logins import MemberLogins
@@ -400,7 +400,7 @@ def _load_static() -> Mapping[str, bytes]:
     """Return the files of ``static/``, and the reports' style sheet, which the console's own builds on."""
     files = (resources.files("hansa.console") / "static").iterdir()
     contents = {file.name: file.read_bytes() for file in files if PurePath(file.name).suffix in _MEDIA_TYPES}
-    return {**contents, "report.css": blocks.STYLE.encode()}
+    return {**contents, "report.css": STYLE.encode()}
 
 
 async def _read_body(request: Request) -> bytes:

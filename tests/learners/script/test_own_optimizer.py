@@ -1,7 +1,8 @@
-"""A gradient that several steps read receives the algorithm's terms once."""
+"""The gradient hook and ``patch`` on a script's own optimizers."""
 
 import pytest
 
+from hansa.client import trainers
 from hansa.client.round_spec import RoundSpec
 
 torch = pytest.importorskip("torch")
@@ -27,3 +28,15 @@ def test_two_optimizers_of_one_parameter_see_the_same_corrected_gradient():
         hook.remove()
 
     assert weight.item() == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("setting", [{"local_epochs": 2}, {"local_steps": 3}, {"restore_state": False}])
+def test_patch_warns_of_a_trainers_setting_on_an_optimizer(monkeypatch, setting):
+    patched = []
+    monkeypatch.setattr(trainers, "patch_optimizer", patched.append)
+    optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)], lr=0.1)
+
+    with pytest.warns(UserWarning, match="no effect on an optimizer"):
+        trainers.patch(optimizer, **setting)
+
+    assert patched == [optimizer]
