@@ -144,6 +144,9 @@ def test_interrupted_trial_is_charged_full_budget(tmp_path: Path, monkeypatch: p
         '"aggregation" = [[{ name = "clip", bound = 1.0 }, { name = "mean", weights = "uniform" }, { name = "gaussian", noise_multiplier = 1.0 }]]',
     ],
 )
+@pytest.mark.filterwarnings(
+    "ignore:.search. epsilon has no effect"
+)  # the base plan has no noise; only the space adds it
 def test_search_space_cannot_bypass_privacy_budget(tmp_path: Path, space: str) -> None:
     private = BUDGET if "privacy" in space else ""
     file = write_plan(tmp_path, 2, "epsilon = 6.5", private)
