@@ -90,7 +90,7 @@ class VerticalLeak:
 
     Args:
         defence: the plan's defences against these attacks.
-        attacks: the outcomes, strongest first.
+        attacks: the outcomes, strongest first: by how far the score exceeds its baseline.
         exact_metrics: whether the final metrics are those of the true test labels; None if the audit cannot tell.
         refuted: the plan's claims that an attack refuted.
         unseen: what the audit cannot detect.
@@ -196,7 +196,10 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
     if protocol.label_epsilon is not None:
         findings.defence += f", label_epsilon = {protocol.label_epsilon:g}"
 
-    strongest_first = sorted(findings.attacks, key=lambda attack: attack.baseline - attack.score)
+    def gain_over_baseline(attack: VerticalAttack) -> float:
+        return attack.score - attack.baseline
+
+    strongest_first = sorted(findings.attacks, key=lambda attack: -gain_over_baseline(attack))
     return VerticalLeak(
         defence=findings.defence,
         attacks=tuple(strongest_first),
@@ -250,8 +253,7 @@ def _attack_regression(protocol: VerticalRegression | MPCRegression, training: _
     findings = _Findings(defence="target noise")
 
     y_train = training.y_train
-    n_batches = 1 if protocol.batch_size is None else max(1, len(y_train) // protocol.batch_size)
-    batch_size = len(y_train) // n_batches
+    batch_size = _count_first_batch_rows(len(y_train), protocol.batch_size)
     obstacle = _explain_no_lattice(protocol, y_train[:batch_size])
     if obstacle:
         findings.unseen.append(f"the lattice attack: {obstacle}")
@@ -263,6 +265,16 @@ def _attack_regression(protocol: VerticalRegression | MPCRegression, training: _
     if attack.score == 1:
         findings.refuted.append("hosts cannot solve their gradients for all labels")
     return findings
+
+
+def _count_first_batch_rows(n_train: int, requested_size: int | None) -> int:
+    """Return the size of the first batch that :func:`~hansa.vertical.linear.design.split_batches` forms.
+
+    Training spreads the leftover rows over the full batches, so a batch can be larger than requested: 250 rows with a
+    ``requested_size`` of 100 make two batches of 125.
+    """
+    n_batches = 1 if requested_size is None else max(1, n_train // requested_size)
+    return n_train // n_batches
 
 
 def _allows_gradient_attacks(y: Array) -> bool:
@@ -360,7 +372,9 @@ def _reconstruct_bins(run: Any, hosts: Mapping[str, Examples], n_train: int) -> 
         estimate = bin_reconstruction_attack(*observed_histograms(run.view("guest"), run.view(host)))
         true_bins = part.codes(table.x[train_rows])
 
-        recovered = (estimate == true_bins[:, : estimate.shape[1]]).sum() / true_bins.size
+        # The estimate ends at the last row that occurs in a histogram. Any later rows count as not recovered.
+        n_estimated_rows = estimate.shape[1]
+        recovered = (estimate == true_bins[:, :n_estimated_rows]).sum() / true_bins.size
         fullest = sum(np.bincount(feature_bins).max() for feature_bins in true_bins) / true_bins.size
         yield VerticalAttack(
             attack="bin reconstruction",
@@ -441,20 +455,24 @@ def _has_exact_metrics(training: _Training) -> bool | None:
     predicted = _predict_test_rows(training)
 
     part = run.results["guest"]
-    is_network = isinstance(part, NetworkPart)
-    kind: Targets
-    if not is_network:
-        kind = part.predicts
-    elif y.dtype.kind == "f":
-        kind = "numbers"
-    else:
-        kind = "classes"
+    exact = compute_metrics(_get_target_kind(part, y), y, predicted, weights)
 
-    exact = compute_metrics(kind, y, predicted, weights)
+    # A network's run reports its own loss as `test_loss`. That can be recomputed only if it is the log loss.
+    is_network = isinstance(part, NetworkPart)
     if is_network and "test_log_loss" in exact and getattr(part.network.top, "loss", None) == "cross_entropy":
         exact["test_loss"] = exact["test_log_loss"]
 
-    shared = exact.keys() & run.metrics.keys()
-    if shared <= {"test_accuracy"}:  # equal accuracies may be a coincidence
+    # Flipped labels can give the same accuracy by coincidence, so the comparison needs at least one other metric.
+    comparable = exact.keys() & run.metrics.keys()
+    if comparable <= {"test_accuracy"}:
         return None
-    return all(np.isclose(run.metrics[name], exact[name], rtol=1e-4, equal_nan=True) for name in shared)
+    return all(np.isclose(run.metrics[name], exact[name], rtol=1e-4, equal_nan=True) for name in comparable)
+
+
+def _get_target_kind(guest_part: Any, y: Array) -> Targets:
+    """Return what the model predicts. A network's result does not record it, so there the labels' dtype decides."""
+    if isinstance(guest_part, NetworkPart):
+        return "numbers" if y.dtype.kind == "f" else "classes"
+
+    kind: Targets = guest_part.predicts
+    return kind

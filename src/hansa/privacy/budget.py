@@ -100,6 +100,14 @@ class PrivacyBudget(Budget):
             raise ConfigError(f"privacy: population must be at least 1, not {self.population}")
 
     def kept_by(self, plan: Plan) -> Mapping[str, Any]:
+        """Return the fields of ``plan`` that must change for it to keep this budget, with their new values.
+
+        An example-level budget changes the learner and the protocol. A client-level budget changes the protocol and the
+        aggregation, and returns itself as ``privacy``, with the population of ``[data]`` if it had none.
+
+        Raises:
+            ConfigError: the plan cannot meet the budget.
+        """
         protocol = plan.protocol.within(None)
         if "aggregation" not in protocol.uses or protocol.terms().rounds is None:
             raise ConfigError(
@@ -130,7 +138,7 @@ def _adapt_to_client_budget(budget: PrivacyBudget, plan: Plan, protocol: Protoco
     # A plan with correlated noise keeps its sampling.
     is_correlated = any(isinstance(event, Correlated) for event in _list_noise_events(aggregation))
     if not is_correlated:
-        protocol = _choose_sampling(protocol, aggregation, budget.population or 0)
+        protocol = _choose_sampling(protocol, aggregation, budget.population)
 
     if not has_noise:
         aggregation = _add_calibrated_noise(budget, aggregation, protocol.terms(), plan.published_constructions_only)
@@ -140,7 +148,11 @@ def _adapt_to_client_budget(budget: PrivacyBudget, plan: Plan, protocol: Protoco
 
 
 def _make_example_allowance(budget: PrivacyBudget, terms: Terms) -> Allowance:
-    """Return the allowance for example-level DP, where each party calibrates its own noise."""
+    """Return the allowance for example-level DP, where each party calibrates its own noise.
+
+    The parties have no per-round event in common, so there is no ``release``. Each party's guarantee holds however few
+    others take part, so the minimum ``population`` is 1.
+    """
     return Allowance(budget.epsilon, budget.delta, release=None, rounds=terms.rounds or 1, population=1)
 
 
@@ -173,16 +185,18 @@ def accounting_terms(terms: Terms, aggregation: Aggregation[Any, Any]) -> Terms:
 
 
 def spent(allowance: Allowance, rounds: int) -> float:
-    """Return an upper bound on the epsilon spent after ``rounds``, rounded up to the next tenth of the allowed rounds.
+    """Return an upper bound on the epsilon spent after ``rounds``.
 
-    Under example-level DP the bound is the whole budget.
+    Accounting is slow, so ``rounds`` is first rounded up to a multiple of a tenth of the allowed rounds, and the result is
+    the epsilon at that later round. Under example-level DP the bound is the whole budget.
 
     >>> from hansa.privacy import GaussianEvent
     >>> allowance = Allowance(3.0, 1e-5, GaussianEvent(10.0), rounds=40, population=50)
     >>> round(spent(allowance, 1), 2), round(spent(allowance, 4), 2), round(spent(allowance, 40), 2)
     (0.73, 0.73, 2.59)
     """
-    if allowance.release is None:
+    is_example_level = allowance.release is None
+    if is_example_level:
         return allowance.epsilon
 
     step = max(1, allowance.rounds // _EPSILON_EVALUATIONS)
@@ -237,7 +251,8 @@ def _fit_rounds(budget: PrivacyBudget, aggregation: Aggregation[Any, Any], terms
 
 def _make_client_allowance(budget: PrivacyBudget, aggregation: Aggregation[Any, Any], terms: Terms) -> Allowance:
     """Return the allowance for all planned rounds, whether or not they fit the budget."""
-    round_terms = structs.replace(accounting_terms(terms, aggregation), rounds=None)  # their event is one round's
+    # The allowance needs the event of a single round. `Terms.event` composes it over the rounds unless they are None.
+    round_terms = structs.replace(accounting_terms(terms, aggregation), rounds=None)
     population = _get_population(budget, terms)
     rounds = terms.rounds or 1
     allowances = [
@@ -279,11 +294,15 @@ def _choose_aggregation(aggregation: Aggregation[Any, Any], terms: Terms) -> Agg
     return secure
 
 
-def _choose_sampling(protocol: Protocol, aggregation: Aggregation[Any, Any], population: int) -> Protocol:
-    """Replace uniform sampling by the scheme that needs the least noise."""
+def _choose_sampling(protocol: Protocol, aggregation: Aggregation[Any, Any], population: int | None) -> Protocol:
+    """Replace uniform sampling by the scheme that needs the least noise, if the cohort is known to be a proper subset.
+
+    ``population`` is None if the number of parties is unknown.
+    """
     terms = protocol.terms()
-    samples_a_subset = terms.sampling == "uniform" and (terms.cohort or population) < population
-    if not samples_a_subset:
+    if terms.sampling != "uniform" or not population or not terms.cohort:
+        return protocol
+    if terms.cohort >= population:  # every party takes part in every round
         return protocol
 
     sampling = registry.find("samplings", "round_robin" if aggregation.is_secure else "poisson")()

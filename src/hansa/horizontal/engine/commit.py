@@ -1,4 +1,10 @@
-"""Derives a client's state from its update as the server will decode it, for algorithms with :attr:`Algorithm.commit`."""
+"""Derives a client's state from its update as the server will decode it, for algorithms with :attr:`Algorithm.commit`.
+
+In an algorithm such as SCAFFOLD, the server's state must stay the mean of the clients' states, and the server can update it
+only from what it receives. Clipping and compression change an update on its way. If a client advanced its state by the update
+that it computed, the two sides would drift further apart in every round. So the client runs its stages first, works out what
+the server will decode, and commits that.
+"""
 
 from __future__ import annotations
 
@@ -54,17 +60,23 @@ def prepare_contribution(
     """
     assert algorithm.commit is not None, "checked by the caller"
 
-    # An aggregation without stages sends the update as it is, so there is nothing to track.
     tracker = UpdateTracker(algorithm.update_tracking)
-    send = partial(aggregation.contribute, me, server, context, value, stage_state)
     if isinstance(aggregation, Pipeline):
+        # `prepare` runs the client stages through the tracker, which records what each of them does to the update.
         prepared = aggregation.prepare(me, context, value, stage_state, tracker)
         send = partial(aggregation.send, me, server, prepared)
+    else:
+        # Without stages the tracker stays empty, and `compute_sent` returns the update as it is.
+        send = partial(aggregation.contribute, me, server, context, value, stage_state)
 
     update = value.value if isinstance(value, WithExtras) else value
-    sent = expand_vector(tracker.compute_sent(update), context)
+    decoded = tracker.compute_sent(update)
 
-    # The server discards what the stages made of the frozen tensors' zeros.
+    # Local tensors were cut out of the update. The algorithm expects the whole model's layout, so they return as zeros.
+    sent = expand_vector(decoded, context)
+
+    # A frozen tensor's update is zero, but noise or a sketch can make it nonzero. The server resets it to zero before its
+    # step, so the client must do the same.
     frozen = FrozenTensors.of(learner, algorithm.derived_layers)
     sent = frozen.zero(sent, local.params.layout, local.round)
 

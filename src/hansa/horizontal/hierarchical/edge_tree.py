@@ -26,6 +26,11 @@ class EdgeTree:
     regions: Mapping[str, Sequence[str]]
     depths: Mapping[str, int]
 
+    @property
+    def leaves(self) -> tuple[str, ...]:
+        """The names of the leaf edges, whose children are clients."""
+        return tuple(self.regions)
+
     def get_parent(self, edge: str) -> str:
         """Return the parent of an edge: another edge, or the server."""
         return next(name for name, edges in self.below.items() if edge in edges)

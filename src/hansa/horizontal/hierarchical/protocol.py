@@ -57,7 +57,8 @@ THREAT_MODEL: Final = ThreatModel(
 
 _RESERVED_NAMES: Final = {SERVER, "client"}
 _ASSIGNMENT: Final = "places"
-"""The key of the server's state that holds each client's edge index under latency-based grouping."""
+"""The key of the server's state that holds the *assignment*: under latency-based grouping, the index of each client's edge
+in ``EdgeTree.leaves``."""
 _log = logging.getLogger(__name__)
 
 
@@ -173,39 +174,44 @@ class Hierarchical(Protocol):
 
     @property
     def leaf_means(self) -> tuple[int, int]:
-        """The largest cohort of a leaf edge, and its most rounds per server round; they bound the rounding error."""
-        regions = self.tree.regions
-        max_cohort = self.cohort or max(map(len, regions.values()))
-        max_rounds = max(self.collecting(name, self._min_cohort).rounds for name in regions)
-        return max_cohort, max_rounds // self.rounds
+        """The pair (updates per mean, means per server round), each the largest of any leaf edge.
+
+        A leaf edge computes one mean of its cohort's updates in each of its rounds. The privacy statement uses the two
+        numbers to bound the rounding error of secure aggregation.
+        """
+        updates_per_mean = self.cohort or max(map(len, self.tree.regions.values()))
+        max_rounds = max(self._count_rounds(edge) for edge in self.tree.leaves)
+        return updates_per_mean, max_rounds // self.rounds
 
     @property
     def _groups_by_latency(self) -> bool:
         return self.grouping == "links"
 
     def regions(self, clients: Sequence[str], places: Array | None = None) -> Mapping[str, Sequence[str]]:
-        """Return the clients of each leaf edge.
+        """Return the clients of each leaf edge in a run. ``tree.regions`` has only the clients that the plan names.
 
         Args:
             clients: all clients.
-            places: each client's edge index, under latency-based grouping.
+            places: the assignment under latency-based grouping: for each client, the index of its edge in
+                ``tree.leaves``.
 
         Raises:
             ConfigError: a region is smaller than the cohort, or a client has no edge.
         """
-        members = self.tree.regions
+        leaves = self.tree.leaves
+        members: Mapping[str, Sequence[str]]
         if places is not None:
             members = {
                 name: [clients[i] for i in np.flatnonzero(places == index).tolist()]
-                for index, name in enumerate(members)
+                for index, name in enumerate(leaves)
             }
         elif self._fan_outs:  # equal shares, in roster order
-            bounds = [index * len(clients) // len(members) for index in range(len(members) + 1)]
+            bounds = [index * len(clients) // len(leaves) for index in range(len(leaves) + 1)]
             members = {
-                name: [clients[i] for i in range(bounds[index], bounds[index + 1])]
-                for index, name in enumerate(members)
+                name: [clients[i] for i in range(bounds[index], bounds[index + 1])] for index, name in enumerate(leaves)
             }
         else:  # the plan names the regions, which must hold exactly the run's clients
+            members = self.tree.regions
             named = {name for names in members.values() for name in names}
             mismatched = sorted(named ^ set(clients))
             if mismatched:
@@ -229,30 +235,40 @@ class Hierarchical(Protocol):
         return self.edge_rounds
 
     def collecting(self, name: str, members: int) -> FedAvg:
-        """Return the FedAvg protocol that the server or an edge runs with its ``members`` children.
+        """Build the FedAvg protocol with which the server or an edge collects its children's updates.
 
-        An edge's ``rounds`` count over the whole run. ``members`` affects only an edge's cohort, so a caller that needs
-        nothing else may pass any positive number.
+        Args:
+            name: the server or an edge. An edge's ``rounds`` count over the whole run.
+            members: the edge's number of children. They are its cohort, unless it is a leaf edge and the plan sets
+                ``cohort``. It is ignored for the server.
         """
         if name == SERVER:
-            return FedAvg(
-                rounds=self.rounds,
-                cohort=len(self.tree.below[SERVER]),
-                quorum=self.edge_quorum,
-                deadline=self._compute_timeout(SERVER),
-                evaluation=self.evaluation,
-                stop=self.stop,
-            )
+            return self._make_server_fedavg()
 
-        parent_rounds = self.collecting(self.tree.get_parent(name), 1).rounds
-        is_leaf = name in self.tree.regions
-
+        is_leaf = name in self.tree.leaves
         return FedAvg(
-            rounds=parent_rounds * self.repeats(name),
+            rounds=self._count_rounds(name),
             cohort=self.cohort if is_leaf and self.cohort is not None else members,
             quorum=self.quorum if is_leaf else self.edge_quorum,
             deadline=self._compute_timeout(name),
         )
+
+    def _make_server_fedavg(self) -> FedAvg:
+        """Build the FedAvg protocol that the server runs with the top level of edges."""
+        return FedAvg(
+            rounds=self.rounds,
+            cohort=len(self.tree.below[SERVER]),
+            quorum=self.edge_quorum,
+            deadline=self._compute_timeout(SERVER),
+            evaluation=self.evaluation,
+            stop=self.stop,
+        )
+
+    def _count_rounds(self, name: str) -> int:
+        """Return how many rounds the server or an edge runs in the whole run."""
+        if name == SERVER:
+            return self.rounds
+        return self._count_rounds(self.tree.get_parent(name)) * self.repeats(name)
 
     def bind_region(self, aggregation: Aggregation[Any, Any], edge: str) -> Aggregation[Any, Any]:
         """Return ``aggregation`` bound to one leaf edge: without ``cohort``, its cohort is the whole region."""
@@ -275,7 +291,7 @@ class Hierarchical(Protocol):
         return [self.evaluation.requirements()]
 
     def terms(self) -> Terms:
-        leaf_terms = [self.collecting(name, self._min_cohort).terms() for name in self.tree.regions]
+        leaf_terms = [self.collecting(name, self._min_cohort).terms() for name in self.tree.leaves]
         longest = max(leaf_terms, key=lambda terms: terms.rounds or 0)
 
         # The sampling rate differs between regions, so privacy accounting must not assume amplification by sampling.
@@ -293,25 +309,25 @@ class Hierarchical(Protocol):
         if not self._fan_outs:
             return ""
         sizes = sorted({len(region) for region in self.regions(Roster("client", parties)).values()})
-        return f"the {len(self.tree.regions)} edges of parties have {' or '.join(map(str, sizes))} each"
+        return f"the {len(self.tree.leaves)} edges of parties have {' or '.join(map(str, sizes))} each"
 
     def check(self, learner: Learner, metrics: Collection[str], tested: Callable[[], bool]) -> None:
-        check_stop(self.collecting(SERVER, 1), learner, metrics, tested)
+        check_stop(self._make_server_fedavg(), learner, metrics, tested)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
-        central = self.collecting(SERVER, 1)
+        central = self._make_server_fedavg()
         tree = self.tree
         algorithm = replace(central.algorithm(learner), nested=True)
 
         async def server(me: Party) -> Params:
-            return await _run_server(self, algorithm, learner, aggregation, me)
+            return await _run_server(self, central, algorithm, learner, aggregation, me)
 
         async def edge(me: Party) -> None:
             await _run_edge(self, learner, aggregation, me)
 
         def from_children(name: str) -> Mapping[type[Message], tuple[str, ...]]:
             """Return the messages that the server or an edge receives from the level below it."""
-            if name in tree.regions:
+            if name in tree.leaves:
                 return sent_by("client", kinds=(*aggregation.messages, Withdraw))
             return sent_by(*tree.below[name], kinds=(Contribution, Withdraw))
 
@@ -338,9 +354,9 @@ class Hierarchical(Protocol):
         roles["client"] = client
 
         if self._groups_by_latency:
-            roles = add_latency_probing(roles, SERVER, tuple(tree.regions), "client")
+            roles = add_latency_probing(roles, SERVER, tree.leaves, "client")
 
-        _require_no_further_roles(aggregation, roles, aggregator=next(iter(tree.regions)))
+        _require_no_further_roles(aggregation, roles, aggregator=tree.leaves[0])
         return roles
 
     def _make_client_role(self, algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any]) -> Role:
@@ -362,7 +378,7 @@ class Hierarchical(Protocol):
             default_program = role.program
             role = replace(role, program=lambda me: programs.get(me.name, default_program)(me))
 
-        leaf_edges = tuple(self.tree.regions)
+        leaf_edges = self.tree.leaves
         receives = {kind: (SERVER,) if kind is EvaluateTask else leaf_edges for kind in role.receives}
         return replace(role, receives=receives)
 
@@ -373,17 +389,24 @@ def _require_no_further_roles(aggregation: Aggregation[Any, Any], roles: Mapping
     if extended.keys() != roles.keys():
         raise PlanError(["Hierarchical: this aggregation needs parties of its own, which edges lack; use secure_sum"])
 
-    # An aggregation that adds nothing returns the same table. Quarantine adds the messages of its operators.
-    if extended is not roles:
+    # An aggregation that adds nothing returns the very table that it was given. A new table with the same roles means that a
+    # stage takes commands from an operator, and the only built-in stage that does is quarantine.
+    has_quarantine = extended is not roles
+    if has_quarantine:
         raise PlanError(
             ["Hierarchical: operators cannot inspect an edge's quarantine or release a party from it; use 'screen'"]
         )
 
 
 async def _run_server(
-    protocol: Hierarchical, algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any], me: Party
+    protocol: Hierarchical,
+    central: FedAvg,
+    algorithm: Algorithm,
+    learner: Learner,
+    aggregation: Aggregation[Any, Any],
+    me: Party,
 ) -> Params:
-    """Assign the clients to regions, then run FedAvg with the top level of edges as the clients."""
+    """Assign the clients to regions, then run the FedAvg protocol ``central`` with the top level of edges as its clients."""
     tree = protocol.tree
     clients = me.roster["client"]
     noisy = is_noisy(aggregation)
@@ -392,12 +415,13 @@ async def _run_server(
 
     notes = list_run_notes(protocol, learner, stages(aggregation))
     if protocol.grouping == "links":
-        # The assignment is server state, so the edges receive it with every task, and a resumed run has it already.
-        assignment = np.zeros(0, np.int64)
+        # The assignment is server state, so the edges receive it with every task, and the checkpoint holds it.
         if me.saved is None:
-            links = await gather_links(me, list(tree.regions), len(clients), protocol.deadline)
+            links = await gather_links(me, list(tree.leaves), len(clients), protocol.deadline)
             assignment = assign_edges(links)
             notes |= describe_regions(protocol.regions(clients, assignment), links)
+        else:
+            assignment = np.zeros(0, np.int64)  # a placeholder: a resumed run uses the state in its checkpoint
 
         algorithm = replace(
             algorithm, init_server_state=lambda _: {_ASSIGNMENT: assignment}, broadcast_state=(_ASSIGNMENT,)
@@ -405,7 +429,7 @@ async def _run_server(
 
     try:
         return await serve(
-            protocol=protocol.collecting(SERVER, 1),
+            protocol=central,
             algorithm=algorithm,
             learner=learner,
             aggregation=mean(),
@@ -415,8 +439,10 @@ async def _run_server(
             notes=notes,
         )
     except QuorumNotReached as error:
-        if any(edge in tree.below for edge in tree.below[SERVER]):
-            # An inner edge withdraws with its own error's text, so only the message names all missing edges.
+        has_inner_edges = any(edge in tree.below for edge in tree.below[SERVER])
+        if has_inner_edges:
+            # `missing` lists only the server's own children, but the failure may lie further down. An inner edge withdraws
+            # with its own error's text, so the message has the whole chain. None makes `is_caused_by` search the message.
             error.missing = None
         raise
 
@@ -442,12 +468,14 @@ async def _run_edge(protocol: Hierarchical, learner: Learner, aggregation: Aggre
     last_round = task.round * repeats
     rounds = range(last_round - repeats + 1, last_round + 1)
 
-    state = me.saved if isinstance(me.saved, RoundState) else RoundState(0, task.params, {}, Best())
-    is_repeated_invitation = state.agreement == me.agreement and state.round >= last_round
+    saved = me.saved if isinstance(me.saved, RoundState) else RoundState(0, task.params, {}, Best())
+    is_repeated_invitation = saved.agreement == me.agreement and saved.round >= last_round
     if clients_answer_once and is_repeated_invitation:
         return  # the clients would not answer these rounds again
 
-    state = structs.replace(state, params=task.params, slots=task.shared)
+    # The model and the server state always come from the parent. The checkpoint supplies what only this edge knows: the state
+    # of its aggregation's stages (`memory`), and the last round that counted each client (`counted`).
+    state = structs.replace(saved, params=task.params, slots=task.shared)
     weights: list[float] = []
     scalars: dict[str, float] = {}
 
@@ -548,9 +576,9 @@ def _make_edge(
         children = protocol.tree.below[me.name]
         aggregation = mean()
     else:
-        assignment = task.shared.get(_ASSIGNMENT)
-        edge_indices = None if assignment is None else assignment.array
-        children = protocol.regions(me.roster["client"], edge_indices)[me.name]
+        stored = task.shared.get(_ASSIGNMENT)
+        assignment = None if stored is None else stored.array
+        children = protocol.regions(me.roster["client"], assignment)[me.name]
         aggregation = protocol.bind_region(aggregation, me.name)
 
     # An inner edge passes the server's state, which holds the assignment, on to the edges below it.

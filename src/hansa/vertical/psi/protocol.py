@@ -7,6 +7,13 @@
 
 With every method, the guest learns the size of the intersection first. It sends the hosts that size and, if the plan
 outputs the intersection to them, its *positions* in each host's shuffled list. A host maps these to its rows.
+
+Three kinds of integers refer to an id:
+
+- A *row* is its place in the party's own table, which may have duplicates.
+- An *index* is its place among the party's distinct ids. ``distinct_rows[index]`` is its row.
+- A *position* is its place in the shuffled list that a party sent. ``list_rows[position]`` is its row, and only the list's
+  owner knows that map.
 """
 
 from __future__ import annotations
@@ -159,6 +166,7 @@ class PSI(Protocol):
 
             return await save_checkpoint(me, alignment)
 
+        # The guest needs every host, so `needed` makes a host that fails tell the guest, which would otherwise time out.
         return {
             "guest": Role(
                 program, checkpoint.GUEST | GUEST, starts=True, owns_data=True, saves=Alignment, result=Alignment
@@ -232,6 +240,9 @@ async def _should_use_kkrt(me: Party, settings: PSI, n_ids: int) -> bool:
 async def _intersect_ecdh(me: Party, settings: PSI, id_digests: Array, distinct_rows: Array) -> tuple[int, Array]:
     """Run ECDH-PSI; return the intersection size and this party's rows in it, unordered, or none if it gets no output.
 
+    Each party's list travels around the ring of all parties, each of which blinds it, and ends at the guest. The guest
+    intersects the lists. The matching positions then travel the same route backwards, so that each party can undo its shuffle.
+
     Args:
         id_digests, distinct_rows: the result of :func:`_hash_distinct_ids`.
     """
@@ -244,10 +255,11 @@ async def _intersect_ecdh(me: Party, settings: PSI, id_digests: Array, distinct_
         count = len(all_positions[0])
         await _send_size(me, settings, count)
 
-        # Each list's positions go back along its route, and `resolve_positions` passes them on.
+        # Start each list's positions on their way back, at the party from which the guest received that list.
         for owner, positions in zip(ring.names, all_positions, strict=True):
             if owner in state.output_parties:
-                await me.send(ring.predecessor(owner, ring.guest), Places(owner, Tensor(positions)))
+                previous_party = ring.predecessor(owner, ring.guest)
+                await me.send(previous_party, Places(owner, Tensor(positions)))
     else:
         count = await _receive_size(me, settings)
 
@@ -264,8 +276,9 @@ async def _intersect_kkrt(me: Party, settings: PSI, id_digests: Array, distinct_
     # Without duplicates, this avoids copying millions of ids.
     unique_digests = id_digests if len(distinct_rows) == len(id_digests) else id_digests[distinct_rows]
     if me.name != guest:
-        list_order = await run_kkrt_sender(me, guest, unique_digests, settings.deadline)
-        return await _receive_output(me, settings, distinct_rows[list_order])
+        index_by_position = await run_kkrt_sender(me, guest, unique_digests, settings.deadline)
+        list_rows = distinct_rows[index_by_position]
+        return await _receive_output(me, settings, list_rows)
 
     indices, positions = await run_kkrt_receiver(me, hosts[0], unique_digests, settings.deadline)
     await _send_output(me, settings, {hosts[0]: positions})
@@ -273,7 +286,7 @@ async def _intersect_kkrt(me: Party, settings: PSI, id_digests: Array, distinct_
 
 
 async def _intersect_unbalanced(me: Party, settings: PSI) -> tuple[int, Array, Array]:
-    """Query the lists from an unbalanced PSI setup; return the intersection size, this party's rows and their digests."""
+    """Run either side of unbalanced PSI; return the intersection size, this party's rows in it and their digests."""
     setup = me.inputs["ids"]
     if not isinstance(setup, IdLists | IdKey):
         raise ConfigError(f"[inputs] ids must name an unbalanced_psi run, but '{me.name}' has no id list from that run")
@@ -286,14 +299,24 @@ async def _intersect_unbalanced(me: Party, settings: PSI) -> tuple[int, Array, A
 
     # A host has the key of its published list, and the guest has all hosts' lists.
     if isinstance(setup, IdKey):
-        list_rows = await answer_lookup(me, setup, settings.deadline)
-        count, rows = await _receive_output(me, settings, list_rows)
-        return count, rows, await me.compute(hash_ids, me.data.train.ids[rows], settings.key)
+        return await _answer_unbalanced_query(me, settings, setup)
+    return await _query_unbalanced_lists(me, settings, setup)
 
+
+async def _answer_unbalanced_query(me: Party, settings: PSI, setup: IdKey) -> tuple[int, Array, Array]:
+    """Run a host's side of :func:`_intersect_unbalanced`."""
+    list_rows = await answer_lookup(me, setup, settings.deadline)
+    count, rows = await _receive_output(me, settings, list_rows)
+    return count, rows, await me.compute(hash_ids, me.data.train.ids[rows], settings.key)
+
+
+async def _query_unbalanced_lists(me: Party, settings: PSI, setup: IdLists) -> tuple[int, Array, Array]:
+    """Run the guest's side of :func:`_intersect_unbalanced`."""
     id_digests, distinct_rows = await _hash_distinct_ids(me, settings)
     queried = id_digests
     if not setup.restored:
-        # The lists of 0.2.0 hold an id such as 17.0 as it was written, so the query must not restore it either.
+        # Hashing normally *restores* an id that was saved as a float, so that 17.0 becomes 17. Lists that release 0.2.0
+        # published hold such an id as it was written, so the query must leave it as it is too.
         restore = False
         queried = await me.compute(hash_ids, me.data.train.ids, settings.key, restore)
 

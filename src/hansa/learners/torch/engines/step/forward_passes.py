@@ -58,8 +58,12 @@ class ForwardPasses:
     caller: Caller
     origin: torch.Tensor
 
-    def capture_representation(self, batch: Batch) -> AbstractContextManager[Callable[[], torch.Tensor]]:
-        """Return a context that records the representation of a forward pass; the first ``batch`` shows which layer that is."""
+    def probe_and_capture(self, batch: Batch) -> AbstractContextManager[Callable[[], torch.Tensor]]:
+        """Return a context that captures the representation (the last layer's input) of a forward pass within it.
+
+        To find the last layer, the first call for a module probes it with extra forward passes on ``batch``. They leave the
+        module and the global RNGs as they were, and the result is cached with the module.
+        """
         cached = self.cached
 
         def forward() -> torch.Tensor | None:
@@ -71,7 +75,7 @@ class ForwardPasses:
 
     def run(self, batch: Batch) -> ModelResults:
         """Run the module as it is."""
-        with self.capture_representation(batch) as get_representation, self.config.make_autocast():
+        with self.probe_and_capture(batch) as get_representation, self.config.make_autocast():
             _, outputs = self.caller.call(batch)
         return ModelResults(self.cached, outputs, get_representation)
 
@@ -79,10 +83,13 @@ class ForwardPasses:
         """Run ``model`` in evaluation mode and without gradients; the module and the global RNGs stay as they were."""
         cached = self.cached
         values = self.to_tensor(model, "a reference model")
-        if self.config.buffers == "local":  # no model but the party's own has statistics of its data
+        if self.config.buffers == "local":
+            # Local running statistics are never shared, so those in `model` do not describe this party's data. The
+            # reference runs with the ones that the party had at the start of the training.
             values = torch.cat([values[: cached.trained_size], self.origin[cached.trained_size :]])
 
-        # Autocast keeps its casts of the parameters while any of its contexts is open, as the loss term's is.
+        # The loss term calls this inside an autocast context, which caches low-precision copies of the parameters and does
+        # not notice when they are overwritten. Clearing the cache before and after keeps each model from using the other's.
         torch.clear_autocast_cache()
         try:
             with cached.preserve_state(), torch.no_grad(), forked(cached.device, cached.runs_user_code):
@@ -94,6 +101,9 @@ class ForwardPasses:
 
     def to_tensor(self, vector: Array, description: str) -> torch.Tensor:
         """Return the part of an algorithm's vector that belongs in the flat buffer, with that buffer's device and dtype.
+
+        The vector is laid out as [trainable parameters | running statistics | frozen parameters]. The flat buffer holds the
+        first two parts, ``layout.size`` elements in all. Only a full model, such as a run's result, has the third.
 
         Raises:
             ConfigError: the vector does not have the model's size.
@@ -133,7 +143,11 @@ class LossTermBatch:
         pair = self._prediction.pair
         if pair is not None:
             aligned_outputs, aligned_targets = pair
-            if aligned_outputs is self._prediction.outputs:
+
+            # Alignment returns the very same logits unless it moved a sequence's class axis or shifted its positions.
+            # The loss term sees the model's original outputs, which the realigned targets might not match.
+            was_realigned = aligned_outputs is not self._prediction.outputs
+            if not was_realigned:
                 return aligned_targets
 
         return self._batch.target

@@ -149,7 +149,7 @@ class Objective:
         Raises:
             ConfigError: the term is not a scalar.
         """
-        with self.passes.capture_representation(batch) as get_representation:
+        with self.passes.probe_and_capture(batch) as get_representation:
             prediction = self._caller.run(batch, self._offsets)
 
         results = ModelResults(self.cached, prediction.outputs, get_representation)
