@@ -188,12 +188,13 @@ async def _run_passes(
     pass_updates: dict[str, Array] = {}
     for index, local_pass in enumerate(passes):
         start = _choose_start(local_pass, model, previous=result)
-        work = replace(
-            local_pass.work,
-            round=0 if late else local_pass.work.round,
-            statistics=model.local_statistics,
-            initial_params=None if start is params.flat else start,
-        )
+        initial_params = None if start is params.flat else start
+
+        work = local_pass.work
+        if late:
+            work = replace(work, round=0)
+        if work.statistics != model.local_statistics or work.initial_params is not initial_params:
+            work = replace(work, statistics=model.local_statistics, initial_params=initial_params)
 
         # The pass that sends uses the round's own key, so it sees the same minibatches as FedAvg.
         data = me.data.train if local_pass.sends else _with_pass_folder(me.data.train, index)
