@@ -284,7 +284,6 @@ STAGES = {
     "stages:encrypted_sum:key_holders": Change(5, "messages"),
     "stages:encrypted_sum:security": Change(aspect="messages"),
     "stages:proven_sum:linf_bound": Change(0.01),
-    "stages:secure_sum:dropout_rate|complete_graph": Change(aspect="privacy statement"),
     "stages:secure_groups:rule": Change(build("stages", "meamed")),
     "stages:secure_groups:min_group_size": Change(4, "privacy statement"),
     "stages:correlated_gaussian:correlation": Change(build("correlations", "banded", bands=1)),

@@ -10,12 +10,14 @@ EXCEPTIONS = {
     "torch:dpsgd|gradient_tracking|exact_diffusion|d2|push_sum|gosgd|choco:drop_last": (
         "their one step per round takes the first batch of an epoch, which is complete"
     ),
-    "torch|mlp:cross_site|one_shot:keep_optimizer": "each party trains once, so no later training could use the state",
     "torch:perfedavg|pfedme:drop_last": "each step samples its own batches, so no epoch has a last one",
     "torch:fedbn:buffers": "FedBN keeps the whole normalization layers local either way",
     "torch:rolora|fedex_lora|flora|hetlora:buffers": "the adapted model of these scenarios has no running statistics",
     "torch:fedmd|fedgkt:buffers": "they cannot train a model with running statistics",
     "mlp:cross_site:dtype": "its result is a table of metrics, which agree up to rounding",
+    "stages:secure_sum:dropout_rate|complete_graph": (
+        "they choose the masking graph, which is complete either way for a cohort this small"
+    ),
     "protocols:fedper|fedrep|fedbn|lg_fedavg:evaluation.every|evaluation.keep_best": (
         "some layers stay with the clients, so the server has no whole model to test or to keep"
     ),

@@ -95,13 +95,18 @@ def _read_course(run):
     return run.status, run.time, [(record.note, record.invited, record.time) for record in run.history]
 
 
+def _read_statement(run):
+    """Return the privacy statement without its copy of the plan's settings, which every setting would change."""
+    return repr(msgspec.structs.replace(run.statement, settings={}))
+
+
 ASPECTS = {
     "models": _read_models,
     "best model": lambda run: run.best,
     "records": _read_records,
     "course": _read_course,
     "messages": lambda run: run.log.traffic(),
-    "privacy statement": lambda run: repr(run.statement),
+    "privacy statement": _read_statement,
     "answers": lambda run: run.answers,
 }
 """What a setting can affect. The course of a run is who took part in each round, when, and how the run ended."""
