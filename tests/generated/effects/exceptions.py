@@ -11,6 +11,7 @@ EXCEPTIONS = {
         "their one step per round takes the first batch of an epoch, which is complete"
     ),
     "torch:perfedavg|pfedme:drop_last": "each step samples its own batches, so no epoch has a last one",
+    "torch:lg_fedavg:buffers|roles": "LG-FedAvg keeps every layer below the head local either way",
     "torch:fedbn:buffers": "FedBN keeps the whole normalization layers local either way",
     "torch:rolora|fedex_lora|flora|hetlora:buffers": "the adapted model of these scenarios has no running statistics",
     "torch:fedmd|fedgkt:buffers": "they cannot train a model with running statistics",
