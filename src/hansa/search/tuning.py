@@ -10,7 +10,7 @@ The search folder holds one run folder per trial, and:
 
     search.json    the settings that identify the search, so that no other one resumes from the folder
     trials.jsonl   one record per trial, saved after each batch of concurrent trials
-    best.toml      the plan with the best trial's settings, and absolute paths
+    best.toml      the plan with the best trial's settings, and absolute paths unless the search is private
     search.svg     the charts
 
 Source: Kuo et al., "On Noisy Evaluation in Federated Hyperparameter Tuning", MLSys 2023, for the evaluation; Akiba et
@@ -137,7 +137,7 @@ def tune(
     (folder / PLOT).write_text(plot, encoding="utf-8")
 
     best = _select_best(trials, search.minimizes)
-    best_plan = "" if best is None else _write_best_plan(best, runner)
+    best_plan = "" if best is None else _write_best_plan(best, runner, is_private=search.epsilon is not None)
     return SearchResult(trials, best, best_plan, privacy=_describe_spend(trials, runner))
 
 
@@ -146,10 +146,15 @@ def _samples_privacy_setting(search: Search) -> bool:
     return any("epsilon" in setting or "privacy" in setting for setting in search.space)
 
 
-def _write_best_plan(best: Trial, runner: TrialRunner) -> str:
+def _write_best_plan(best: Trial, runner: TrialRunner, *, is_private: bool) -> str:
     """Write the plan with the best trial's settings into the search folder, and return its text."""
     tables = to_standard(with_settings(runner.data, best.settings))
-    text = plans.to_toml(make_paths_absolute(tables, runner.file.parent))
+
+    # A later run adds the trials' epsilon to its own only if it names the data as they did, so a private plan keeps its paths.
+    if not is_private:
+        tables = make_paths_absolute(tables, runner.file.parent)
+
+    text = plans.to_toml(tables)
     (runner.folder / BEST).write_text(text, encoding="utf-8")
     return text
 
