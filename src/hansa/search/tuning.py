@@ -137,7 +137,8 @@ def tune(
     (folder / PLOT).write_text(plot, encoding="utf-8")
 
     best = _select_best(trials, search.minimizes)
-    best_plan = "" if best is None else _write_best_plan(best, runner, is_private=search.epsilon is not None)
+    is_private = trial_epsilon > 0 or search.epsilon is not None or _samples_privacy_setting(search)
+    best_plan = "" if best is None else _write_best_plan(best, runner, is_private=is_private)
     return SearchResult(trials, best, best_plan, privacy=_describe_spend(trials, runner))
 
 
