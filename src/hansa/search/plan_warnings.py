@@ -27,7 +27,7 @@ class WarningLog:
         """Show the warnings of a trial's plan, except those that an earlier trial had with another value of the setting."""
         for conflict in _list_conflicts(plan, None):
             key = (conflict.code, conflict.setting)
-            if key not in self._shown:
+            if conflict.severity == "warning" and key not in self._shown:
                 self._shown.add(key)
                 warnings.warn(conflict.message, stacklevel=_STACKLEVEL_OF_CALLER)
 
