@@ -12,7 +12,7 @@ is empty if the plan lists the values. Otherwise it has one of two forms:
     search     kinds, keys   each kept prefix: its kind, and the leading ``bits`` bits of its key
                step          the number of bits that this round adds; each prefix has 2^step children
                suppressed    whether any count so far was a small cell
-    spelling   kinds, keys   the frequent values, with their ``counts``
+    spelling   kinds, keys   the heavy hitters, with their ``counts``
                flags         the number of omitted values, ``suppressed``, and whether the rows have weights
 
 Reference: Zhu, Kairouz, McMahan, Sun and Li, "Federated Heavy Hitters Discovery with Differential Privacy", AISTATS

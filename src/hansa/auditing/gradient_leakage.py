@@ -406,7 +406,7 @@ def _infer_labels(learner: Learner, update: ObservedUpdate, shape: tuple[int, ..
     if scores.shape != (1, len(last)):
         return None
 
-    # The softmax of the scores for a zero input stands in for the model's predictions on the unknown examples.
+    # The softmax of the scores for a zero input approximates the model's predictions on the unknown examples.
     exp_logits = np.exp(scores[0].astype(np.float64) - scores.max())
     return recover_labels(update, exp_logits / exp_logits.sum())
 

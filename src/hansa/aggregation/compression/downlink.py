@@ -145,5 +145,5 @@ def _apply_change(codec: DownlinkCodec, params: Params, change: Change) -> Param
         return changed
 
     flags = read_part(change.parts, _KEPT_PART, np.dtype(np.uint8), len(layout.names))
-    kept = {name for name, flag in zip(layout.names, flags, strict=True) if flag}
-    return restore_tensors(changed, params, kept)
+    restored_names = {name for name, flag in zip(layout.names, flags, strict=True) if flag}
+    return restore_tensors(changed, params, restored_names)

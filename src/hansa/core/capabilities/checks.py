@@ -74,7 +74,7 @@ def list_notes(protocol: Any, stages: Iterable[Any]) -> dict[str, str]:
 
 
 def list_run_notes(protocol: Any, learner: Learner, stages: Iterable[Any] = ()) -> dict[str, str]:
-    """Return :func:`list_notes` and the plan's warnings, so that the run's record keeps what its submitter was told."""
+    """Return :func:`list_notes` and the plan's warnings, so that the run's record keeps the messages that its submitter saw."""
     stages = list(stages)
     notes = list_notes(protocol, stages)
 

@@ -47,9 +47,11 @@ def aggregation_weight(loss: Loss, data: Examples) -> float:
     if not loss.normalizing_weights or not len(data) or data.y.dtype.kind not in "iu":
         return data.total
 
-    # An unlabelled position has the weight 0. A negative ignore_index is raised to 0 only to be a valid index.
+    # An unlabelled position has the weight 0. It looks up class 0 only because ignore_index is not a valid index.
     class_weights = np.asarray(loss.normalizing_weights)
-    label_weights = class_weights[np.maximum(data.y, 0)] * (data.y != loss.ignore_index)
+    is_labelled = data.y != loss.ignore_index
+    class_indices = np.where(is_labelled, np.maximum(data.y, 0), 0)
+    label_weights = np.where(is_labelled, class_weights[class_indices], 0.0)
     example_weights = label_weights.reshape(len(data), -1).mean(axis=1)
     return float(example_weights.sum())
 
