@@ -22,6 +22,7 @@ import pytest
 import hansa
 from hansa import plan as plans
 from hansa.config import registry
+from hansa.core.capabilities import Capabilities, get_capabilities
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, Metrics, SupportsGradients, SupportsPredict, SupportsRepresentations
 from hansa.core.params import Params
@@ -114,9 +115,8 @@ class UnbatchedLearner:
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         return self.learner.evaluate(params, data)
 
-    @property
-    def trains_parts(self) -> bool:
-        return True
+    def capabilities(self) -> Capabilities:
+        return get_capabilities(self.learner)
 
     def gradient(self, params: Params, data: Examples) -> Array:
         gradient: Array = cast(SupportsGradients, self.learner).gradient(params, data)
