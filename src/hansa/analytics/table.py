@@ -110,6 +110,11 @@ class Table:
         return Table(replace(self._shard, train=empty, test=empty, table=table), noisy=self._noisy)
 
     @property
+    def persons(self) -> Array | None:
+        """A non-negative integer per row that identifies its person; None if each row is one person."""
+        return None if self._table is None else self._table.persons
+
+    @property
     def weights(self) -> Array | None:
         """The source's sample weights, float64 of shape (rows,); None if it has none.
 

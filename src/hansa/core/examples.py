@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core import fitted_steps
+from hansa.core.disclosure import OutputChecker
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import EXAMPLES
 from hansa.core.site import Site
@@ -371,6 +372,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
         dataset: for vertical data, the party's :class:`~hansa.data.Dataset`; otherwise None.
         scaling: for vertical data, the center and scale of each feature, whose value in the source is
             ``x * scale + center``; empty if the features are unscaled.
+        output_checker: the disclosure control of the node that holds the data; None in a simulation.
     """
 
     train: Examples
@@ -383,6 +385,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
     table: Table | None = None
     dataset: Any = None
     scaling: tuple[tuple[float, float], ...] = ()
+    output_checker: OutputChecker | None = None
 
 
 def attach_site(shard: Shard, site: Site) -> Shard:

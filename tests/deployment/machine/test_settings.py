@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hansa.config.spellings import renames_of
+from hansa.core.disclosure import DisclosureRules
 from hansa.deployment.machine.policy import HubPolicy, Policy, Required
 from hansa.deployment.machine.settings import (
     HubLimits,
@@ -72,14 +73,14 @@ def setting_names(kind: type[Any]) -> list[str]:
 @pytest.mark.parametrize(
     ("template", "kinds"),
     [
-        (template_node(), (NodeSettings, NodeLimits, Policy, Binding)),
+        (template_node(), (NodeSettings, NodeLimits, Policy, DisclosureRules, Binding)),
         (template_hub(), (HubSettings, HubLimits, HubPolicy, Lifetimes, Store)),
     ],
 )
 def test_every_setting_appears_in_its_template(template: str, kinds: tuple[type[Any], ...]) -> None:
     for kind in kinds:
         for name in map(renames_of(kind).standard, setting_names(kind)):
-            assert re.search(rf"(?m)^(# )?(\[{name}[\].]|# \[{name}\.|\[\[policy\.{name}\]\]|{name} = )", template), (
+            assert re.search(rf"(?m)^(# )?(\[{name}[\].]|# \[{name}\.|\[+policy\.{name}\]|{name} = )", template), (
                 f"{kind.__name__}.{name}"
             )
 

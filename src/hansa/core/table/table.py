@@ -53,6 +53,7 @@ class Table:
 
     __slots__ = (
         "_columns",
+        "_persons",
         "_rows",
         "_size",
         "_source_size",
@@ -88,6 +89,8 @@ class Table:
         # The selected rows of the source; None for all.
         self._rows: Array | None = None
         self._size = size
+
+        self._persons: Array | None = None
 
         self.target = target
         self.weight = weight
@@ -137,6 +140,19 @@ class Table:
     def names(self) -> tuple[str, ...]:
         """The column names, in the file's order."""
         return tuple(self._columns)
+
+    @property
+    def persons(self) -> Array | None:
+        """A non-negative integer per row that identifies its person; None if each row is one person."""
+        if self._persons is None or self._rows is None:
+            return self._persons
+        return self._persons[self._rows]
+
+    def with_persons(self, persons: Array) -> Table:
+        """Return the table with :attr:`persons`, which is given for all rows of the source."""
+        identified = copy.copy(self)
+        identified._persons = persons
+        return identified
 
     def take(self, rows: Array) -> Table:
         """Select rows by their indices, without copying a column."""

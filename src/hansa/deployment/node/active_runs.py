@@ -39,7 +39,7 @@ from hansa.deployment.store import Journal, NodeRunTable
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import Absences, End, Offer, Start, Trouble
 from hansa.deployment.wire.worker_messages import Described, Failed
-from hansa.deployment.worker import signatures
+from hansa.deployment.worker import output_checks, signatures
 from hansa.deployment.worker.binding import PROGRAMS, SPLIT_SECRET
 from hansa.errors import HansaError, StoreError, VersionMismatch
 
@@ -121,10 +121,12 @@ class ActiveRuns:
 
         secret = sha256(self._sign(b"hansa.split-secret/1")).hexdigest()
         entries = signatures.make_entries(self._home, offer.run, offer.inputs)
+        policy = select_policy(self._settings(), offer, self._runs.described(offer.run))
 
         return {
             **binding.plain(codebook),
             **entries,
+            **output_checks.make_entries(policy.output_checker),
             SPLIT_SECRET: secret,
             PROGRAMS: schema.write(self._settings().programs),
             **admission.make_entries(self._settings().bundles, offer),

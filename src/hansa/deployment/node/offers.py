@@ -60,7 +60,7 @@ from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import Answer, Offer, OfferWithLineage, Standby
 from hansa.deployment.wire.reasons import AwaitingApproval, Busy, DatasetNotBound, LoadingData, OnStandby
 from hansa.deployment.wire.worker_messages import Described, Measured
-from hansa.deployment.worker import signatures
+from hansa.deployment.worker import output_checks, signatures
 from hansa.deployment.worker.binding import DECLARED_ONLY, PLAN, SCREEN
 from hansa.errors import ConfigError, DataError, HansaError, PolicyRefused, VersionMismatch
 from hansa.privacy.statement import Statement
@@ -512,6 +512,7 @@ class Offers:
             has_budget = settings.policy.limit_of(offer.data) is not None
             binding |= {SCREEN: described.dp_unit, DECLARED_ONLY: has_budget}
         binding |= signatures.make_entries(self._home, offer.run, offer.inputs)
+        binding |= output_checks.make_entries(policy.output_checker)
         binding[PLAN] = [offer.plan, list(importable(policy))]
         return binding
 

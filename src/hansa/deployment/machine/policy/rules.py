@@ -10,6 +10,7 @@ from hansa.config import schema
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.registry import ANY
 from hansa.config.spellings import renames_of
+from hansa.core.disclosure import DisclosureRules
 from hansa.core.privacy.construction import KeyLevel
 from hansa.errors import ConfigError
 
@@ -60,6 +61,7 @@ class PolicyRule:
         protocols, learners, allowed_imports, aggregators, require_stages, forbid_stages, plan_digests: as in the policy; None inherits.
         min_parties, min_rows, min_intersection, min_quorum, min_batch_size, min_key_level: likewise.
         max_rounds, max_deadline, published_constructions_only, approval, approvers, allowed_models: likewise.
+        disclosure: replaces the policy's whole table; a rule that it omits has its safe default.
     """
 
     submitters: tuple[str, ...]
@@ -83,6 +85,7 @@ class PolicyRule:
     approval: Literal["automatic", "manual"] | None = None
     approvers: Mapping[str, str] | None = None
     allowed_models: tuple[str, ...] | None = None
+    disclosure: DisclosureRules | None = None
 
     def __post_init__(self) -> None:
         for setting, names in (("submitters", self.submitters), ("data", self.data)):

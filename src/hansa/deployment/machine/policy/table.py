@@ -21,6 +21,8 @@ from typing import Annotated, Final, Literal, final
 from hansa.config import registry, schema
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.toml import Lines
+from hansa.core.disclosure import DisclosureRules, OutputChecker
+from hansa.core.disclosure.rules import MIN_ROWS_ONLY
 from hansa.core.initial_model import SCHEME
 from hansa.core.privacy.construction import KeyLevel
 from hansa.core.privacy.relation import Relation
@@ -69,6 +71,7 @@ class Policy:
         min_parties: the minimum number of parties in an aggregate after dropouts, that is, the quorum of the cohort.
         min_rows: for analytics queries, the minimum number of rows behind each value in an answer. Row-level noise
             with an epsilon of at most 10 also satisfies it.
+        disclosure: the output checker's further rules.
         min_intersection: the minimum size of the PSI intersection that the parties train on, or whose size they learn.
         max_rounds: the maximum number of rounds in a run; 0 for no limit.
         max_deadline: the maximum round timeout, in seconds.
@@ -136,6 +139,7 @@ class Policy:
     trust_hub: bool = field(default=True, kw_only=True)
     rules: tuple[PolicyRule, ...] = field(default=(), kw_only=True)
     allowed_models: tuple[str, ...] = field(default=(), kw_only=True)
+    disclosure: DisclosureRules = field(default=MIN_ROWS_ONLY, kw_only=True)
 
     def __post_init__(self) -> None:
         errors = [
@@ -254,6 +258,11 @@ class Policy:
     def allowlist(self) -> tuple[str, ...]:
         """Every import and model that a plan may refer to."""
         return (*self.allowed_imports, *self.allowed_models)
+
+    @property
+    def output_checker(self) -> OutputChecker:
+        """The checker that applies ``min_rows`` and ``disclosure`` to what a run sends."""
+        return OutputChecker(self.min_rows, self.disclosure)
 
     def limit_of(self, data: str) -> float | None:
         """Return the lifetime epsilon limit for the dataset ``data``, or None if there is none."""

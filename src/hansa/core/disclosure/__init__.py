@@ -1,0 +1,37 @@
+"""Statistical disclosure control: the output checker through which a site's sums and metrics leave it.
+
+:mod:`.rules` has the owner's settings, :mod:`.supports` the ways to declare the rows behind a number, and
+:mod:`.checker` the checker itself.
+"""
+
+from hansa.core.disclosure.checker import Findings, OutputChecker, Release, assess
+from hansa.core.disclosure.rules import Criteria, DisclosureRules
+from hansa.core.disclosure.supports import (
+    Cells,
+    Combinations,
+    Counts,
+    DisclosureError,
+    RowSource,
+    Steps,
+    Subset,
+    Support,
+    Variation,
+)
+
+__all__ = [
+    "Cells",
+    "Combinations",
+    "Counts",
+    "Criteria",
+    "DisclosureError",
+    "DisclosureRules",
+    "Findings",
+    "OutputChecker",
+    "Release",
+    "RowSource",
+    "Steps",
+    "Subset",
+    "Support",
+    "Variation",
+    "assess",
+]

@@ -1,0 +1,243 @@
+"""The output checker: the one gate between the sums that a site computes and those that it sends.
+
+A computation declares the :mod:`supports <hansa.core.disclosure.supports>` of its sums, and they are judged in one of two
+scopes:
+
+- **Site.** The site judges its own tallies, and sends zeros in place of what fails, because a withdrawal would tell which
+  site has the rare rows. This trusts no one. It always applies if the server sees each site's sums.
+- **Pooled.** The sites first add up their tallies in a secure sum (:meth:`OutputChecker.tally`). The server judges the total
+  (:func:`assess`) and sends the findings, which every site applies. This trusts the server with the small counts, and to
+  report the findings truthfully.
+
+Neither scope prevents differencing: two permitted results may differ in a single row. Only DP bounds that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, TypeAlias, final
+
+import numpy as np
+
+from hansa.core.disclosure.rules import MIN_ROWS_ONLY, Criteria, DisclosureRules
+from hansa.core.disclosure.supports import DisclosureError, RowSource, Source, Subset, Sums, Support
+from hansa.core.disclosure.tallies import count_people
+from hansa.core.tensor import Array
+from hansa.errors import MessageRefused, PolicyRefused
+
+Findings: TypeAlias = Mapping[str, Array]
+"""The finding of each support, by its name."""
+
+
+class Release(NamedTuple):
+    """The sums that may leave a site, and whether it withheld some because of its own rows."""
+
+    sums: dict[str, Array]
+    is_partial: bool
+
+
+def assess(supports: Sequence[Support[Any]], totals: Mapping[str, Array], criteria: Criteria) -> dict[str, Array]:
+    """Return the findings for the pooled tallies ``totals``.
+
+    Raises:
+        DisclosureError: nothing of this round may be released.
+    """
+    findings = {}
+    for support in supports:
+        if support.only_at_nodes and not criteria.at_node:
+            findings[support.name] = support.pass_all()
+        else:
+            findings[support.name] = support.assess(totals[support.name], criteria)
+    return findings
+
+
+@final
+@dataclass(frozen=True)
+class OutputChecker:
+    """A site's disclosure control. A node's worker puts it into the party's :class:`~hansa.core.examples.Shard`.
+
+    Args:
+        min_rows: the minimum number of rows behind a released number.
+        rules: the further rules.
+        at_node: whether they are a node's policy. In a simulation, only the plan's ``min_rows`` applies.
+    """
+
+    min_rows: int
+    rules: DisclosureRules = MIN_ROWS_ONLY
+    at_node: bool = True
+
+    def for_plan(self, min_rows: int) -> OutputChecker:
+        """Return the checker for a plan whose own threshold is ``min_rows``, which may be the stricter one."""
+        if self.min_rows > 1:
+            return replace(self, min_rows=max(self.min_rows, min_rows))
+
+        # An owner who allows results from single rows has no use for rules that protect them.
+        rules = replace(MIN_ROWS_ONLY, columns=self.rules.columns)
+        return OutputChecker(min_rows, rules, at_node=False)
+
+    @property
+    def criteria(self) -> Criteria:
+        """The criteria that this site asks for."""
+        return Criteria(
+            min_rows=self.min_rows,
+            at_node=self.at_node,
+            hide_empty_cells=self.rules.hide_empty_cells,
+            check_complements=self.rules.check_complements,
+            check_dominance=self.rules.check_dominance,
+        )
+
+    def require_allowed(self, supports: Sequence[Support[Any]]) -> None:
+        """Apply the rules that need no rows.
+
+        Raises:
+            PolicyRefused: nothing is declared, or a column has too many levels.
+        """
+        if not supports and self.rules.require_declarations:
+            raise PolicyRefused(
+                "[policy.disclosure] require_declarations = true does not allow a query that does not declare the rows"
+                " behind its sums; implement Query.supports"
+            )
+
+        max_levels = self.rules.max_levels
+        for support in supports:
+            if isinstance(support, Subset) and 0 < max_levels < support.levels:
+                raise PolicyRefused(
+                    f"[policy.disclosure] max_levels = {max_levels} does not allow a column with {support.levels} levels;"
+                    " list fewer levels in the query"
+                )
+
+    def tally(self, supports: Sequence[Support[Source]], source: Source) -> dict[str, Array]:
+        """Return this site's part of the pooled tallies. With the site scope, it holds only what the site will release.
+
+        Raises:
+            PolicyRefused: the site takes no part.
+        """
+        self.require_allowed(supports)
+        self._require_site_size(source)
+
+        own = {support.name: support.tally(source) for support in supports}
+        if self.rules.scope == "pooled":
+            return own
+
+        findings = self._assess_locally(supports, own)
+        if findings is None:
+            return {name: np.zeros_like(tally) for name, tally in own.items()}
+        return {support.name: support.censor(own[support.name], findings[support.name]) for support in supports}
+
+    def release(
+        self, sums: Sums, supports: Sequence[Support[Source]], source: Source, pooled: Findings | None = None
+    ) -> Release:
+        """Return the sums as they may leave the site.
+
+        Args:
+            sums: the site's sums, by name.
+            supports: their supports.
+            source: the site's rows.
+            pooled: the server's findings; None if the server sees this site's sums, which must then be safe on their own.
+
+        Raises:
+            PolicyRefused: the rules allow no part of these sums, for a reason that concerns no single row.
+            MessageRefused: the findings do not match the supports.
+        """
+        self.require_allowed(supports)
+        self._require_site_size(source)
+        self._require_covered(sums.keys(), supports)
+
+        released = dict(sums)
+        is_partial = False
+        if pooled is None or self.rules.scope == "site":
+            released = self._withhold_locally(sums, supports, source)
+            is_partial = any(not np.array_equal(released[name], sums[name], equal_nan=True) for name in sums)
+
+        if pooled is not None:
+            _require_matching(pooled, supports)
+            self._require_within_limits(supports, pooled)
+            released = _withhold(released, supports, pooled)
+
+        return Release(released, is_partial)
+
+    def _withhold_locally(self, sums: Sums, supports: Sequence[Support[Source]], source: Source) -> dict[str, Array]:
+        """Return the sums with zeros in place of whatever fails on this site's own rows."""
+        own = {support.name: support.tally(source) for support in supports}
+        findings = self._assess_locally(supports, own)
+        if findings is None:
+            return {name: np.zeros(np.shape(values)) for name, values in sums.items()}
+        return _withhold(sums, supports, findings)
+
+    def _assess_locally(self, supports: Sequence[Support[Any]], own: Mapping[str, Array]) -> Findings | None:
+        """Return the findings for this site's own tallies; None if nothing may be released."""
+        # A zero is what the site sends for a suppressed cell, so its empty cells already look like small ones.
+        criteria = replace(self.criteria, hide_empty_cells=False)
+
+        findings = {}
+        try:
+            for support in supports:
+                if support.only_at_nodes and not self.at_node:
+                    findings[support.name] = support.pass_all()
+                else:
+                    findings[support.name] = support.assess_locally(own[support.name], criteria)
+            self._require_within_limits(supports, findings)
+        except (DisclosureError, PolicyRefused):
+            return None
+        return findings
+
+    def _require_site_size(self, source: RowSource) -> None:
+        """Raise ``PolicyRefused`` if the site has some rows, but fewer than ``min_site_rows``."""
+        minimum = self.rules.min_site_rows
+        if not minimum:
+            return
+
+        people = count_people(source.persons, np.ones(len(source), bool))
+        if 0 < people < minimum:
+            raise PolicyRefused(f"[policy.disclosure] min_site_rows = {minimum} allows no exact query on this dataset")
+
+    def _require_covered(self, names: Collection[str], supports: Sequence[Support[Any]]) -> None:
+        """Raise ``PolicyRefused`` if no support covers one of the named sums."""
+        if not self.rules.require_declarations or any(isinstance(support, Subset) for support in supports):
+            return
+
+        covered = {name for support in supports for name in support.covers}
+        for name in names:
+            if name not in covered:
+                raise PolicyRefused(
+                    f"[policy.disclosure] require_declarations = true does not allow the sum '{name}', whose rows the"
+                    " query does not declare"
+                )
+
+    def _require_within_limits(self, supports: Sequence[Support[Any]], findings: Findings) -> None:
+        """Raise ``PolicyRefused`` if a subset has too few rows for its parameters, levels or bins."""
+        for support in supports:
+            if not isinstance(support, Subset):
+                continue
+
+            rows = findings[support.name].item()
+            requests = (
+                ("max_parameters_per_row", support.parameters, "parameters"),
+                ("max_levels_per_row", support.levels, "levels"),
+                ("max_levels_per_row", support.bins, "bins"),
+            )
+            for setting, count, noun in requests:
+                limit = getattr(self.rules, setting)
+                if limit and rows and count > limit * rows * (1 + 1e-9):
+                    raise PolicyRefused(
+                        f"[policy.disclosure] {setting} = {limit:g} does not allow {count} {noun} for {rows:.0f}"
+                        f" {support.description}; use at most {int(limit * rows)}"
+                    )
+
+
+def _require_matching(findings: Findings, supports: Sequence[Support[Any]]) -> None:
+    """Raise ``MessageRefused`` unless the server's findings have the form of the supports' own."""
+    for support in supports:
+        expected = support.pass_all()
+        finding = findings.get(support.name)
+        if finding is None or finding.shape != expected.shape or finding.dtype != expected.dtype:
+            raise MessageRefused(f"the server sent no valid finding for '{support.name}'")
+
+
+def _withhold(sums: Sums, supports: Sequence[Support[Any]], findings: Findings) -> dict[str, Array]:
+    """Return the sums with zeros in place of what the findings suppress."""
+    released = dict(sums)
+    for support in supports:
+        released.update(support.withhold(released, findings[support.name]))
+    return released

@@ -1,0 +1,104 @@
+"""The rules of the output checker: those that a node's owner sets, and the criteria that all sites of a run share."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import Final, Literal, final
+
+import numpy as np
+
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class DisclosureRules:
+    """The ``[policy.disclosure]`` table of a node: the rules that its output checker applies in addition to ``min_rows``.
+
+    Wherever a rule speaks of rows, it counts people if the dataset names its ``person`` column.
+
+    Args:
+        scope: whose rows the rules count. ``"pooled"`` counts those of all sites in a secure sum, and so trusts the server,
+            which sees the small counts and reports the outcome. ``"site"`` counts only this site's, and trusts no one.
+        min_site_rows: a site with fewer rows answers no exact query; 0 for no limit.
+        max_parameters_per_row: the largest number of a model's parameters per row; 0 for no limit.
+        max_levels: the largest number of levels of a categorical column; 0 for no limit.
+        max_levels_per_row: the largest number of levels or bins per row; 0 for no limit.
+        hide_empty_cells: whether an empty cell always looks like a small one. Otherwise it does so only in a table that has
+            a small cell, and a query can test whether any row has a given value.
+        check_complements: whether a query's levels or groups must leave out either no rows or at least ``min_rows``.
+        check_dominance: whether to suppress a value in which one row may hold more than half of the sample weight.
+        check_training: whether test metrics and boosting histograms are checked too.
+        require_declarations: whether a query of another package must declare the rows behind its sums.
+        columns: if not empty, the only columns that a query may read.
+
+    Raises:
+        ConfigError: a limit is negative or not finite.
+    """
+
+    scope: Literal["pooled", "site"] = "pooled"
+    min_site_rows: int = 5
+    max_parameters_per_row: float = 0.1
+    max_levels: int = 40
+    max_levels_per_row: float = 0.33
+    hide_empty_cells: bool = True
+    check_complements: bool = True
+    check_dominance: bool = True
+    check_training: bool = True
+    require_declarations: bool = True
+    columns: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        for name in ("min_site_rows", "max_parameters_per_row", "max_levels", "max_levels_per_row"):
+            limit = getattr(self, name)
+            if not (math.isfinite(limit) and limit >= 0):
+                raise ConfigError(f"{name} must be 0 (no limit) or more, not {limit:g}")
+
+
+MIN_ROWS_ONLY: Final = DisclosureRules(
+    min_site_rows=0,
+    max_parameters_per_row=0.0,
+    max_levels=0,
+    max_levels_per_row=0.0,
+    hide_empty_cells=False,
+    check_complements=False,
+    check_dominance=False,
+    check_training=False,
+    require_declarations=False,
+)
+"""The rules that add nothing to ``min_rows``. They are the default of a node that joined with release 0.3.0 or earlier."""
+
+_FLAGS: Final = ("at_node", "hide_empty_cells", "check_complements", "check_dominance")
+FLAG_COUNT: Final = len(_FLAGS)
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class Criteria:
+    """The criteria by which pooled counts are judged.
+
+    A sum is meaningful only if every site suppresses the same cells. So each site sends its criteria as flags, and one
+    applies to all sites as soon as one site asks for it.
+
+    Args:
+        min_rows: the minimum number of rows behind a released number.
+        at_node: whether a node's policy is in force, and not only the plan's ``min_rows``, as in a simulation.
+        hide_empty_cells, check_complements, check_dominance: as in :class:`DisclosureRules`.
+    """
+
+    min_rows: int
+    at_node: bool = False
+    hide_empty_cells: bool = False
+    check_complements: bool = False
+    check_dominance: bool = False
+
+    def to_flags(self) -> Array:
+        """Return the criteria other than ``min_rows`` as a vector of zeros and ones, which sites can add up."""
+        return np.array([getattr(self, name) for name in _FLAGS], np.float64)
+
+    def with_flags(self, total: Array) -> Criteria:
+        """Return the criteria that any site asked for, given the sum of their :meth:`to_flags`."""
+        requested = {name: bool(count > 0.5) for name, count in zip(_FLAGS, total, strict=True)}
+        return replace(self, **requested)

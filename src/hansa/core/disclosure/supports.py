@@ -1,0 +1,409 @@
+"""Supports: the ways in which a computation declares the sets of rows behind the numbers that it releases.
+
+A support holds no rows, only a function that finds them in a site's data, so that a server without data can work with the
+same declaration. It is used in three steps:
+
+1. ``tally`` counts its rows at one site. The tallies of several sites add up.
+2. ``assess`` judges a tally, a site's own or the pooled one. It raises :class:`DisclosureError` if nothing may be released,
+   and otherwise returns a *finding*, such as the mask of the cells to suppress. A finding holds no small count.
+3. ``withhold`` returns a site's sums without what the finding suppresses.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass
+from typing import Generic, Protocol, TypeAlias, TypeVar, final
+
+import numpy as np
+
+from hansa.core.disclosure import tallies
+from hansa.core.disclosure.rules import Criteria
+from hansa.core.disclosure.suppression import (
+    Margins,
+    add_complementary_cells,
+    add_empty_cells,
+    find_small_cells,
+    thin_steps,
+)
+from hansa.core.tensor import Array
+from hansa.errors import RunError
+
+Sums: TypeAlias = Mapping[str, Array]
+
+
+class RowSource(Protocol):
+    """What the checker needs to know of a site's rows."""
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+
+    @property
+    def persons(self) -> Array | None:
+        """A non-negative integer per row that identifies its person; None if each row is one person."""
+
+    @property
+    def weights(self) -> Array | None:
+        """The sample weights; None if there are none."""
+
+
+Source = TypeVar("Source", bound=RowSource)
+
+
+class DisclosureError(RunError):
+    """A result would rest on too few rows. The message quotes the plan, and never a count or a value."""
+
+
+@dataclass(frozen=True)
+class Support(Generic[Source]):
+    """The base of supports.
+
+    Args:
+        name: identifies the support among those of one round.
+        covers: the names of the sums that rest on its rows.
+        is_fixed: whether a support of this name has the same rows in every round, so that one tally serves them all.
+        only_at_nodes: whether it is checked only under a node's policy, and not in a simulation.
+    """
+
+    name: str
+    _: KW_ONLY
+    covers: tuple[str, ...] = ()
+    is_fixed: bool = False
+    only_at_nodes: bool = False
+
+    @property
+    def tally_shape(self) -> tuple[int, ...]:
+        """The shape of :meth:`tally`."""
+        return (0,)
+
+    def tally(self, source: Source) -> Array:
+        """Count the support's rows at one site."""
+        return np.zeros(self.tally_shape)
+
+    def assess(self, tally: Array, criteria: Criteria) -> Array:
+        """Return the finding for a tally.
+
+        Raises:
+            DisclosureError: nothing of this round may be released.
+        """
+        return self.pass_all()
+
+    def assess_locally(self, tally: Array, criteria: Criteria) -> Array:
+        """Return the finding for a site's own tally, if its sums must be safe on their own."""
+        return self.assess(tally, criteria)
+
+    def pass_all(self) -> Array:
+        """Return the finding that suppresses nothing."""
+        return np.zeros(0, bool)
+
+    def withhold(self, sums: Sums, finding: Array) -> Sums:
+        """Return the covered sums that a finding changes, with zeros in place of what it suppresses."""
+        return {}
+
+    def censor(self, tally: Array, finding: Array) -> Array:
+        """Return what a site that shows no small count adds to the pooled tally, given its own tally and finding."""
+        return np.zeros(self.tally_shape)
+
+
+def _zero_where(sums: Sums, names: Sequence[str], hidden: Array) -> Sums:
+    """Return the named sums with zeros in the hidden cells, which their leading axes index."""
+    withheld = {}
+    for name in sums.keys() & names:
+        withheld[name] = np.array(sums[name], np.float64)
+        withheld[name][hidden] = 0
+    return withheld
+
+
+@final
+@dataclass(frozen=True)
+class Subset(Support[Source]):
+    """The rows behind every sum that no other support covers, such as the complete cases of a regression.
+
+    If they are too few, nothing is released. The finding is their number, against which a node checks its limits.
+
+    Args:
+        rows: returns the mask of the rows.
+        description: the rows, as an error names them.
+        excluded: returns the mask of the complement: the rows that the plan's levels or groups leave out.
+        parameters: the number of parameters that are fitted to the rows.
+        levels: the largest number of levels of a categorical column.
+        bins: the largest number of bins into which a column is divided.
+        min_local_rows: the rows that a site needs if its own sums are visible, because fewer could be solved for.
+    """
+
+    rows: Callable[[Source], Array]
+    _: KW_ONLY
+    description: str = "complete rows"
+    excluded: Callable[[Source], Array] | None = None
+    parameters: int = 0
+    levels: int = 0
+    bins: int = 0
+    min_local_rows: int = 1
+
+    @property
+    def tally_shape(self) -> tuple[int, ...]:
+        return (tallies.CELL_TALLIES + 1,)
+
+    def tally(self, source: Source) -> Array:
+        members = np.where(self.rows(source), 0, -1)
+        included = tallies.tally_cells(members, 1, source.persons, source.weights)
+        excluded = 0 if self.excluded is None else tallies.count_people(source.persons, self.excluded(source))
+        return np.append(included, excluded)
+
+    def assess(self, tally: Array, criteria: Criteria) -> Array:
+        people, weight, squares, excluded = tally
+        people = np.rint(people)
+        min_rows = criteria.min_rows
+
+        if find_small_cells(people, min_rows) or (people == 0 and criteria.hide_empty_cells):
+            raise DisclosureError(f"too few rows: the query has fewer than min_rows = {min_rows} {self.description}")
+        if criteria.check_dominance and tallies.find_dominated(weight, squares):
+            raise DisclosureError(
+                f"one of the {self.description} may hold more than half of their weight, and the result would reveal it",
+                remedy="if the weights count people, the nodes' owners can set check_dominance = false",
+            )
+        if criteria.check_complements and find_small_cells(np.rint(excluded), min_rows):
+            raise DisclosureError(
+                f"the query's levels or groups leave out fewer than min_rows = {min_rows} rows, which its difference from"
+                " a query on all rows would reveal",
+                remedy="list the levels or groups to use, and leave out one more",
+            )
+        return np.asarray(people)
+
+    def assess_locally(self, tally: Array, criteria: Criteria) -> Array:
+        if find_small_cells(tally[0], self.min_local_rows):
+            raise DisclosureError(f"a site has fewer than {self.min_local_rows} {self.description}")
+        return self.assess(tally, criteria)
+
+    def pass_all(self) -> Array:
+        return np.asarray(np.inf)
+
+    def censor(self, tally: Array, finding: Array) -> Array:
+        return np.append(tally[:-1], 0)  # the number of excluded rows may be small
+
+
+@final
+@dataclass(frozen=True)
+class Cells(Support[Source]):
+    """Sets of rows that each have a number of their own, such as the bins of a histogram.
+
+    The finding is the mask of the suppressed cells. The leading axes of each covered sum have the cells' shape.
+
+    Args:
+        shape: the shape of the cells.
+        members: returns each row's cell as an index into the flattened shape, or -1 for none. If the cells overlap, it
+            returns a matrix of shape (rows, cells) with the share of each row in each cell.
+        margins: the totals that are assumed to be known.
+        are_categories: whether the cells stand for values, so that a visible zero would tell that no row has one.
+        is_required: whether a suppressed cell prevents the whole round.
+    """
+
+    shape: tuple[int, ...]
+    members: Callable[[Source], Array]
+    _: KW_ONLY
+    margins: Margins = "none"
+    are_categories: bool = True
+    is_required: bool = False
+
+    @property
+    def tally_shape(self) -> tuple[int, ...]:
+        return (tallies.CELL_TALLIES, *self.shape)
+
+    def tally(self, source: Source) -> Array:
+        by_cell = tallies.tally_cells(self.members(source), math.prod(self.shape), source.persons, source.weights)
+        return by_cell.reshape(self.tally_shape)
+
+    def assess(self, tally: Array, criteria: Criteria) -> Array:
+        people, weight, squares = tally
+        people = np.rint(people)
+
+        hidden = find_small_cells(people, criteria.min_rows)
+        if criteria.check_dominance:
+            hidden = hidden | tallies.find_dominated(weight, squares)
+        if self.is_required and hidden.any():
+            raise DisclosureError(f"a sum in '{self.name}' rests on fewer than min_rows = {criteria.min_rows} rows")
+
+        if self.are_categories:
+            hidden = add_empty_cells(people, hidden, self.margins, always=criteria.hide_empty_cells)
+        return add_complementary_cells(people, np.asarray(hidden), self.margins, criteria.min_rows)
+
+    def pass_all(self) -> Array:
+        return np.zeros(self.shape, bool)
+
+    def withhold(self, sums: Sums, finding: Array) -> Sums:
+        return _zero_where(sums, self.covers, finding)
+
+    def censor(self, tally: Array, finding: Array) -> Array:
+        return np.where(finding, 0, tally)
+
+
+@final
+@dataclass(frozen=True)
+class Counts(Support[Source]):
+    """Sums that only count rows, and with which the server searches, such as the rows up to a threshold.
+
+    A pooled tally would show the server the same numbers, so there is none. A site whose sums must be safe on their own
+    withholds the small ones.
+
+    Args:
+        min_local_rows: as in :class:`Subset`.
+    """
+
+    _: KW_ONLY
+    min_local_rows: int = 1
+
+    def assess_locally(self, tally: Array, criteria: Criteria) -> Array:
+        return np.array([max(criteria.min_rows, self.min_local_rows)])
+
+    def withhold(self, sums: Sums, finding: Array) -> Sums:
+        if not finding.size:
+            return {}
+        return {
+            name: np.where(find_small_cells(sums[name], finding.item()), 0.0, sums[name])
+            for name in sums.keys() & self.covers
+        }
+
+
+@final
+@dataclass(frozen=True)
+class Steps(Support[Source]):
+    """The intervals between the points of cumulative curves, such as survival curves or a list of quantiles.
+
+    The finding is the mask of the points that the answer omits, so that ``min_rows`` rows lie between any two others. A
+    site withholds nothing, because its sums are counts that the tally has already shown.
+
+    Args:
+        shape: the number of curves, and of points on each.
+        members: as in :class:`Cells`, for the interval before each point.
+        keeps_empty: whether a point is always kept if no rows lie before it. That suits a quantile which equals the last.
+    """
+
+    shape: tuple[int, int]
+    members: Callable[[Source], Array]
+    _: KW_ONLY
+    keeps_empty: bool = False
+
+    @property
+    def tally_shape(self) -> tuple[int, ...]:
+        return self.shape
+
+    def tally(self, source: Source) -> Array:
+        people, _, _ = tallies.tally_cells(self.members(source), math.prod(self.shape), source.persons, None)
+        return people.reshape(self.shape)
+
+    def assess(self, tally: Array, criteria: Criteria) -> Array:
+        hidden = []
+        for counts in np.rint(tally):
+            # The end of a visible flat stretch would tell the exact position of the next row.
+            hides_empty = criteria.hide_empty_cells or find_small_cells(counts, criteria.min_rows).any()
+            hidden.append(thin_steps(counts, criteria.min_rows, keep_empty=self.keeps_empty or not hides_empty))
+        return np.reshape(hidden, self.shape)
+
+    def pass_all(self) -> Array:
+        return np.zeros(self.shape, bool)
+
+
+@final
+@dataclass(frozen=True)
+class Variation(Support[Source]):
+    """Variables that are summed or multiplied. One that is the same in all but a few rows singles those rows out.
+
+    The indicator ``age=97`` is an example: its sum counts one patient, and its product with a lab value is that patient's
+    value. The check covers both a subset and its complement, since it makes no difference which of them the indicator
+    marks. The finding is the mask of the suppressed variables, which the leading axes of each covered sum index.
+
+    Args:
+        labels: the variables, as an error names them.
+        values: returns the variables as columns, shape (rows, variables), with NaN where a row is left out.
+        is_required: whether a nearly constant variable prevents the whole round.
+        is_pairwise: whether the variables form a square matrix, whose entries (i, j) and (j, i) are suppressed together.
+            ``labels`` then names its rows, and the function ``values`` returns each column alone: entry (i, j) is column i
+            in the rows where column j has a value.
+    """
+
+    labels: Sequence[str]
+    values: Callable[[Source], Array]
+    _: KW_ONLY
+    is_required: bool = True
+    is_pairwise: bool = False
+
+    @property
+    def tally_shape(self) -> tuple[int, ...]:
+        size = len(self.labels)
+        return (tallies.VARIATION_TALLIES, size, size) if self.is_pairwise else (tallies.VARIATION_TALLIES, size)
+
+    def tally(self, source: Source) -> Array:
+        values = self.values(source)
+        by_column = self._tally_columns(values, source.persons)
+        if not self.is_pairwise:
+            return by_column
+
+        by_pair = []
+        for is_missing in np.isnan(values).T:
+            if is_missing.any():
+                by_pair.append(self._tally_columns(np.where(is_missing[:, None], np.nan, values), source.persons))
+            else:
+                by_pair.append(by_column)
+        return np.stack(by_pair, axis=-1)
+
+    def _tally_columns(self, values: Array, persons: Array | None) -> Array:
+        by_column = [tallies.tally_variation(column, persons) for column in values.T]
+        return np.reshape(by_column, (-1, tallies.VARIATION_TALLIES)).T
+
+    def assess(self, tally: Array, criteria: Criteria) -> Array:
+        minority, is_constant_flag = tallies.count_minority(tally)
+        hidden: Array = find_small_cells(minority, criteria.min_rows) | (is_constant_flag & criteria.hide_empty_cells)
+        if self.is_pairwise:
+            hidden = hidden | hidden.T
+
+        if self.is_required and hidden.any():
+            label = self.labels[np.argwhere(hidden)[0, 0]]
+            raise DisclosureError(
+                f"'{label}' has the same value in all but fewer than min_rows = {criteria.min_rows} rows, so the result"
+                " would single those rows out",
+                remedy="remove it from the query, or choose a broader category",
+            )
+        return hidden
+
+    def pass_all(self) -> Array:
+        return np.zeros(self.tally_shape[1:], bool)
+
+    def withhold(self, sums: Sums, finding: Array) -> Sums:
+        return _zero_where(sums, self.covers, finding)
+
+    def censor(self, tally: Array, finding: Array) -> Array:
+        # Only the first count is known not to be small.
+        censored = np.zeros(self.tally_shape)
+        censored[0] = np.where(finding, 0, tally[0])
+        return censored
+
+
+@final
+@dataclass(frozen=True)
+class Combinations(Support[Source]):
+    """Variables whose products are summed. No linear combination of their flags and codes may single out a few rows.
+
+    Args:
+        labels, values: as in :class:`Variation`.
+    """
+
+    labels: Sequence[str]
+    values: Callable[[Source], Array]
+
+    @property
+    def tally_shape(self) -> tuple[int, ...]:
+        return (len(self.labels) + 2, len(self.labels) + 1)
+
+    def tally(self, source: Source) -> Array:
+        return tallies.tally_products(self.values(source), source.persons)
+
+    def assess(self, tally: Array, criteria: Criteria) -> Array:
+        columns = tallies.find_isolating_columns(tally, criteria.min_rows)
+        if columns:
+            labels = ", ".join(f"'{self.labels[column]}'" for column in columns)
+            raise DisclosureError(
+                f"together, {labels} single out fewer than min_rows = {criteria.min_rows} rows",
+                remedy="remove one of them from the query",
+            )
+        return self.pass_all()

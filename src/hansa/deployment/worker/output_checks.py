@@ -1,0 +1,26 @@
+"""How a node's disclosure rules reach its worker: as an entry of the serialized binding, and then in the party's shard."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from hansa.core.disclosure import OutputChecker
+from hansa.core.examples import Shard
+
+OUTPUT_CHECKER: Final = "@output_checker"
+
+
+def make_entries(checker: OutputChecker) -> dict[str, Any]:
+    """Return the entry that a node adds to a serialized binding."""
+    return {OUTPUT_CHECKER: msgspec.to_builtins(checker)}
+
+
+def attach_checker(shard: Shard, entries: Mapping[str, Any]) -> Shard:
+    """Return the shard with the node's output checker, if the entries hold one."""
+    if OUTPUT_CHECKER not in entries:
+        return shard
+    checker = msgspec.convert(entries[OUTPUT_CHECKER], OutputChecker)
+    return msgspec.structs.replace(shard, output_checker=checker)
