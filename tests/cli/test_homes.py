@@ -121,8 +121,8 @@ def test_doctor_distinguishes_clock_skew_from_expiry(homes: Path, monkeypatch: p
         return Unreachable("the hub's certificate is not valid yet: one of both clocks is wrong")
 
     now = time.time()
-    monkeypatch.setattr(doctor, "diagnose_member", fail_handshake)
-    monkeypatch.setattr(doctor, "is_free", lambda _: False)
+    monkeypatch.setattr(doctor.network, "diagnose_member", fail_handshake)
+    monkeypatch.setattr(doctor.network, "is_free", lambda _: False)
     monkeypatch.setattr("time.time", lambda: now + 100 * 86400.0)
     output = {
         finding.about: finding.text for finding in doctor.diagnose(homes / "clinic") if finding.verdict == "problem"
@@ -144,7 +144,7 @@ def test_doctor_reports_allowed_learner_without_extra(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr("hansa.config.registry.find", missing)
     policy = Policy(submitters=("ada",), data=("*",), protocols=("*",), learners=("*", "softmax", "torch"))
-    output = [str(finding) for finding in doctor._check_policy(NodeSettings(policy=policy))]
+    output = [str(finding) for finding in doctor.policy.check_policy(NodeSettings(policy=policy))]
     assert len(output) == 2 and "needs the 'torch' extra" in output[1]
 
 
@@ -173,10 +173,10 @@ def test_doctor_compares_free_disk_with_spool_limit(
     default = '"100GB"' if kind == "hub" else '"20GB"'
     assert f"spool = {default}" in template
     (home_dir / f"{kind}.toml").write_text(template.replace(f"spool = {default}", f"spool = {spool}"))
-    monkeypatch.setattr(doctor, "is_free", lambda _: True)
+    monkeypatch.setattr(doctor.network, "is_free", lambda _: True)
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=int(free)))
-    monkeypatch.setattr(doctor, "_check_data", lambda *_, **__: iter(()))
-    monkeypatch.setattr(doctor, "_check_remote_hub", lambda _: iter(()))
+    monkeypatch.setattr(doctor.home, "check_data", lambda *_, **__: iter(()))
+    monkeypatch.setattr(doctor.home, "check_remote_hub", lambda _: iter(()))
     warnings = [
         finding.text for finding in doctor.diagnose(home_dir) if (finding.about, finding.verdict) == ("disk", "warning")
     ]

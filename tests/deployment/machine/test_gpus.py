@@ -38,6 +38,6 @@ def test_doctor_compares_the_setting_with_nvidia_smi(setting, verdict, tmp_path,
     program.chmod(0o700)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    finding = doctor._check_gpus(setting)
+    finding = doctor.machine.check_gpus(setting)
     assert finding.verdict == verdict
     assert "A100" in finding.text

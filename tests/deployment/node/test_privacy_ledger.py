@@ -16,7 +16,7 @@ from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import LocalDPEvent, PoissonSampled, PureDPEvent
 from hansa.core.privacy.relation import Relation
 from hansa.deployment.audit_log.reader import records
-from hansa.deployment.doctor import _check_budgets
+from hansa.deployment.doctor.budgets import check_budgets
 from hansa.deployment.machine.policy import Policy, check_privacy
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, ExpenseTable, NodeRunTable
@@ -185,7 +185,7 @@ def test_run_without_budget_shows_in_ledger_and_lineage(tmp_path: Path) -> None:
             assert "not counted: 1 run without a privacy budget" in request.privacy
             (guarantee,) = request.statement.model_guarantees
             assert pilot in guarantee.voided_by[0] and second in guarantee.composed[0]
-            (finding,) = _check_budgets(tmp_path / "node-0", node.settings)
+            (finding,) = check_budgets(tmp_path / "node-0", node.settings)
             assert str(finding).startswith("warning") and "1 run without" in str(finding)
 
     drive(scenario())
@@ -251,7 +251,7 @@ def test_second_run_over_budget_is_refused(tmp_path: Path) -> None:
             assert [entry.privacy for entry in node.offers.pending()] == [
                 f"{cost}; assumes that the server adds its noise"
             ]
-            (finding,) = _check_budgets(tmp_path / "node-0", fed.nodes["node-0"].settings)
+            (finding,) = check_budgets(tmp_path / "node-0", fed.nodes["node-0"].settings)
             assert str(finding).startswith("ok       privacy.iris: cumulative epsilon 1.7, budget 3, at delta 1e-05")
 
     drive(scenario())

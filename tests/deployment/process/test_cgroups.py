@@ -71,7 +71,7 @@ def test_fallback_is_logged_and_shown_by_doctor(changes, reason, tmp_path, monke
     (tmp_path / "node.toml").write_text('[limits]\nmemory = "8GB"\n')
 
     def diagnose() -> doctor.Diagnostic:
-        return next(finding for finding in doctor._check_node(tmp_path) if finding.about == "memory")
+        return next(finding for finding in doctor.home.check_node(tmp_path) if finding.about == "memory")
 
     assert "the next start" in diagnose().text
     with write_logs():

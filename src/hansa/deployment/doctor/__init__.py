@@ -1,0 +1,26 @@
+"""Diagnostics for ``hansa doctor``: checks a hub's, node's or user's home, and explains why a run ended.
+
+Each finding is one line and includes a remedy. The checks change nothing, and report only counts about data.
+
+There are three entry points: :func:`diagnose` for a home, :func:`examine_plan` for a plan file, and :func:`post_mortem`
+for a run. Each module holds the checks of one subject, and :mod:`~hansa.deployment.doctor.home` lists those of a home.
+"""
+
+from hansa.deployment.doctor.diagnostic import Diagnostic, Verdict
+from hansa.deployment.doctor.home import diagnose
+from hansa.deployment.doctor.loading import check_code, examine_plan
+from hansa.deployment.doctor.machine import MIN_FREE_BYTES, RECOMMENDED_FREE_BYTES
+from hansa.deployment.doctor.network import MAX_CLOCK_SKEW
+from hansa.deployment.doctor.run import post_mortem
+
+__all__ = [
+    "MAX_CLOCK_SKEW",
+    "MIN_FREE_BYTES",
+    "RECOMMENDED_FREE_BYTES",
+    "Diagnostic",
+    "Verdict",
+    "check_code",
+    "diagnose",
+    "examine_plan",
+    "post_mortem",
+]

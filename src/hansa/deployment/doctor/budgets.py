@@ -1,0 +1,35 @@
+"""Checks of a node's privacy budgets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from hansa.deployment.doctor.diagnostic import Diagnostic, Verdict
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.node.privacy_ledger import compute_balance
+from hansa.deployment.store.tables.privacy_spend import count_stored_unbudgeted, stored_expenses
+from hansa.errors import StoreError
+
+
+def check_budgets(home: Path, settings: NodeSettings) -> Iterator[Diagnostic]:
+    """Report each dataset's cumulative privacy loss against its limit."""
+    policy = settings.policy
+    file = home / "node.db"
+    for name in settings.data:
+        limit = policy.limit_of(name)
+        if limit is None or not file.exists():
+            continue
+
+        try:
+            balance = compute_balance(policy, stored_expenses(file, name), count_stored_unbudgeted(file, name))
+        except StoreError as error:
+            yield Diagnostic("warning", f"privacy.{name}", str(error))
+            continue
+
+        level: Verdict = "ok" if balance.epsilon < limit and not balance.unbudgeted else "warning"
+        text = f"cumulative epsilon {balance.epsilon:.3g}, budget {limit:g}"
+        scope = balance.qualify()
+        if scope:
+            text += f", {scope}"
+        yield Diagnostic(level, f"privacy.{name}", text)

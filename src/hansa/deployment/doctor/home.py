@@ -1,0 +1,121 @@
+"""The order in which a home is checked.
+
+A new check is a function in the module for its subject, and one line in :func:`diagnose`, :func:`check_node` or
+:func:`check_local_hub`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from hansa.deployment.client import credentials_at
+from hansa.deployment.doctor.budgets import check_budgets
+from hansa.deployment.doctor.diagnostic import Diagnostic
+from hansa.deployment.doctor.identity import check_certificate, check_hub_certificate, check_oidc
+from hansa.deployment.doctor.loading import check_code, check_data
+from hansa.deployment.doctor.machine import (
+    MIN_FREE_BYTES,
+    check_disk,
+    check_gpus,
+    check_home,
+    check_memory_limit,
+    check_software,
+    check_spool,
+)
+from hansa.deployment.doctor.network import check_clock_via_hub, check_port, check_remote_hub
+from hansa.deployment.doctor.policy import check_policy
+from hansa.deployment.doctor.witness import check_witnessed_log
+from hansa.deployment.identity.credentials import Credentials, has_identity
+from hansa.deployment.machine.settings import HubLimits, NodeLimits, load_hub, load_node
+from hansa.deployment.machine.upgrade import needs_upgrade
+from hansa.errors import ConfigError, HansaError
+
+
+def diagnose(home: Path) -> Iterator[Diagnostic]:
+    """Check a home, and its connection to the hub."""
+    yield from check_software()
+    yield from check_home(home)
+    if not home.is_dir():
+        return
+
+    yield check_disk(home, MIN_FREE_BYTES)
+    if needs_upgrade(home):
+        text = "written by Hansa 0.1.0; the next start of its hub or node upgrades it, so run first: hansa backup FILE"
+        yield Diagnostic("warning", "home", text)
+
+    is_hub = has_identity(home / "operator") or (home / "authority").exists()
+    if is_hub:
+        yield from check_local_hub(home)
+
+    try:
+        credentials = credentials_at(home)
+    except ConfigError:  # node.toml is invalid, so the route to the hub is unknown
+        yield from check_node(home)
+        return
+    except HansaError as error:
+        yield Diagnostic("problem", "identity", str(error))
+        if not is_hub:
+            yield from check_clock_via_hub(home, str(error))
+        return
+
+    yield check_certificate(credentials)
+    if credentials.identity.kind == "node":
+        yield from check_node(home)
+    if not is_hub:
+        yield from check_remote_hub(credentials)
+
+
+def check_node(home: Path) -> Iterator[Diagnostic]:
+    """Check a node's settings file, and then everything that it configures."""
+    try:
+        settings = load_node(home / "node.toml")
+    except HansaError as error:
+        for line in str(error).splitlines():
+            yield Diagnostic("problem", "settings", line)
+        return
+
+    yield Diagnostic("ok", "settings", f"{home / 'node.toml'}")
+    yield from check_spool(home, settings.limits.spool, NodeLimits().spool)
+    yield from check_memory_limit(home, settings.limits.memory)
+    yield check_gpus(settings.limits.gpus)
+    yield from check_policy(settings)
+    yield from check_oidc(settings.oidc, home, settings.route)
+
+    allowed = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.allowlist)
+    without_wildcards = [reference for reference in allowed if not reference.endswith("*")]
+    yield from check_code(without_wildcards, "[policy] allowed_imports")
+
+    yield from check_witnessed_log(home)
+    yield from check_data(settings.data, is_node=True, timeout=settings.limits.data_load_timeout)
+    yield from check_budgets(home, settings)
+
+
+def check_local_hub(home: Path) -> Iterator[Diagnostic]:
+    """Check the hub whose home this is: its settings, certificate, addresses and data."""
+    try:
+        settings = load_hub(home / "hub.toml")
+        credentials = Credentials.load(home, time.time(), even_expired=True)
+    except HansaError as error:
+        for line in str(error).splitlines():
+            yield Diagnostic("problem", "settings", line)
+        return
+
+    yield Diagnostic("ok", "settings", f"{home / 'hub.toml'}")
+    yield from check_spool(home, settings.limits.spool, HubLimits().spool)
+    yield from check_memory_limit(home, settings.limits.memory)
+    yield from check_oidc(settings.oidc, home, console=settings.console)
+
+    yield check_hub_certificate(credentials)
+
+    advertised = settings.address or settings.listen
+    if advertised.loopback:
+        text = (
+            f"invitations point to the loopback address {advertised}; for remote nodes, set listen and address in "
+            "hub.toml"
+        )
+        yield Diagnostic("warning", "address", text)
+
+    yield from check_port(home, settings)
+    yield from check_data(settings.data, is_node=False)
