@@ -10,7 +10,7 @@ import hansa as hs
 from hansa.analytics import Analysis, HeavyHitters, Histogram, RecordLevelDP, Statistics
 from hansa.data.memory_mapped import write
 from hansa.deployment.wire.plan_summary import _resolve_columns
-from hansa.deployment.worker import binding, setup
+from hansa.deployment.worker import binding, loading, setup
 from hansa.errors import DataError
 from hansa.simulation.fingerprint import fingerprint
 from hansa.simulation.modified_data import TransformedData
@@ -105,7 +105,7 @@ def test_one_row_changes_nothing_else_under_row_noise(tmp_path):
         measured = measure(file, Histogram(column, (1,)), options, {binding.SCREEN: "example"}, **noise)
         assert (measured.train_rows, measured.mixed_by) == (ROWS, "")
     assert "categories=ordinal" in measure(file, Histogram("stage", (1,)), options, **noise).reason
-    table = binding.load(binding.Binding(f"csv:{file}?target=ill"), True, screen="example", form="table").table
+    table = loading.load(binding.Binding(f"csv:{file}?target=ill"), True, screen="example", form="table").table
     table = table.take_all()
     assert table["age"].to_list()[:3] == [None, None, 22] and table["stage"].to_list()[1] == "IV"
     assert table["code"].to_list()[:3] == [2**60, None, 2**60 + 2]

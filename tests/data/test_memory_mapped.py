@@ -17,7 +17,7 @@ import hansa as hs
 from hansa.cli import main
 from hansa.data import IID, ByColumn, Dirichlet, FederatedData, Stored, arrays, from_function, load, write
 from hansa.data.readers import parquet_streaming
-from hansa.deployment.worker import binding
+from hansa.deployment.worker import binding, loading
 from hansa.errors import ConfigError, DataError
 
 RNG = np.random.default_rng(0)
@@ -149,7 +149,7 @@ def test_run_on_stored_partition_matches_run_on_source(tmp_path: Path, capsys: p
     with pytest.raises(DataError, match="already partitioned"):
         hs.simulate(first, server=partitioned)
     with pytest.raises(DataError, match="already partitioned"):
-        binding.load(binding.Binding(partitioned), many=True)
+        loading.load(binding.Binding(partitioned), many=True)
 
 
 def write_parquet(folder: Path, rows: int, features: int, **columns: Any) -> str:

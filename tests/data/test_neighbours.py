@@ -13,7 +13,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, RecordLevelDP, Statistics
 from hansa.data import IID, ByColumn, split_for_unit
-from hansa.deployment.worker import binding
+from hansa.deployment.worker import binding, loading, measuring
 from hansa.errors import ConfigError
 from hansa.learners import DPSGDConfig, Softmax
 from hansa.simulation.plan_data import require_stable_preprocessing, split_for_plan
@@ -82,7 +82,7 @@ def train_from_function(source, options):
 def train_at_node(source, options, secret="ab"):
     table = binding.Binding(source, options=options).plain()
     table |= {binding.DP_UNIT: "example", binding.SPLIT_SECRET: secret}
-    return count_examples(binding.load_serialized(table, True).train)
+    return count_examples(loading.load_serialized(table, True).train)
 
 
 @pytest.mark.parametrize(
@@ -181,7 +181,7 @@ def test_fitted_steps_are_rejected_under_example_dp(tmp_path, changes, message):
     for train in (train_in_simulation, train_from_parties):
         with pytest.raises(ConfigError, match=message):
             train(source, make_options(**changes))
-    measured = binding.measure(binding.Binding(source, options=make_options(**changes)))
+    measured = measuring.measure(binding.Binding(source, options=make_options(**changes)))
     assert measured.mixed_by or measured.unstable_split
 
 
@@ -197,8 +197,8 @@ def test_largest_integer_label_in_one_row_is_rejected():
 def test_node_accepts_a_rare_class_once_it_is_declared(tmp_path):
     source = write_csv(tmp_path, [*make_rows(), ("0.1", "1", "oslo", "a", "train", "n", "dead")])
     bound = binding.Binding(source, options=make_options(codebook=drop_code("label")))
-    assert binding.measure(bound).mixed_by == "classes inferred from the labels"
-    assert binding.measure(replace(bound, classes=("dead", "ill", "well"))).mixed_by == ""
+    assert measuring.measure(bound).mixed_by == "classes inferred from the labels"
+    assert measuring.measure(replace(bound, classes=("dead", "ill", "well"))).mixed_by == ""
 
 
 def test_rejection_prints_settings_that_can_be_pasted(tmp_path):
@@ -256,8 +256,8 @@ def test_node_skips_an_invalid_row(tmp_path, cells, missing, declared):
     def load(rows):
         codebook = CODEBOOK if declared else {name: CODEBOOK[name] for name in ("dose", "age")}
         bound = binding.Binding(write_csv(tmp_path, rows), options=make_options(missing=missing, codebook=codebook))
-        shard = binding.load(bound, True, unit="example", screen="example")
-        return binding.measure(bound, screen="example"), count_examples(shard.train), count_examples(shard.test)
+        shard = loading.load(bound, True, unit="example", screen="example")
+        return measuring.measure(bound, screen="example"), count_examples(shard.train), count_examples(shard.test)
 
     rows = make_rows()
     row = [cells.get(index, cell) for index, cell in enumerate(("0.1", "1", "oslo", "a", "train", "n", "ill"))]
@@ -273,7 +273,7 @@ def test_node_skips_an_invalid_row_with_integer_labels(tmp_path, scheme, feature
         (tmp_path / "rows.csv").write_text("x,y\n" + "".join(f"{a},{b}\n" for a, b in zip(x, y, strict=True)))
         source = f"{scheme}:{tmp_path}/rows.{scheme}" + "?target=y" * (scheme == "csv")
         bound = binding.Binding(source, test=0.0, classes=classes)
-        return binding.measure(bound, screen="example"), len(binding.load(bound, True, screen="example").train)
+        return measuring.measure(bound, screen="example"), len(loading.load(bound, True, screen="example").train)
 
     x, y = [0.5, 1.5, 2.5, 3.5], [0, 1, 0, 1]
     assert measure([*x, feature], [*y, label]) == measure(x, y)
@@ -283,7 +283,7 @@ def test_data_shape_hides_the_largest_token_label(tmp_path):
     def measure(largest):
         tokens = np.array([[0, 1], [2, largest]])
         np.savez(tmp_path / "text.npz", x=tokens, y=tokens)
-        return binding.measure(binding.Binding(f"npz:{tmp_path}/text.npz"), screen="example")
+        return measuring.measure(binding.Binding(f"npz:{tmp_path}/text.npz"), screen="example")
 
     assert measure(3) == measure(999)
 
@@ -292,7 +292,7 @@ def test_screening_leaves_wrong_options_to_the_reader(tmp_path):
     source = write_csv(tmp_path, make_rows())
     bound = binding.Binding(source, options=make_options(codebook=drop_code("label")), classes=("no", "yes"))
     with pytest.raises(ConfigError, match="missing from the binding's classes"):
-        binding.measure(bound, screen="example")
+        measuring.measure(bound, screen="example")
 
 
 def test_queries_accept_any_split(tmp_path):

@@ -16,7 +16,7 @@ from hansa.analytics import Analysis, Histogram, Statistics
 from hansa.cli.app import main
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry, NodeEntry
-from hansa.deployment.worker import binding
+from hansa.deployment.worker import binding, loading
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError, PlanError, RunError
 from hansa.remote.federation import Federation, Nodes
@@ -52,7 +52,7 @@ def use_federation(folder: Path, cell: Callable[[Federation], None], approval: A
         async with federation(folder / "homes", TWO, start=[]) as running:
             (running.folder / "hub" / "address").write_text(str(running.address))
             for name, sources in write_tables(folder).items():
-                running.workers[name] = InlineWorkers(binding.load_serialized)
+                running.workers[name] = InlineWorkers(loading.load_serialized)
                 data = {key: binding.Binding(source, test=0.0, publish=True) for key, source in sources.items()}
                 await running.start_node(
                     name, NodeSettings(data, replace(ANYTHING, approval=approval, code=("sha256:*",)))

@@ -52,7 +52,8 @@ def choose_model(
 def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedData, str]:
     """Return a node's named dataset, encoded as a run reads it, and its party if the source has several."""
     from hansa.deployment.machine.settings import load_node
-    from hansa.deployment.worker.binding import population, read
+    from hansa.deployment.worker.binding import read
+    from hansa.deployment.worker.loading import population
 
     datasets = load_node(home / "node.toml").data
     if name not in datasets:

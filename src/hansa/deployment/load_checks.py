@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from hansa.config import registry
 from hansa.core.examples import LocalData, Shard
-from hansa.deployment.worker import binding
+from hansa.deployment.worker import binding, loading
 from hansa.errors import HansaError, nearest
 
 IMPORT_TIMEOUT: Final = 120.0
@@ -80,7 +80,7 @@ def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None) -> Loa
 def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
     """Load a data binding, and count its examples."""
     try:
-        shard = binding.load(binding.read(table), is_node, lazy="unless in memory")
+        shard = loading.load(binding.read(table), is_node, lazy="unless in memory")
         if isinstance(shard.train, LocalData):
             return _describe_lazy(shard)
     except HansaError as error:

@@ -7,7 +7,7 @@ from PIL import Image
 from torch import nn
 
 import hansa as hs
-from hansa.deployment.worker import binding
+from hansa.deployment.worker import binding, loading, measuring
 from hansa.errors import DataError
 
 
@@ -71,20 +71,20 @@ def test_parties_agree_on_classes(tmp_path):
 
     def measure(source, codebook=None):
         table = binding.resolve_paths(binding.Binding(f"folder:{source}"), tmp_path).plain(codebook)
-        return binding.measure_serialized(table).shape
+        return measuring.measure_serialized(table).shape
 
     with pytest.raises(DataError, match=r"label\.categories"):
         measure("north").require_same(measure("south"))
     codebook = {"label": {"categories": ["c", "b", "a"]}}
     assert measure("north", codebook) == measure("south", codebook)
     with pytest.raises(DataError, match="declare every possible value"):
-        binding.measure(binding.Binding(north), declared_only=True)
+        measuring.measure(binding.Binding(north), declared_only=True)
 
 
 def test_binding_takes_its_shard_of_a_partition(tmp_path):
     source = write_images(tmp_path, a=12, b=12)
     how = hs.data.Dirichlet(0.5)
-    shard = binding.load(binding.Binding(source, partition=how, parties=3, party=1, classes=("a", "b")), many=True)
+    shard = loading.load(binding.Binding(source, partition=how, parties=3, party=1, classes=("a", "b")), many=True)
     simulated = hs.data.load(source).partition(how, parties=3).shard(1)
     assert shard.train.open().indices == simulated.train.open().indices
 

@@ -18,7 +18,7 @@ from hansa.config.plan_files import resolve_source_paths
 from hansa.config.source_strings import TABLE_SCHEMES, redact
 from hansa.data.readers import inference_rows
 from hansa.data.readers.row_screening import screen_rows
-from hansa.deployment.worker import binding
+from hansa.deployment.worker import binding, loading
 from hansa.errors import ConfigError, DataError
 from hansa.plan import parse
 
@@ -93,7 +93,7 @@ def test_format_loads_like_csv(suffix, tmp_path, monkeypatch):
     monkeypatch.chdir("/")
     bound = binding.resolve_paths(binding.Binding(f"a.{suffix}?target=ill&codebook=codes.toml", test=0.0), tmp_path)
     assert not binding.missing_files(bound)
-    assert binding.load(bound, many=True).train.x.shape == (12, 5)
+    assert loading.load(bound, many=True).train.x.shape == (12, 5)
     assert len(hs.data.load(resolve_source_paths(f"a.{suffix}?target=ill", tmp_path))) == 12
 
 
@@ -216,7 +216,7 @@ def test_password_stays_out_of_errors_and_plans(password, tmp_path):
     source = f"sql:postgresql://ann:{password}@/clinic?host={tmp_path}&table=visits&target=ill"
     bound = binding.resolve_paths(binding.Binding(source), tmp_path)
     with pytest.raises(DataError) as raised:
-        binding.load(bound, many=True)
+        loading.load(bound, many=True)
     assert "ter2" not in "".join([*traceback.format_exception(raised.value), repr(bound), redact(source)])
     with pytest.raises(ConfigError, match="sql:env:NAME") as rejected:
         parse(f'[protocol]\nname = "fedavg"\n[learner]\nname = "softmax"\n[data]\nsource = "{source}"', {})

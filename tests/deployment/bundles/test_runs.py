@@ -19,8 +19,9 @@ from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.machine import backup, restore
 from hansa.deployment.store import BundleTable, Database
 from hansa.deployment.wire import api
-from hansa.deployment.worker.binding import Binding, load_serialized
+from hansa.deployment.worker.binding import Binding
 from hansa.deployment.worker.inline import InlineWorkers
+from hansa.deployment.worker.loading import load_serialized
 from hansa.errors import ConfigError
 from tests.cli.submission import load_submission
 from tests.config.test_bundles import write

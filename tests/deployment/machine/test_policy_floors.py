@@ -11,7 +11,7 @@ import hansa as hs
 from hansa.deployment.machine.policy import Policy, RunRequest, check, check_lazy_batches, check_local_data
 from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.deployment.wire.plan_summary import PlanSummary, summary_of
-from hansa.deployment.worker import binding
+from hansa.deployment.worker import binding, measuring
 from hansa.errors import ConfigError, PolicyRefused
 from hansa.horizontal import Poisson
 from hansa.learners import Sklearn, Softmax
@@ -196,7 +196,7 @@ def load_lazily(split, form):
 )  # fmt: skip
 def test_min_batch_size_on_lazy_data(form, reason):
     pytest.importorskip("torch")
-    measured = binding.measure(binding.Binding(f"loader:{__name__}:load_lazily", options={"form": form}))
+    measured = measuring.measure(binding.Binding(f"loader:{__name__}:load_lazily", options={"form": form}))
     smallest = None if measured.smallest_batch is msgspec.UNSET else measured.smallest_batch
     policy = replace(OPEN, min_batch_size=16)
     with pytest.raises(PolicyRefused, match=reason) if reason else nullcontext():

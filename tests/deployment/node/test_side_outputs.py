@@ -12,7 +12,7 @@ from hansa.aggregation import Contribution
 from hansa.core.message import decode
 from hansa.core.protocol import Withdraw
 from hansa.deployment.node.egress import NodeEgress
-from hansa.deployment.worker import binding
+from hansa.deployment.worker import binding, loading, measuring
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import DataError, RunError
 from hansa.horizontal.engine.evaluation import Scores
@@ -53,7 +53,7 @@ async def observed_node(folder, monkeypatch, policy=ANYTHING):
     async with federation(folder / "homes", start=[], policy=policy) as fed:
         await fed.stop_hub()
         await fed.start_hub(replace(fed.hub_settings, data={}))
-        fed.workers["node-0"] = InlineWorkers(binding.load_serialized)
+        fed.workers["node-0"] = InlineWorkers(loading.load_serialized)
         bound = binding.Binding(f"csv:{folder / 'table.csv'}?target=label")
         await fed.start_node("node-0", replace(fed.settings("node-0"), data={DATA: bound}))
 
@@ -125,7 +125,7 @@ def test_node_with_a_budget_needs_declared_names(tmp_path, monkeypatch):
     with pytest.raises(
         DataError, match=r'classes = \["ill", "well"\]\ncodebook."city".categories = \["ghent", "oslo"\]'
     ):
-        binding.measure(binding.Binding(f"csv:{tmp_path / 'table.csv'}?target=label"), declared_only=True)
+        measuring.measure(binding.Binding(f"csv:{tmp_path / 'table.csv'}?target=label"), declared_only=True)
 
 
 def test_worker_process_accepts_the_screening_entries(tmp_path):

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from hansa.core.examples import Examples, Shard
 from hansa.data import IID, ByColumn, Dirichlet, FederatedData, QuantitySkew, Shards
 from hansa.data import load as load_source
-from hansa.deployment.worker.binding import Binding, load, missing_files, read, resolve_paths
+from hansa.deployment.worker.binding import Binding, missing_files, read, resolve_paths
+from hansa.deployment.worker.loading import load
 from hansa.errors import ConfigError, DataError, HansaError
 
 IRIS = "sklearn:iris"

@@ -1,6 +1,6 @@
 """A slow source is read once for an offer and its run, and never serves another binding."""
 
-from hansa.deployment.worker import binding, source_cache
+from hansa.deployment.worker import binding, loading, measuring, source_cache
 
 READS = []
 
@@ -13,10 +13,10 @@ def read_rows(name):
 def test_slow_source_is_read_once(monkeypatch):
     monkeypatch.setattr(source_cache, "MIN_SECONDS", 0.0)
     first, second = (binding.Binding(f"python:{__name__}:read_rows?name={name}") for name in "ab")
-    binding.measure(first)
-    binding.load(first, many=True)
+    measuring.measure(first)
+    loading.load(first, many=True)
     assert READS == ["a"]
-    binding.measure(first)
-    binding.load(second, many=True)
-    binding.load(first, many=True)
+    measuring.measure(first)
+    loading.load(second, many=True)
+    loading.load(first, many=True)
     assert READS == ["a", "a", "b", "a"]

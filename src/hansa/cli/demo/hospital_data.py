@@ -53,14 +53,14 @@ def write_datasets(work_dir: Path, data: FederatedData) -> None:
 def pool_node_datasets(work_dir: Path, public: Examples) -> FederatedData:
     """Pool the datasets that the nodes bind, for the baselines. A real federation could not do this."""
     from hansa.deployment import daemon
-    from hansa.deployment.worker import binding
+    from hansa.deployment.worker import loading
 
     # The central test set is the union of the parties' test sets, so the first party holds all of it.
     no_examples = Examples(public.x[:0], public.y[:0])
     shards = {}
     for index, name in enumerate(HOSPITALS):
         dataset = daemon.node_settings(work_dir / name).data["digits"]
-        train = binding.load(dataset, many=True).train
+        train = loading.load(dataset, many=True).train
         test = public if index == 0 else no_examples
         shards[name] = Shard(train, test)
 

@@ -27,7 +27,7 @@ from hansa.deployment.node import owner_messages, owner_socket
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.worker_messages import Result
-from hansa.deployment.worker import binding, signatures
+from hansa.deployment.worker import loading, signatures
 from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import ConfigError
 from hansa.plan import Plan
@@ -217,7 +217,7 @@ def _build_personal_model(stored: owner_messages.KeptList, folder: Path, spool: 
             f"{protocol_name} fine-tunes the global model on the party's data, but node.toml no longer binds that dataset"
         )
 
-    shard = binding.load_serialized(add_plan_entries(stored.data, plan), many=True)  # as a data owner loads it
+    shard = loading.load_serialized(add_plan_entries(stored.data, plan), many=True)  # as a data owner loads it
     return role.tuned(global_model, shard.train, public_rng(plan.seed, stored.party, "tune", global_model.round))
 
 

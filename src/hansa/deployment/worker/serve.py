@@ -51,7 +51,7 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
 
     Args:
         arguments: the socket's descriptor, then the modules to import ahead.
-        load: returns the data of a binding; :mod:`hansa.deployment.worker.binding` by default.
+        load: returns the data of a binding; :mod:`hansa.deployment.worker.loading` by default.
     """
     if not arguments or not arguments[0].isdecimal():
         _exit(_EXIT_USAGE, "expected a socket's file descriptor as the first argument")
@@ -157,9 +157,9 @@ def _exit_on_failure(task: asyncio.Task[None]) -> None:
 
 
 def _load_binding(plain: Mapping[str, Any], many: bool) -> Shard:
-    from hansa.deployment.worker import binding
+    from hansa.deployment.worker import loading
 
-    return binding.load_serialized(plain, many) if plain else EMPTY
+    return loading.load_serialized(plain, many) if plain else EMPTY
 
 
 def _apply_limits(setup: Setup) -> None:

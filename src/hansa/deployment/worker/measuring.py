@@ -1,0 +1,169 @@
+"""What a node learns about its data when a run is offered: its shape and size, and whether it suits the plan."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping, Sized
+from typing import Any, TypeAlias
+
+from msgspec import UNSET, UnsetType, structs
+
+from hansa.core.examples import LocalData, Shard
+from hansa.core.table import ColumnError, Reading
+from hansa.data import FederatedData
+from hansa.data.forms import Form, convert_form, require_form
+from hansa.data.neighbours import find_dependence, format_declarations
+from hansa.data.readers.detection.record import get_units
+from hansa.deployment.wire.data_shape import add_units, shape_of, shape_of_reading
+from hansa.deployment.wire.worker_messages import DataUse, Measured
+from hansa.deployment.worker import signatures
+from hansa.deployment.worker.binding import (
+    DECLARED_ONLY,
+    FORM,
+    LAZY_FORM,
+    SCREEN,
+    Binding,
+    read_serialized,
+)
+from hansa.deployment.worker.source_reading import get_own_shard, get_party_index, load_partitioned
+from hansa.errors import ConfigError, DataError
+
+_Check: TypeAlias = Callable[[Shard, bool], Reading]
+"""The argument ``check`` of :func:`measure`."""
+_Admit: TypeAlias = Callable[[FederatedData], object]
+"""The argument ``admit`` of :func:`measure`."""
+
+
+def measure_serialized(
+    table: Mapping[str, Any], *, check: _Check | None = None, admit: _Admit | None = None
+) -> Measured:
+    """Like :func:`measure`, for a serialized binding that may hold :data:`SCREEN` and :data:`DECLARED_ONLY`."""
+    return measure(
+        read_serialized(table),
+        screen=table.get(SCREEN, ""),
+        declared_only=table.get(DECLARED_ONLY, False),
+        lazy=table.get(LAZY_FORM, ""),
+        form=table.get(FORM, "features"),
+        check=check,
+        entries=table,
+        admit=admit,
+    )
+
+
+def measure(
+    binding: Binding,
+    *,
+    screen: str = "",
+    declared_only: bool = False,
+    lazy: str = "",
+    form: Form = "features",
+    check: _Check | None = None,
+    entries: Mapping[str, Any] = {},
+    admit: _Admit | None = None,
+) -> Measured:
+    """Return the properties of the data.
+
+    Args:
+        binding, screen, lazy, form, entries: as for :func:`.loading.load`.
+        declared_only: whether to reject classes and categories that are inferred from the rows.
+        check: for a query, its check of this party's shard, given ``declared_only``.
+        admit: raises if the plan does not support the data's options.
+
+    Raises:
+        DataError: the data cannot be used; the message is one line.
+        MissingExtra: the source needs a library that is not installed.
+    """
+    data = load_partitioned(binding, screen=screen, lazy=lazy, keep=True, form=form)
+    require_form(data, form)
+    if admit is not None:
+        admit(data)
+
+    if check is not None:
+        return _measure_for_query(binding, convert_form(data, form), check, declared_only)
+    if declared_only:
+        _require_declarations(data)
+    return _measure_for_training(binding, data, screen, form, entries)
+
+
+def _measure_for_training(
+    binding: Binding, data: FederatedData, screen: str, form: Form, entries: Mapping[str, Any]
+) -> Measured:
+    """Measure the shape of the data as the run would encode it, and the size of this party's training set."""
+    aligned = data if form == "table" else signatures.align_to_earlier(data, entries)
+    mixed_by = find_dependence(aligned, "example", trains=False)
+    shape = add_units(shape_of(aligned), get_units(data.recipe))
+    unstable_split = data.origin.unstable_split if data.origin.test else ""
+
+    train = data.shard(get_party_index(binding, data)).train
+    if isinstance(train, LocalData):
+        if screen:  # the shape is that of a single example, which no noise covers
+            shape = structs.replace(shape, features=())
+        rows = len(train) if train.has_size else None
+        return Measured(shape, train_rows=rows, lazy=True, smallest_batch=_find_smallest_batch(train))
+
+    train_rows = len(train)
+    rows = train_rows + len(get_own_shard(binding, data).test)
+    return Measured(
+        shape,
+        mixed_by=mixed_by,
+        unstable_split=unstable_split,
+        train_rows=train_rows,
+        labelled=data.example.labelled,
+        use=DataUse(tuple(data.recipe.get("columns", data.features)), rows),
+    )
+
+
+def _require_declarations(data: FederatedData) -> None:
+    """Reject data whose classes or categories were inferred from its rows."""
+    declarations = format_declarations(data)
+    if declarations:
+        raise DataError(
+            "the privacy budget does not cover classes and categories that are inferred from the rows; declare every"
+            f" possible value in the binding (codebook goes into its options). The rows hold:\n{declarations}"
+        )
+
+
+def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, declared_only: bool) -> Measured:
+    """Measure the columns that a query reads. If it cannot be answered, the result holds the refusal."""
+    shard = get_own_shard(binding, data)
+    try:
+        reading = check(shard, declared_only)
+        units = {name: unit for name, unit in get_units(data.recipe).items() if name in reading.columns}
+        shape = add_units(shape_of_reading(reading), units)
+    except ConfigError as error:
+        if isinstance(error, DataError) and not isinstance(error, ColumnError):
+            raise  # it may quote a cell
+        # A refusal has two texts: one that may leave this machine, and the full one for its owner.
+        public = f"{error.public}; see the node's log" if isinstance(error, ColumnError) else str(error)
+        return Measured(shape_of_reading(Reading()), refusal=(public, str(error)))
+
+    if shard.table is None:
+        rows = len(shard.train)
+        mixed_by = find_dependence(data, "example", trains=False)
+    else:
+        rows = len(shard.table)
+        mixed_by = ""
+
+    return Measured(shape, mixed_by=mixed_by, train_rows=rows, use=DataUse(tuple(sorted(reading.columns)), rows))
+
+
+def _find_smallest_batch(train: LocalData) -> int | UnsetType:
+    """Return :attr:`Measured.smallest_batch`. It is known for a map-style torch dataset, and a standard loader of one."""
+    if not (train.has_loader and train.has_size):
+        return UNSET
+
+    source = train.open()
+    torch_data = sys.modules.get("torch.utils.data")  # if it is not imported, the source cannot be one of its objects
+    if torch_data is None or isinstance(getattr(source, "dataset", source), torch_data.IterableDataset):
+        return UNSET
+    if isinstance(source, torch_data.Dataset):
+        return 0
+    if not isinstance(source, torch_data.DataLoader):
+        return UNSET
+
+    batches = source.batch_sampler
+    if type(batches) is not torch_data.BatchSampler or not isinstance(batches.sampler, Sized):
+        return UNSET
+
+    last_batch_size = 0 if batches.drop_last else len(batches.sampler) % batches.batch_size
+    return int(last_batch_size or batches.batch_size)

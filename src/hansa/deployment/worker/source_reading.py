@@ -1,0 +1,153 @@
+"""Reads the source of a binding, and divides it among its parties and into training and test rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+from msgspec import structs
+
+from hansa.config.source_strings import redact
+from hansa.core.examples import Examples, Shard
+from hansa.data import IID, Columns, Dataset, FederatedData
+from hansa.data.forms import Form, read_for_query
+from hansa.data.lazy.deferred import DeferredDataset
+from hansa.data.lazy.parties import LocalDataset, federate
+from hansa.data.readers.row_screening import screen_rows
+from hansa.data.sources import load_party
+from hansa.deployment.worker import source_cache
+from hansa.deployment.worker.binding import (
+    Binding,
+)
+from hansa.errors import DataError, HansaError, nearest
+
+
+def get_own_shard(binding: Binding, data: FederatedData) -> Shard:
+    """Return this party's shard. Its table hides the columns that name the party, weight or split, so no query reads them."""
+    shard = data.shard(get_party_index(binding, data))
+    if shard.table is None:
+        return shard
+    return structs.replace(shard, table=shard.table.hide_auxiliary())
+
+
+def load_partitioned(
+    binding: Binding, screen: str = "", lazy: str = "", keep: bool = False, form: Form = "features"
+) -> FederatedData:
+    """Read the source and split it among its parties.
+
+    ``keep`` caches the source for the next call, as in :func:`source_cache.load`. The other arguments are those of
+    :func:`.loading.load`.
+    """
+    read: Callable[[], Dataset | LocalDataset] = partial(_read_source, binding, lazy)
+    if form == "table":
+        read = partial(read_for_query, binding.source, binding.partition, read)
+
+    try:
+        # A partitioned source is shared, and every machine must assign the same rows, so none of them is skipped.
+        with screen_rows(screen if binding.partition is None else "", binding.classes):
+            cache_key = repr((binding.source, binding.options, binding.classes, screen, lazy, form == "table"))
+            source = source_cache.load(cache_key, read, keep)
+            if isinstance(source, LocalDataset):
+                return _partition_lazily(source, binding)
+            dataset = _reindex_classes(source, binding.classes)
+
+        return _partition(dataset, binding, form)
+    except HansaError:
+        raise
+    except Exception as error:  # third-party sources and partitioners may raise anything
+        cause = type(error).__name__
+        lines = str(error).splitlines()
+        if lines and lines[0]:
+            cause += f": {lines[0]}"
+        raise DataError(f"{redact(binding.source)} cannot be used: {cause}") from error
+
+
+def _partition(dataset: Dataset, binding: Binding, form: Form) -> FederatedData:
+    """Split a dataset among the binding's parties, and into training and test rows."""
+    if binding.partition is not None:
+        return dataset.partition(binding.partition, parties=binding.parties, seed=binding.seed, test=binding.test)
+
+    if dataset.ids is not None:  # vertical FL splits the intersection, which no party knows in advance
+        return Columns({"party": dataset})
+    if form != "table":
+        _reject_global_standardization(dataset)
+    return dataset.partition(IID(), parties=1, seed=binding.seed, test=binding.test)
+
+
+def _read_source(binding: Binding, lazy: str) -> Dataset | LocalDataset:
+    """Read the source into memory, or open it lazily if ``lazy`` (see :data:`LAZY_FORM`) and the source allow that."""
+    source = load_party(binding.source, **binding.options)
+    if not isinstance(source, DeferredDataset):
+        return source
+
+    prefers_lazy = lazy == "all" or (bool(lazy) and not source.in_memory)
+    if prefers_lazy and not binding.classes:
+        opened = source.open()
+        if opened is not None:
+            return opened
+
+    return source.read()
+
+
+def _partition_lazily(source: LocalDataset, binding: Binding) -> FederatedData:
+    """Like :func:`_partition`, for a source that stays lazy."""
+    if binding.classes:
+        if source.with_classes is None:
+            raise DataError(f"{source.name} numbers its own labels, so the binding cannot set classes")
+        source = source.with_classes(binding.classes)
+
+    if binding.partition is None:
+        return federate({"party": source}, binding.seed, binding.test)
+    return source.partition(binding.partition, parties=binding.parties, seed=binding.seed, test=binding.test)
+
+
+def _reject_global_standardization(dataset: Dataset) -> None:
+    """Reject ``standardize=global`` in a source that holds only this party's rows."""
+    if dataset.standardize == "global":
+        raise DataError(
+            f"{dataset.name}: standardize=global needs all parties' rows, but this party has only its own; use "
+            "standardize=party, or set each column's mean and deviation in the plan's codebook"
+        )
+
+
+def get_party_index(binding: Binding, federated: FederatedData) -> int:
+    """Return the index of this party's shard, which the binding gives as an index or as a name."""
+    if binding.partition is None:
+        return 0
+    if isinstance(binding.party, int):
+        return binding.party
+
+    assert binding.party is not None
+    names = list(federated.names)
+    if binding.party not in names:
+        raise DataError(f"{redact(binding.source)} has no party {binding.party!r}; {nearest(binding.party, names)}")
+    return names.index(binding.party)
+
+
+def _reindex_classes(dataset: Dataset, classes: tuple[str, ...]) -> Dataset:
+    """Re-encode the labels in the order of ``classes``, which may be a superset of the data set's classes."""
+    if not classes:
+        return dataset
+
+    # The table still describes the dataset with its new labels, so its link to the old arrays is removed.
+    raw = replace(dataset.raw, derived=None) if dataset.has_table else dataset.raw
+    if raw.table is not None:
+        raw = replace(raw, table=raw.table.with_classes(classes))
+
+    if raw.error:  # only a query can read this table, and it has no labels
+        return replace(dataset, raw=raw)
+    if not dataset.classes:
+        raise DataError(f"{dataset.name} has real-valued targets, so the binding cannot set classes")
+
+    unknown = [name for name in dataset.classes if name not in classes]
+    if unknown:
+        raise DataError(f"{dataset.name} has the class {unknown[0]!r}, which is missing from the binding's classes")
+
+    label_map = np.array([classes.index(name) for name in dataset.classes], dtype=np.int64)
+    test = dataset.test
+    if test is not None:
+        test = Examples(test.x, label_map[test.y], weights=test.weights)
+
+    return replace(dataset, y=label_map[dataset.y], classes=classes, inferred_classes="", raw=raw, test=test)
