@@ -23,7 +23,7 @@ MARKERS: Final = {
     "files/preprocessor.safetensors": b"hansa.model/2",
     "files/model.enc": b"age-encryption.org/v1",
     "homes/hub/identity/format": b"hansa.home/1",
-    "homes/north/identity/format": b"hansa.home/1",
+    "homes/north/identity/format": b"hansa.home/2",
 }
 """What each sample is there to cover. A release that changes a format must update this table."""
 

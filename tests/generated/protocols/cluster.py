@@ -22,6 +22,7 @@ POLICY = {
     **{key: ["*"] for key in ("protocols", "learners", "submitters", "data", "servers")},
     "code": ["tests.horizontal.lora_model:*", "tests.generated.protocols.batch_norm_model:*"],
     "approval": "manual", "min_parties": 1, "min_key_level": "toy", "max_deadline": 3600.0,
+    "defaults": "0.3",  # the plans use every construction, and their results must equal those of a simulation
 }  # fmt: skip
 
 

@@ -54,6 +54,7 @@ approval = "automatic"
 submitters = ["researcher"]
 data = ["patients", "newcomers"]
 protocols = ["vertical_regression", "joint_prediction"]
+published_constructions_only = false  # the published encryption scheme would make the demo take minutes
 """
 
 

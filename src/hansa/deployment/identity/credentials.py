@@ -6,7 +6,8 @@
         authority.pem           the CA certificate
         tls.pem                 the TLS key and certificate, in one file so that they are replaced atomically
         sealing.pem             the long-term sealing keys
-        hub.json                the hub's addresses, and the serial number of the party's invitation
+        hub.json                the hub's addresses, the serial number of the party's invitation, and the edition of a
+                                node's policy defaults
         pins.json               the pinned keys of its peers
 
 The files have mode 0600 and the folder 0700.
@@ -20,7 +21,7 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final, final
+from typing import Final, Literal, final
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -33,7 +34,7 @@ from hansa.deployment.identity.names import Identity
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.process.address import DEFAULT_ROUTE, Route
 from hansa.deployment.process.disk import sync
-from hansa.deployment.process.formats import MARKER_FILE, require_folder_format
+from hansa.deployment.process.formats import MARKER_FILE, read_folder_format, require_folder_format
 from hansa.errors import IdentityError, StoreError
 
 _FOLDER = "identity"
@@ -44,6 +45,10 @@ _HUB_FILE = "hub.json"
 _PINS_FILE = "pins.json"
 HOME_FORMAT: Final = "hansa.home/1"
 """The content of ``identity/format``: the version of a home's layout, and of its JSON and text files."""
+NODE_HOME_FORMAT: Final = "hansa.home/2"
+"""The format of a home with an edition of the policy's defaults. Earlier releases would ignore those, so they reject it."""
+_FIRST_DEFAULTS: Final = "0.3"
+_CURRENT_DEFAULTS: Final = "0.4"
 _RENEW_AT: Final = 2 / 3
 """The share of its lifetime after which a certificate is renewed."""
 
@@ -128,12 +133,14 @@ class Credentials:
             addresses=tuple(addresses),
             invitation=invitation,
         )
+        is_node = certificate.identity.kind == "node"
+        hub = _Hub(credentials.addresses, invitation, _CURRENT_DEFAULTS if is_node else "")
         contents = {
-            MARKER_FILE: f"{HOME_FORMAT}\n".encode(),
+            MARKER_FILE: _make_marker(hub),
             _AUTHORITY_FILE: authority_pem,
             _TLS_FILE: key_pem + certificate.pem,
             _SEALING_FILE: sealing.pem,
-            _HUB_FILE: msgspec.json.encode(_Hub(credentials.addresses, invitation)),
+            _HUB_FILE: msgspec.json.encode(hub),
         }
         if has_identity(home):
             raise IdentityError(f"{home} already has an identity; use another home, or move {home / _FOLDER} away")
@@ -166,15 +173,11 @@ class Credentials:
             StoreError: a file is corrupt.
         """
         folder = home / _FOLDER
-        require_folder_format(folder, HOME_FORMAT)
+        require_folder_format(folder, NODE_HOME_FORMAT)
         authority_pem = read_private(folder / _AUTHORITY_FILE)
         tls = read_private(folder / _TLS_FILE)
         sealing = SealingKeys.from_pem(read_private(folder / _SEALING_FILE))
-
-        try:
-            hub = msgspec.json.decode(read_private(folder / _HUB_FILE), type=_Hub)
-        except msgspec.DecodeError as error:
-            raise StoreError(f"{folder / _HUB_FILE} is damaged ({error}); restore it from its backup") from None
+        hub = _read_hub(home)
 
         certificates = b"".join(block for label, block in pem_blocks(tls) if label == "CERTIFICATE")
         certificate = read_undated(certificates, authority_pem)
@@ -229,8 +232,8 @@ class Credentials:
         Raises:
             StoreError: the write failed; nothing was changed.
         """
-        hub = msgspec.json.encode(_Hub(self.addresses, invitation))
-        write_private(self.home / _FOLDER / _HUB_FILE, hub, replace=True)
+        hub = _Hub(self.addresses, invitation, _read_hub(self.home).defaults)
+        write_private(self.home / _FOLDER / _HUB_FILE, msgspec.json.encode(hub), replace=True)
         return replace(self, invitation=invitation)
 
 
@@ -242,14 +245,52 @@ def has_identity(home: Path) -> bool:
 def mark_home(home: Path) -> None:
     """Write the format marker into a home that a release before 0.3.0 created, or that comes from a backup."""
     if not (home / _FOLDER / MARKER_FILE).exists():
-        write_private(home / _FOLDER / MARKER_FILE, f"{HOME_FORMAT}\n".encode(), replace=True)
+        write_private(home / _FOLDER / MARKER_FILE, _make_marker(_read_hub(home)), replace=True)
 
 
-class _Hub(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of ``hub.json``. The fields are those of :class:`Credentials`."""
+def read_defaults_edition(home: Path) -> str:
+    """Return the edition of the policy's defaults with which a node joined; the first for a folder that is no home.
+
+    The edition is in ``hub.json``, because no node starts without that file, and so losing it cannot weaken a policy.
+
+    Raises:
+        IdentityError, StoreError: that file cannot be read.
+    """
+    if not has_identity(home):
+        return _FIRST_DEFAULTS
+    return _read_hub(home).defaults or _FIRST_DEFAULTS
+
+
+class _Hub(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The content of ``hub.json``.
+
+    Args:
+        addresses, invitation: as in :class:`Credentials`.
+        defaults: the edition of the policy's defaults; empty unless this is a node that joined with 0.4.0 or later.
+    """
 
     addresses: tuple[str, ...]
     invitation: str = ""
+    defaults: Literal["", "0.4"] = ""
+
+
+def _read_hub(home: Path) -> _Hub:
+    """Read ``hub.json``. Owners edit it when the hub moves, so the format marker stands in for a deleted edition."""
+    file = home / _FOLDER / _HUB_FILE
+    try:
+        hub = msgspec.json.decode(read_private(file), type=_Hub)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise StoreError(f"{file} is damaged ({error}); restore it from its backup") from None
+
+    if not hub.defaults and read_folder_format(home / _FOLDER) == NODE_HOME_FORMAT:
+        return msgspec.structs.replace(hub, defaults=_CURRENT_DEFAULTS)
+    return hub
+
+
+def _make_marker(hub: _Hub) -> bytes:
+    """Return the content of ``identity/format``: the oldest format that can hold this ``hub.json``."""
+    home_format = NODE_HOME_FORMAT if hub.defaults else HOME_FORMAT
+    return f"{home_format}\n".encode()
 
 
 def _require_matching_keys(certificate: Certificate, tls_key_pem: bytes, sealing: SealingKeys) -> None:

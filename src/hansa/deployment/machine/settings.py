@@ -23,9 +23,11 @@ from hansa.config.toml import Lines, describe_error, read_toml_text
 from hansa.config.units import in_bytes, in_seconds
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.bundles.settings import BundleSettings
+from hansa.deployment.identity.credentials import read_defaults_edition
 from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.notification_settings import Notifications
 from hansa.deployment.machine.policy import HubPolicy, Policy
+from hansa.deployment.machine.policy.defaults import fill_defaults
 from hansa.deployment.machine.policy.registered_names import (
     check_policy_table,
 )
@@ -458,8 +460,11 @@ def _check_console(console: str, metrics_listen: Address | None) -> list[str]:
 def load_node(path: str | Path) -> NodeSettings:
     """Load ``node.toml``, resolving relative data paths against its folder.
 
+    In a node's home, the policy has the defaults of the edition with which the node joined.
+
     Raises:
         ConfigError: the file is invalid; the message lists all errors, one per line.
+        IdentityError, StoreError: the home's edition cannot be read.
     """
     return _load(NodeSettings, Path(path))
 
@@ -512,6 +517,10 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
             errors.append((line, line_prefix + table_prefix + message))
 
     _check_names(table, note)  # It must come first, because it removes misplaced settings from the policy's rules.
+    policy = table.get("policy", {})
+    if kind is NodeSettings and isinstance(policy, Mapping):
+        table["policy"] = fill_defaults(policy, read_defaults_edition(path.parent), note)
+
     value = schema.build(kind, table, "", note)
     if isinstance(value, NodeSettings | HubSettings):
         value = _resolve(value, path, lines, note)

@@ -36,12 +36,21 @@ def require_folder_format(folder: Path, supported: str) -> None:
     Raises:
         StoreError: see :func:`require_format`; or the file cannot be read.
     """
+    marker = read_folder_format(folder)
+    if marker is not None:
+        require_format(folder / MARKER_FILE, marker, supported)
+
+
+def read_folder_format(folder: Path) -> str | None:
+    """Return a folder's marker, or None if it has none.
+
+    Raises:
+        StoreError: the marker file cannot be read.
+    """
     file = folder / MARKER_FILE
     try:
-        marker = file.read_text(encoding="ascii", errors="replace").strip()
+        return file.read_text(encoding="ascii", errors="replace").strip()
     except (FileNotFoundError, NotADirectoryError):
-        return
+        return None
     except OSError as error:
         raise StoreError(f"{file} cannot be read: {error.strerror}") from None
-
-    require_format(file, marker, supported)
