@@ -16,6 +16,7 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "torn": ("An incomplete record was set aside after a crash",),
     "asked": ("{submitter} asked to use the dataset {data}, with the plan {plan:.12}",),
     "judged": ("The node's checks {verdict} the run",),
+    "data-reviewed": ("The node read the dataset {data}, which the plan {usability} use",),
     "code-judged": (
         "The code bundle {code:.12} needs approval: {needs_approval}",
         "The code bundle {code:.12} needs no approval",
@@ -93,6 +94,7 @@ def _prepare_values(fields: Mapping[str, Any], label: RunLabel) -> dict[str, Any
             values[key] = value
 
     values["verdict"] = "refused" if fields.get("refused") else "allowed"
+    values["usability"] = "can" if fields.get("usable") else "cannot"
     values["files"] = "the run's result" if fields.get("model", True) else "the run's metrics and report"
     if fields.get("by") == "owner":
         values["by"] = "The node's owner"

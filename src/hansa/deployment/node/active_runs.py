@@ -26,6 +26,7 @@ from hansa.deployment.machine.supervisor import RunSpec, Supervisor
 from hansa.deployment.node.direct_links import DirectLinks
 from hansa.deployment.node.egress import ActiveRun, NodeEgress
 from hansa.deployment.node.offer_checks import (
+    find_data_owner,
     require_allowed,
     require_as_offered,
     require_bundle_allowed,
@@ -175,7 +176,7 @@ class ActiveRuns:
         # The policy is checked again, because the run may start with fewer parties than were offered.
         self._check_policy(offer, start, described)
 
-        if offer.hosts.get(self._name) == self._name:  # a party that bears this node's name uses its data
+        if find_data_owner(offer, described, self._name):
             self._budgets.begin(offer, start, described.summary)
 
         self._sealed_channel.pin(offer.run, offer.certificates, self._runs.recalled(offer.run))
@@ -206,7 +207,7 @@ class ActiveRuns:
             inputs=self._find_input_runs(offer),
             code=importable(select_policy(self._settings(), offer, described)),
             withdraws=Withdraw.tag in described.classes,
-            counted=self._name if self._budgets.counts(offer.run) else "",
+            counted=find_data_owner(offer, described, self._name) if self._budgets.counts(offer.run) else "",
             secret=described.summary.secret,
         )
 

@@ -40,8 +40,10 @@ from hansa.deployment.machine.tracing import ProgramSpans
 from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.node.active_runs import ActiveRuns
 from hansa.deployment.node.approvals import Approvals
+from hansa.deployment.node.data_review import DataReviewer
 from hansa.deployment.node.direct_links import PORT_FILE, DirectLinks
 from hansa.deployment.node.egress import ActiveRun, NodeEgress
+from hansa.deployment.node.examination import Examiner
 from hansa.deployment.node.hub_attestation import AttestedHub
 from hansa.deployment.node.offer_checks import select_policy
 from hansa.deployment.node.offers import Offers
@@ -253,14 +255,32 @@ class Node:
 
     def _create_run_lifecycle(self, home: Path, workers: Workers) -> None:
         """Create the parts that decide on offers, and that begin and end runs."""
-        self.offers = Offers(
+        examiner = Examiner(
             name=self.name,
             settings=lambda: self.settings,
             workers=workers,
             runs=self.runs,
-            approvals=Approvals(self.credentials.identity, self._get_approvers, self.runs, self.clock),
             sealed_channel=self.sealed_channel,
             attested_hub=self.attested_hub,
+            budgets=self.budgets,
+            hub_version=self._hub_version,
+        )
+        reviewer = DataReviewer(
+            settings=lambda: self.settings,
+            workers=workers,
+            runs=self.runs,
+            audit=self.audit,
+            log=self.log,
+            hub_version=self._hub_version,
+            home=home.resolve(),
+        )
+        self.offers = Offers(
+            name=self.name,
+            settings=lambda: self.settings,
+            examiner=examiner,
+            reviewer=reviewer,
+            runs=self.runs,
+            approvals=Approvals(self.credentials.identity, self._get_approvers, self.runs, self.clock),
             egress=self.egress,
             budgets=self.budgets,
             address=lambda: self.settings.address or self.direct_links.address,
@@ -268,8 +288,6 @@ class Node:
             log=self.log,
             clock=self.clock,
             spawn=self._spawn,
-            hub_version=self._hub_version,
-            home=home.resolve(),
         )
         self.active_runs = ActiveRuns(
             name=self.name,

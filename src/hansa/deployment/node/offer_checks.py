@@ -199,6 +199,15 @@ def _list_data_owners(plan: Described, roster: Offer | Start) -> list[str]:
     return owners
 
 
+def find_data_owner(offer: Offer, plan: Described, me: str) -> str:
+    """Return the party that uses this node's data in a run; empty if there is none.
+
+    A client is named after its node, but a single party, such as the guest of a vertical run, is named after its role.
+    """
+    local_owners = (party for party in _list_data_owners(plan, offer) if offer.hosts[party] == me)
+    return next(local_owners, "")
+
+
 def require_bundle_allowed(settings: NodeSettings, offer: Offer, plan: Described) -> None:
     """Check an offer's code bundle; see :func:`hansa.deployment.bundles.admission.require_acceptable`."""
     policy = select_policy(settings, offer, plan)

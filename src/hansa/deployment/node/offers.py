@@ -1,68 +1,59 @@
 """Offer handling: how a node decides whether to join a run.
 
-The node's own worker parses the offered plan, and the node checks the offer against its policy and its data. If the
-policy requires manual approval, the offer then waits for the owner. The hub has no say in the decision.
+The hub has no say in the decision, and until the run is approved it must learn nothing about the node's rows. The decision
+therefore has three phases:
+
+1. The *examination* (``examination.py``) checks the plan against the policy and the ledger. It reads no row, so its outcome
+   is sent at once: a refusal with its reason, or "pending" if the owner must approve.
+2. The *data review* (``data_review.py``) loads the dataset. It sends nothing, and only the owner sees what it finds.
+3. Once the run is approved and its data is reviewed, the node accepts it, or sends one fixed refusal that counts as a query.
 
 A run passes through these states at its node. Those marked with ``*`` occupy one of the node's run *slots*, of which
 there are ``[limits] max_concurrent_runs``::
 
     offered    queued, until a slot is free
-    examined*  being checked; it then becomes refused, pending or accepted
+    examined*  being examined; it then becomes refused, pending or approved
     pending    waiting for the owner's decision
-    approved   allowed, but waiting for a slot, or on standby because the hub waits for other nodes
+    approved   allowed, but waiting for its data review or for a slot, or on standby because the hub waits for other nodes
     accepted*  its privacy budget is reserved, and the hub has the answer
     started*   running; see ``active_runs.py``
 
-:meth:`Offers.consider_next` hands out the free slots, so it is called after every change that may free one or queue a run.
-An examination takes time, during which the hub may withdraw the offer or the owner may edit the settings. Its results are
-therefore stored only while ``_is_current`` holds.
+The data review of an approved run occupies a slot too. That of a pending run does not, or the hub could time it by when
+the next offer is answered; instead, only one such review runs at a time.
+
+:meth:`Offers.consider_next` hands out the free slots, and starts and cancels the reviews. It is therefore called after every
+change of a run's state.
 """
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import islice
-from pathlib import Path
 from typing import Any, Final, NamedTuple, final
 
-from msgspec import UNSET
-from msgspec.structs import replace
-
 from hansa.core.codes import Code
-from hansa.core.examples import require_independent_rows
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
-from hansa.deployment.machine.policy import Policy, check_lazy_batches, check_local_data, importable
+from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.settings import NodeSettings
-from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.node.approvals import Approval, Approvals
+from hansa.deployment.node.data_review import DataReviewer
 from hansa.deployment.node.egress import NodeEgress
-from hansa.deployment.node.hub_attestation import AttestedHub
-from hansa.deployment.node.offer_checks import (
-    require_allowed,
-    require_bundle_allowed,
-    require_consistent,
-    require_listed_peers,
-    require_new,
-    select_policy,
-)
+from hansa.deployment.node.examination import Examiner
+from hansa.deployment.node.offer_checks import find_data_owner, require_new, select_policy
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.node.run_facts import RunFacts, collect_facts
-from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.node_runs import NodeRun
 from hansa.deployment.wire import packets, versions
-from hansa.deployment.wire.packets import Answer, Offer, OfferWithLineage, Standby
-from hansa.deployment.wire.reasons import AwaitingApproval, Busy, DatasetNotBound, LoadingData, OnStandby
-from hansa.deployment.wire.worker_messages import Described, Measured
-from hansa.deployment.worker import output_checks, signatures
-from hansa.deployment.worker.binding import DECLARED_ONLY, PLAN, SCREEN
-from hansa.errors import ConfigError, DataError, HansaError, PolicyRefused, VersionMismatch
+from hansa.deployment.wire.packets import Answer, Offer, Standby
+from hansa.deployment.wire.reasons import AwaitingApproval, Busy, DataUnusable, LoadingData, OnStandby
+from hansa.errors import ConfigError, HansaError, PolicyRefused
 from hansa.privacy.statement import Statement
 
 READING_NOTICE: Final = 20.0
@@ -112,6 +103,13 @@ class DatasetSpend(NamedTuple):
     scope: str
 
 
+class _RunningReview(NamedTuple):
+    """A data review in progress. It has a slot if the run was already approved when it began."""
+
+    task: asyncio.Task[None]
+    has_slot: bool
+
+
 @final
 class Offers:
     """A node's decisions on offers.
@@ -119,30 +117,25 @@ class Offers:
     Args:
         name: the node's name.
         settings: returns the node's current settings.
-        workers: parse plans and inspect data.
+        examiner, reviewer: check an offer's plan, and its data.
         runs: stores the offers and answers.
         approvals: the approvers' signatures.
-        sealed_channel: holds the pinned keys of known machines.
-        attested_hub: verifies the hub's attestation for each plan.
         egress: sends the answers to the hub.
         budgets: the privacy budgets of the node's datasets.
         address: returns the address for direct links, or None.
         audit, log: receive the events.
         clock: returns the POSIX time.
         spawn: runs an awaitable as a background task.
-        hub_version: returns the hub's version, once the node is connected.
-        home: the node's home, which holds the model signatures of earlier runs.
     """
 
     def __init__(
         self,
         name: str,
         settings: Callable[[], NodeSettings],
-        workers: Workers,
+        examiner: Examiner,
+        reviewer: DataReviewer,
         runs: NodeRunTable,
         approvals: Approvals,
-        sealed_channel: SealedChannel,
-        attested_hub: AttestedHub,
         egress: NodeEgress,
         budgets: DataBudgets,
         address: Callable[[], Address | None],
@@ -150,18 +143,13 @@ class Offers:
         log: Log,
         clock: Callable[[], float],
         spawn: Callable[[Awaitable[Any]], None],
-        *,
-        hub_version: Callable[[], Awaitable[versions.Peer]],
-        home: Path,
     ) -> None:
-        self._home = home
         self._name = name
         self._settings = settings
-        self._workers = workers
+        self._examiner = examiner
+        self._reviewer = reviewer
         self._runs = runs
         self._approvals = approvals
-        self._sealed_channel = sealed_channel
-        self._attested_hub = attested_hub
         self._egress = egress
         self._budgets = budgets
         self._address = address
@@ -169,7 +157,7 @@ class Offers:
         self._log = log
         self._clock = clock
         self._spawn = spawn
-        self._hub_version = hub_version
+        self._reviews: dict[str, _RunningReview] = {}  # by run
 
         # Hooks, which are set from outside. The first is called when a run begins to wait for the owner. The second waits
         # until a change of the settings file that was just saved is in force.
@@ -295,6 +283,7 @@ class Offers:
         reason = reason or "refused by its owner"
         self._audit.append("refused", run=run, by=by, reason=reason)
         self._answer(self._runs.offer(run), "refused", reason)
+        self.consider_next()
 
     def _require_pending(self, run: str) -> None:
         """Raise ``ConfigError`` unless a run awaits the owner's decision; for one that has ended, the error says why."""
@@ -309,6 +298,8 @@ class Offers:
         """Record that a run has all its approvals. It is accepted as soon as a slot is free."""
         admission.record_approval(self._runs.bundles, self._runs.offer(run), self._runs.described(run))
         self._runs.set_state(run, "approved")
+        if run in self._reviews:  # the hub no longer waits for a person
+            self._report_loading(run)
         self.consider_next()
 
     def _policy_for(self, offer: Offer) -> Policy:
@@ -319,7 +310,7 @@ class Offers:
         for run in self._runs.all(("pending", "approved")):
             offer = self._runs.offer(run.run)
             if self._have_terms_changed(previous, offer):
-                self._runs.set_state(run.run, "offered")
+                self._runs.reopen(run.run)
         self.consider_next()
 
     def _have_terms_changed(self, previous: NodeSettings, offer: Offer) -> bool:
@@ -340,24 +331,40 @@ class Offers:
         self.consider_next()
 
     def consider_next(self) -> None:
-        """Give the free run slots to waiting runs: accept those that are approved, and examine those that are offered."""
-        used_slots = len(self._runs.all(("examined", "accepted", "started")))
-        free_slots = self._settings().limits.max_concurrent_runs - used_slots
+        """Give the free run slots to the waiting runs, oldest first, and keep the data reviews of the pending ones going."""
+        self._cancel_obsolete_reviews()
 
+        free_slots = self._settings().limits.max_concurrent_runs - self._count_used_slots()
         for run in self._runs.all(("approved", "offered")):
-            if _is_on_standby(run):  # it gets no slot until the hub asks for it again; see `stand_by`
+            # A run on standby gets no slot until the hub asks for it again; see `stand_by`.
+            if _is_on_standby(run) or run.run in self._reviews:
                 continue
 
             if free_slots <= 0:
                 self._report_busy(run)
-            elif run.state == "approved":
-                self._answer(self._runs.offer(run.run), "accepted", "")
-                if self._runs.state(run.run) == "accepted":  # it is refused if the budget is spent by now
-                    free_slots -= 1
-            else:
+                continue
+
+            self._advance(run)
+            if self._runs.state(run.run) != "refused":
                 free_slots -= 1
-                self._runs.set_state(run.run, "examined")
-                self._spawn(self._consider(run.run))
+
+        self._review_next_pending()
+
+    def _count_used_slots(self) -> int:
+        reviews_with_slot = sum(review.has_slot for review in self._reviews.values())
+        return len(self._runs.all(("examined", "accepted", "started"))) + reviews_with_slot
+
+    def _advance(self, run: NodeRun) -> None:
+        """Take the next step with a waiting run that has got a slot."""
+        offer = self._runs.offer(run.run)
+        if run.state == "offered":
+            self._runs.set_state(run.run, "examined")
+            self._spawn(self._consider(run.run))
+        elif self._needs_review(run.run):
+            self._runs.set_state(run.run, "approved")  # it no longer waits for a slot
+            self._start_review(offer, is_approved=True)
+        else:
+            self._conclude(offer)
 
     def _report_busy(self, run: NodeRun) -> None:
         """Tell the hub once that a run waits for a slot, or it would count this node as absent or its owner as undecided."""
@@ -379,9 +386,9 @@ class Offers:
         settings = self._settings()
         refusal = await self._find_refusal(offer)
 
-        if self._is_current(offer):
+        if self._examiner.is_current(offer):
             if self._have_terms_changed(settings, offer):
-                self._runs.set_state(run, "offered")  # the settings were reloaded, so the offer is examined again
+                self._runs.reopen(run)  # the settings were reloaded, so the offer is examined again
             else:
                 self._decide(offer, refusal, settings)
         self.consider_next()
@@ -389,32 +396,26 @@ class Offers:
     async def _find_refusal(self, offer: Offer) -> Code | str:
         """Examine an offer, and return the reason to refuse it; empty if there is none."""
         try:
-            await self._examine(offer)
-        except DataError as error:
-            # The error message may contain file paths, which only the owner may see.
-            self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=str(error))
-            return f"its dataset {offer.data!r} cannot be used; see the node's log"
+            await self._examiner.examine(offer)
         except HansaError as error:
             return _to_reason(error)
         return ""
 
     def _decide(self, offer: Offer, refusal: Code | str, settings: NodeSettings) -> None:
-        """Audit the outcome of an examination, and refuse the offer, accept it or leave it to the owner."""
+        """Audit the outcome of an examination, and refuse the offer, approve it or leave it to the owner."""
         run = offer.run
         if refusal:
-            self._audit.append("judged", run=run, plan=offer.digest, refused=True, reason=str(refusal), shape=None)
+            self._audit.append("judged", run=run, plan=offer.digest, refused=True, reason=str(refusal))
             self._answer(offer, "refused", refusal)
             return
 
         needs_approval = self._needs_approval(offer, settings)
-        shape = self._runs.shape(run)  # an acceptance sends it to the hub
-        shape_text = None if shape is None else str(shape)
-        self._audit.append("judged", run=run, plan=offer.digest, refused=False, reason="", shape=shape_text)
+        self._audit.append("judged", run=run, plan=offer.digest, refused=False, reason="")
 
         if needs_approval:
             self._answer(offer, "pending", AwaitingApproval(run))
         else:
-            self._answer(offer, "accepted", "")
+            self._runs.set_state(run, "approved")
 
     def _needs_approval(self, offer: Offer, settings: NodeSettings) -> bool:
         """Return whether the policy or the offer's code bundle requires the owner's approval; audit the latter."""
@@ -434,133 +435,83 @@ class Offers:
         )
         return is_manual or bool(review_reason)
 
-    async def _examine(self, offer: Offer) -> None:
-        """Check an offer against its plan, the policy and the local data. Discard the results if it is withdrawn meanwhile.
+    # Data reviews.
 
-        Raises:
-            HansaError: the reason for refusing the run.
-        """
-        described = await self._parse_plan(offer)
-        if not self._is_current(offer):
+    def _needs_review(self, run: str) -> bool:
+        """Return whether an examined run uses this node's data, and that has not been reviewed yet."""
+        described = self._runs.described(run)
+        if described is None or self._runs.review(run) is not None:
+            return False
+        return bool(find_data_owner(self._runs.offer(run), described, self._name))
+
+    def _review_next_pending(self) -> None:
+        """Start the data review of the oldest pending run that lacks one, unless a review without a slot is running."""
+        if any(not review.has_slot for review in self._reviews.values()):
             return
 
-        self._runs.keep_described(offer.run, self._add_lineage(offer, described))
-        require_consistent(offer, described, self._name)
+        for run in self._runs.list_unreviewed():
+            if self._needs_review(run):
+                self._start_review(self._runs.offer(run), is_approved=False)
+                return
 
-        if versions.required_protocol(described) > packets.OLDEST:
-            # An older hub would admit older nodes to the same run.
-            outdated = versions.explain_outdated(described, await self._hub_version(), "the hub", self._name)
-            if outdated:
-                raise VersionMismatch(outdated)
+    def _start_review(self, offer: Offer, is_approved: bool) -> None:
+        task = asyncio.ensure_future(self._review(offer, is_approved))
+        self._reviews[offer.run] = _RunningReview(task, has_slot=is_approved)
+        self._spawn(task)
 
-        # Check the plan against the policy.
-        settings = self._settings()
-        policy = self._policy_for(offer)
-        require_bundle_allowed(settings, offer, described)
-        require_allowed(settings.policy, offer, plan=described, roster=offer)
-        require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
-
-        owns_data = any(described.roles[role].owns for role in described.roles_at(self._name, offer.hosts))
-        if owns_data:
-            _require_bindings(settings, offer, described)
-
-        # Check the other machines' keys, and the hub's attestation.
-        self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))
-        await self._attested_hub.verify_plan(offer.run, offer.digest)
-
-        # Loading the data is the costly step, so it comes last.
-        if owns_data:
-            self._budgets.require_budget(offer, described.summary)
-            await self._examine_data(offer, described, settings, policy)
-
-    async def _parse_plan(self, offer: Offer) -> Described:
-        """Have a worker describe the offered plan, and add each party's role from the offer."""
-        # The protocol, which selects among the grants, is known only after parsing.
-        allowed_code: set[str] = set()
-        for grant in self._settings().policy.list_grants(offer.data, offer.submitter):
-            allowed_code.update(importable(grant))
-        described = await self._workers.describe(offer.plan, tuple(allowed_code))
-
-        role_by_party = {party: role for role, names in offer.roles.items() for party in names}
-        return replace(described, cast=role_by_party)
-
-    async def _examine_data(self, offer: Offer, described: Described, settings: NodeSettings, policy: Policy) -> None:
-        """Load the run's dataset, check it against the policy, and store its shape and what the run reads of it."""
-        measured = await self._measure(offer, self._build_binding(offer, described, settings, policy))
-        if measured.refusal is not UNSET:
-            public_reason, private_reason = measured.refusal
-            self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=private_reason)
-            raise ConfigError(public_reason)
-        _require_data_allowed(policy, offer, described, measured)
-
-        # The shape's `spelling` is sent only if the hub can decode it, which one of protocol 1 cannot.
-        shape = measured.shape.without_spelling()
-        if shape != measured.shape and not (await self._hub_version()).predates_0_3:
-            shape = measured.shape
-
-        if self._is_current(offer):
-            self._runs.keep_shape(offer.run, shape)
-            # The stored description is replaced as a whole, so the lineage is added again.
-            self._runs.keep_described(offer.run, replace(self._add_lineage(offer, described), data_use=measured.use))
-
-    def _build_binding(
-        self, offer: Offer, described: Described, settings: NodeSettings, policy: Policy
-    ) -> Mapping[str, Any]:
-        """Return the dataset's settings as plain data, with the entries that tell a worker how this run loads it."""
-        binding = settings.data[offer.data].plain(described.codebook)
-        if described.dp_unit:
-            has_budget = settings.policy.limit_of(offer.data) is not None
-            binding |= {SCREEN: described.dp_unit, DECLARED_ONLY: has_budget}
-        binding |= signatures.make_entries(self._home, offer.run, offer.inputs)
-        binding |= output_checks.make_entries(policy.output_checker)
-        binding[PLAN] = [offer.plan, list(importable(policy))]
-        return binding
-
-    async def _measure(self, offer: Offer, table: Mapping[str, Any]) -> Measured:
-        """Load a dataset in a worker, for as long as the offer stands and ``[limits] data_load_timeout`` allows.
-
-        Raises:
-            DataError: the data cannot be used, or loading was stopped.
-        """
-        limit = self._settings().limits.data_load_timeout
-        task = asyncio.ensure_future(self._workers.measure(table))
-        has_notified = False
+    async def _review(self, offer: Offer, is_approved: bool) -> None:
+        """Review a run's data, and then move on with the waiting runs."""
+        notice = asyncio.get_running_loop().call_later(READING_NOTICE, self._report_loading, offer.run)
         try:
-            async with asyncio.timeout(limit):
-                while True:
-                    done, _ = await asyncio.wait([task], timeout=READING_NOTICE)
-                    if done:
-                        break
-                    if not self._is_current(offer):
-                        raise DataError("the offer was withdrawn while the data was loading")
-                    if not has_notified:  # without an answer the hub would count this node as absent
-                        self._egress.send_to_hub(_make_pending_answer(offer, LoadingData()))
-                        has_notified = True
-        except TimeoutError:
-            raise DataError(f"loading timed out after {limit:g} s; raise [limits] data_load_timeout") from None
+            await self._reviewer.review(offer, is_approved=is_approved)
         finally:
-            task.cancel()
+            notice.cancel()
 
-        return task.result()
+        del self._reviews[offer.run]
+        self.consider_next()
 
-    def _add_lineage(self, offer: Offer, described: Described) -> Described:
-        """Add the run's ancestors to its statement, from this node's own records; only a model file's come from the hub."""
-        earlier = {}
-        for run in offer.inputs.values():
-            has_started = self._runs.start(run) is not None
-            if not has_started:
-                continue
-            parent = self._runs.described(run)
-            if parent is not None:
-                earlier[run] = (parent, self._runs.offer(run).data)
+    def _cancel_obsolete_reviews(self) -> None:
+        """Stop the reviews of the runs that have ended, were refused, or are to be examined again."""
+        for run in list(self._reviews):
+            if self._runs.state(run) not in ("pending", "approved"):
+                self._reviews.pop(run).task.cancel()
 
-        recorded = offer.lineage if isinstance(offer, OfferWithLineage) else {}
-        resolved = replace(described, inputs={**offer.inputs, **described.files})
-        return replace(described, statement=resolved.with_lineage(offer.data, earlier, recorded).statement)
+    def _report_loading(self, run: str) -> None:
+        """Tell the hub that an approved run's data is still loading, or it would count this node as absent."""
+        # Before approval, the notice would tell the hub that the data is slow to load for this plan.
+        if self._runs.state(run) == "approved":
+            self._egress.send_to_hub(_make_pending_answer(self._runs.offer(run), LoadingData()))
 
-    def _is_current(self, offer: Offer) -> bool:
-        """Return whether the offer is still current; the hub may have ended the attempt and offered a new one."""
-        return self._runs.attempt(offer.run) == offer.attempt and self._runs.state(offer.run) == "examined"
+    # Answers.
+
+    def _conclude(self, offer: Offer) -> None:
+        """Answer an approved run whose data is reviewed: accept it, unless the review found a problem or the budget is spent."""
+        review = self._runs.review(offer.run)
+        if review is not None and review.problem:
+            refusal = self._charge_refusal(offer)
+        else:
+            refusal = self._reserve(offer)
+
+        if refusal:
+            self._audit.append("refused", run=offer.run, reason=str(refusal))
+            self._answer(offer, "refused", refusal)
+        else:
+            admission.record_baseline(self._runs.bundles, offer, self._clock())
+            self._answer(offer, "accepted", "")
+
+    def _charge_refusal(self, offer: Offer) -> Code | str:
+        """Count the refusal of a run whose plan cannot use the data as a query, and return the reason for the submitter."""
+        described = self._runs.described(offer.run)
+        assert described is not None
+
+        # If the budget is spent by now, the refusal must be the one that the run would get on usable data too.
+        try:
+            self._budgets.require_budget(offer, described.summary)
+        except PolicyRefused as error:
+            return _to_reason(error)
+
+        self._budgets.count_refusal(offer)
+        return DataUnusable(offer.data)
 
     def _reserve(self, offer: Offer) -> Code | str:
         """Reserve the privacy budget of a run that is about to be accepted; return why it must be refused instead."""
@@ -570,8 +521,7 @@ class Offers:
         if versions.began_under_old_rules(described):
             return versions.explain_upgraded(described, self._name)
 
-        hosts_client = offer.hosts.get(self._name) == self._name  # a client is named after its node
-        if hosts_client:
+        if find_data_owner(offer, described, self._name):
             try:
                 self._budgets.reserve(offer, described.summary)
             except PolicyRefused as error:  # another run was accepted meanwhile
@@ -579,15 +529,7 @@ class Offers:
         return ""
 
     def _answer(self, offer: Offer, verdict: str, reason: Code | str) -> None:
-        """Store a verdict and send it to the hub. An acceptance becomes a refusal if :meth:`_reserve` fails."""
-        if verdict == "accepted":
-            refusal = self._reserve(offer)
-            if refusal:
-                verdict = "refused"
-                reason = refusal
-            else:
-                admission.record_baseline(self._runs.bundles, offer, self._clock())
-
+        """Store a verdict and send it to the hub."""
         self._set_state(offer.run, verdict, reason)
         if verdict == "pending":
             self.on_pending(offer.run)
@@ -612,36 +554,6 @@ class Offers:
 def _is_on_standby(run: NodeRun) -> bool:
     """Return whether an approved run waits for other nodes. Its stored reason tells it from one that waits for a slot."""
     return isinstance(run.code, OnStandby)
-
-
-def _require_bindings(settings: NodeSettings, offer: Offer, described: Described) -> None:
-    """Raise ``ConfigError`` unless ``node.toml`` defines the run's dataset and the programs that its plan launches."""
-    if offer.data not in settings.data:
-        raise ConfigError.from_code(DatasetNotBound(offer.data))
-
-    safeguards = described.summary.safeguards
-    programs = safeguards.programs if safeguards else ()
-    for program in programs:
-        if program not in settings.programs:
-            raise ConfigError(
-                f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
-                " with a command"
-            )
-
-
-def _require_data_allowed(policy: Policy, offer: Offer, described: Described, measured: Measured) -> None:
-    """Check the loaded data against the policy's floors, and against what the plan's DP guarantee assumes."""
-    summary = described.summary
-    smallest_batch = None if measured.smallest_batch is UNSET else measured.smallest_batch
-    if measured.lazy is not UNSET and measured.lazy:
-        check_lazy_batches(policy, summary, smallest_batch)
-
-    rows = None if smallest_batch else measured.train_rows  # the party's own loader ignores the plan's batch_size
-    check_local_data(policy, summary, offer.data, rows, measured.labelled)
-
-    if summary.hides_rows:
-        unstable_split = measured.unstable_split if summary.learner else ""
-        require_independent_rows(measured.mixed_by or unstable_split)
 
 
 def _to_reason(error: HansaError) -> Code | str:

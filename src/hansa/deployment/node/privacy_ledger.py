@@ -171,6 +171,11 @@ class DataBudgets:
         if plan.expense is not None:
             self._table.reserve(offer.run, offer.data, plan.expense, started=False)
 
+    def count_refusal(self, offer: Offer) -> None:
+        """Count a run that is refused because of the rows towards ``max_queries``, since the refusal is an answer too."""
+        # It releases no sum, so it has no question or column that a later query could be differenced with.
+        self._questions.add(offer.run, offer.data, Answered(question="", parties=(), whole=False))
+
     def counts(self, run: str) -> bool:
         """Return whether the answers of this node's party in a run are counted."""
         return run in self._daily_row_limits or bool(self._table.data(run))

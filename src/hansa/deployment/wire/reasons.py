@@ -89,6 +89,19 @@ class DatasetNotBound(Code, frozen=True, tag="dataset-not-bound"):
         return f"no dataset named {self.dataset!r} is bound in node.toml"
 
 
+@final
+class DataUnusable(Code, frozen=True, tag="data-unusable"):
+    """The approved plan cannot use the node's dataset. The cause may depend on the rows, so only the owner learns it."""
+
+    dataset: str
+
+    def __str__(self) -> str:
+        return (
+            f"its dataset {self.dataset!r} cannot be used with this plan; check the plan's column names, or ask the"
+            " node's owner, who finds the cause in the node's log"
+        )
+
+
 ANSWER_CODES: Final[tuple[type[Code], ...]] = (
     Busy,
     LoadingData,
@@ -97,6 +110,7 @@ ANSWER_CODES: Final[tuple[type[Code], ...]] = (
     CalledUp,
     PolicyViolation,
     DatasetNotBound,
+    DataUnusable,
 )
 
 

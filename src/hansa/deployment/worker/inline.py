@@ -53,6 +53,10 @@ class InlineWorkers:
             raise DataError(reply.reason)
         return reply
 
+    async def measure_in_isolation(self, data: Mapping[str, Any]) -> Measured:
+        """Do as :meth:`measure` does. Inline workers share the event loop, so they cannot isolate a request."""
+        return await self.measure(data)
+
     async def start(self, setup: Setup, receive: Receiver) -> InlineWorker:
         """Start one party's programs."""
         worker = InlineWorker(setup, self._load, receive)

@@ -193,9 +193,18 @@ class Workers:
             return reply
         raise DataError(reply)
 
-    async def _request(self, request: Message, reply_type: type[M], seconds: float | None = LOAD_TIMEOUT) -> M | str:
-        """Send a request to a spare process; return its reply, or the reason for the failure."""
-        child = await self._take_child()
+    async def measure_in_isolation(self, data: Mapping[str, Any]) -> Measured:
+        """Do as :meth:`measure` does, in a new process that then ends, so that the spares show nothing of the request."""
+        reply = await self._request(Measure(dict(data)), Measured, seconds=None, isolated=True)
+        if isinstance(reply, Measured):
+            return reply
+        raise DataError(reply)
+
+    async def _request(
+        self, request: Message, reply_type: type[M], seconds: float | None = LOAD_TIMEOUT, *, isolated: bool = False
+    ) -> M | str:
+        """Send a request to a spare process, or to an ``isolated`` one; return its reply, or the reason for the failure."""
+        child = await (self._spawn() if isolated else self._take_child())
         try:
             async with asyncio.timeout(seconds):
                 pipe.write(child.writer, request)
@@ -207,13 +216,15 @@ class Workers:
             child.discard()  # the caller was cancelled, and no other task knows this process
             raise
 
-        if isinstance(reply, reply_type):
+        if isinstance(reply, reply_type) and not isolated:
             # Reuse this process first: it has already imported the libraries that the run will need.
             self._spare_tasks.insert(0, _wrap_in_task(child))
             return reply
 
         child.discard()
         await child.reap()
+        if isinstance(reply, reply_type):
+            return reply
         if isinstance(reply, Unusable):
             return reply.reason
 

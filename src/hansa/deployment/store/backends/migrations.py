@@ -135,6 +135,9 @@ MIGRATIONS: Final[Sequence[str]] = (
     ALTER TABLE node_runs ADD COLUMN detail BLOB;
     CREATE TABLE hub_protocol (version INTEGER NOT NULL);
     """,
+    """
+    ALTER TABLE node_runs ADD COLUMN review BLOB;
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

@@ -48,6 +48,19 @@ class NodeRun:
 
 
 @final
+class DataReview(msgspec.Struct, frozen=True):
+    """What a node found when it loaded a run's dataset. It may quote cells, so only the node's owner may see it.
+
+    Args:
+        problem: why the run's plan cannot use the dataset; empty if it can.
+        warnings: the values that the run would clip, blank or leave out.
+    """
+
+    problem: str = ""
+    warnings: tuple[str, ...] = ()
+
+
+@final
 class NodeRunTable:
     """The runs that were offered to a node."""
 
@@ -72,7 +85,7 @@ class NodeRunTable:
         self._db.write(
             "INSERT INTO node_runs (run, state, offer, since) VALUES (?, 'offered', ?, ?) ON CONFLICT (run) DO UPDATE SET"
             " state = 'offered', reason = '', detail = NULL,"
-            " offer = excluded.offer, described = NULL, shape = NULL, start = NULL,"
+            " offer = excluded.offer, described = NULL, shape = NULL, review = NULL, start = NULL,"
             " began = NULL, ended = NULL, since = excluded.since",
             offer.run,
             encode(offer),
@@ -106,6 +119,27 @@ class NodeRunTable:
     def keep_shape(self, run: str, shape: DataShape) -> None:
         """Store the shape of this node's data for a run."""
         self._db.write("UPDATE node_runs SET shape = ? WHERE run = ?", msgspec.json.encode(shape), run)
+
+    def review(self, run: str) -> DataReview | None:
+        """Return the review of a run's data, once the node has loaded it."""
+        rows = self._db.read("SELECT review FROM node_runs WHERE run = ?", run)
+        if rows and rows[0][0] is not None:
+            return msgspec.json.decode(rows[0][0], type=DataReview)
+        return None
+
+    def keep_review(self, run: str, review: DataReview) -> None:
+        """Store the review of a run's data."""
+        self._db.write("UPDATE node_runs SET review = ? WHERE run = ?", msgspec.json.encode(review), run)
+
+    def list_unreviewed(self) -> list[str]:
+        """Return the pending runs that have no data review, the oldest first."""
+        rows = self._db.read("SELECT run FROM node_runs WHERE state = 'pending' AND review IS NULL ORDER BY since, run")
+        return [str(run) for (run,) in rows]
+
+    def reopen(self, run: str) -> None:
+        """Queue a run to be examined and approved again, and discard what was found about its data."""
+        self.set_state(run, "offered")
+        self._db.write("UPDATE node_runs SET shape = NULL, review = NULL WHERE run = ?", run)
 
     def keep_described(self, run: str, described: Described) -> None:
         """Store the description of a run's plan."""

@@ -1,0 +1,166 @@
+"""The data review: a node loads the dataset of an offered run, and checks that the plan can use it.
+
+The submitter chooses the plan, so whether these checks pass, and how long they take, would answer a question of the
+submitter's choice about the rows. The review therefore sends nothing. It stores what it finds for the owner's screens, and
+``offers.py`` acts on that only after the run is approved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Any, final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from hansa.core.examples import require_independent_rows
+from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.machine.policy import Policy, check_lazy_batches, check_local_data, importable
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.machine.supervisor import Workers
+from hansa.deployment.node.offer_checks import select_policy
+from hansa.deployment.process.logs import Log
+from hansa.deployment.store import NodeRunTable
+from hansa.deployment.store.tables.node_runs import DataReview
+from hansa.deployment.wire import versions
+from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.packets import Offer
+from hansa.deployment.wire.worker_messages import Described, Measured
+from hansa.deployment.worker import output_checks, signatures
+from hansa.deployment.worker.binding import DECLARED_ONLY, PLAN, SCREEN
+from hansa.errors import DataError, HansaError
+
+
+@final
+class DataReviewer:
+    """Reviews the data of a node's offers.
+
+    Args:
+        settings: returns the node's current settings.
+        workers: load the data.
+        runs: stores the reviews.
+        audit, log: receive the findings.
+        hub_version: returns the hub's version, once the node is connected.
+        home: the node's home, which holds the model signatures of earlier runs.
+    """
+
+    def __init__(
+        self,
+        settings: Callable[[], NodeSettings],
+        workers: Workers,
+        runs: NodeRunTable,
+        audit: AuditLog,
+        log: Log,
+        hub_version: Callable[[], Awaitable[versions.Peer]],
+        home: Path,
+    ) -> None:
+        self._settings = settings
+        self._workers = workers
+        self._runs = runs
+        self._audit = audit
+        self._log = log
+        self._hub_version = hub_version
+        self._home = home
+
+    async def review(self, offer: Offer, *, is_approved: bool) -> None:
+        """Load the dataset of an examined offer, and store the review, the data's shape and what the run reads of it.
+
+        The caller cancels this if the offer is withdrawn or its terms change, and then nothing is stored.
+        """
+        described = self._runs.described(offer.run)
+        assert described is not None
+        settings = self._settings()
+        policy = select_policy(settings, offer, described)
+
+        try:
+            measured = await self._measure(self._build_binding(offer, described, settings, policy), is_approved)
+        except HansaError as error:
+            self._record(offer, DataReview(problem=str(error)), shape=None)
+            return
+
+        shape = await self._adapt_to_hub(measured.shape)
+        self._runs.keep_shape(offer.run, shape)
+        self._runs.keep_described(offer.run, replace(described, data_use=measured.use))
+        self._record(offer, DataReview(problem=_find_problem(policy, offer, described, measured)), shape)
+
+    def _build_binding(
+        self, offer: Offer, described: Described, settings: NodeSettings, policy: Policy
+    ) -> Mapping[str, Any]:
+        """Return the dataset's settings as plain data, with the entries that tell a worker how this run loads it."""
+        binding = settings.data[offer.data].plain(described.codebook)
+        if described.dp_unit:
+            has_budget = settings.policy.limit_of(offer.data) is not None
+            binding |= {SCREEN: described.dp_unit, DECLARED_ONLY: has_budget}
+        binding |= signatures.make_entries(self._home, offer.run, offer.inputs)
+        binding |= output_checks.make_entries(policy.output_checker)
+        binding[PLAN] = [offer.plan, list(importable(policy))]
+        return binding
+
+    async def _measure(self, binding: Mapping[str, Any], is_approved: bool) -> Measured:
+        """Load a dataset in a worker, for as long as ``[limits] data_load_timeout`` allows.
+
+        Raises:
+            HansaError: the data cannot be used, or loading timed out.
+        """
+        # A spare worker that is busy or was lost would delay the answer to the submitter's next offer.
+        measure = self._workers.measure if is_approved else self._workers.measure_in_isolation
+
+        limit = self._settings().limits.data_load_timeout
+        try:
+            async with asyncio.timeout(limit):
+                return await measure(binding)
+        except TimeoutError:
+            raise DataError(f"loading timed out after {limit:g} s; raise [limits] data_load_timeout") from None
+
+    async def _adapt_to_hub(self, shape: DataShape) -> DataShape:
+        """Return a shape that the hub can decode. One of protocol 1 does not know the field ``spelling``."""
+        plain_shape = shape.without_spelling()
+        if plain_shape != shape and (await self._hub_version()).predates_0_3:
+            return plain_shape
+        return shape
+
+    def _record(self, offer: Offer, review: DataReview, shape: DataShape | None) -> None:
+        """Store a review, and write it to the node's logs. The audit log has the shape, which an acceptance sends."""
+        self._runs.keep_review(offer.run, review)
+
+        if review.problem:
+            self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=review.problem)
+
+        # The problem may quote a cell, and the audit log is meant to be handed to auditors.
+        self._audit.append(
+            "data-reviewed",
+            run=offer.run,
+            data=offer.data,
+            usable=not review.problem,
+            shape=None if review.problem else str(shape),
+        )
+
+
+def _find_problem(policy: Policy, offer: Offer, described: Described, measured: Measured) -> str:
+    """Return why the plan cannot use the data that was loaded; empty if it can."""
+    if measured.refusal is not UNSET:
+        _, full_reason = measured.refusal
+        return full_reason
+
+    try:
+        _require_data_allowed(policy, offer, described, measured)
+    except HansaError as error:
+        return str(error)
+    return ""
+
+
+def _require_data_allowed(policy: Policy, offer: Offer, described: Described, measured: Measured) -> None:
+    """Check the loaded data against the policy's floors, and against what the plan's DP guarantee assumes."""
+    summary = described.summary
+    smallest_batch = None if measured.smallest_batch is UNSET else measured.smallest_batch
+    if measured.lazy is not UNSET and measured.lazy:
+        check_lazy_batches(policy, summary, smallest_batch)
+
+    rows = None if smallest_batch else measured.train_rows  # the party's own loader ignores the plan's batch_size
+    check_local_data(policy, summary, offer.data, rows, measured.labelled)
+
+    if summary.hides_rows:
+        unstable_split = measured.unstable_split if summary.learner else ""
+        require_independent_rows(measured.mixed_by or unstable_split)

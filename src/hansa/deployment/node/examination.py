@@ -1,0 +1,149 @@
+"""The examination of an offer: the checks of its plan against the node's policy, ledger and peers.
+
+The submitter receives the outcome before anyone has approved the run, and can submit any number of plans. Nothing here may
+therefore read a row, or depend on a row that was read before. The checks that need the data are in ``data_review.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import final
+
+from msgspec.structs import replace
+
+from hansa.deployment.machine.policy import importable
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.machine.supervisor import Workers
+from hansa.deployment.node.hub_attestation import AttestedHub
+from hansa.deployment.node.offer_checks import (
+    find_data_owner,
+    require_allowed,
+    require_bundle_allowed,
+    require_consistent,
+    require_listed_peers,
+)
+from hansa.deployment.node.privacy_ledger import DataBudgets
+from hansa.deployment.node.sealed_channel import SealedChannel
+from hansa.deployment.store import NodeRunTable
+from hansa.deployment.wire import packets, versions
+from hansa.deployment.wire.packets import Offer, OfferWithLineage
+from hansa.deployment.wire.reasons import DatasetNotBound
+from hansa.deployment.wire.worker_messages import Described
+from hansa.errors import ConfigError, VersionMismatch
+
+
+@final
+class Examiner:
+    """Examines a node's offers, without its data.
+
+    Args:
+        name: the node's name.
+        settings: returns the node's current settings.
+        workers: parse the plans.
+        runs: stores the description of each plan.
+        sealed_channel: holds the pinned keys of known machines.
+        attested_hub: verifies the hub's attestation for each plan.
+        budgets: the privacy budgets of the node's datasets.
+        hub_version: returns the hub's version, once the node is connected.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        settings: Callable[[], NodeSettings],
+        workers: Workers,
+        runs: NodeRunTable,
+        sealed_channel: SealedChannel,
+        attested_hub: AttestedHub,
+        budgets: DataBudgets,
+        hub_version: Callable[[], Awaitable[versions.Peer]],
+    ) -> None:
+        self._name = name
+        self._settings = settings
+        self._workers = workers
+        self._runs = runs
+        self._sealed_channel = sealed_channel
+        self._attested_hub = attested_hub
+        self._budgets = budgets
+        self._hub_version = hub_version
+
+    async def examine(self, offer: Offer) -> None:
+        """Store the description of an offer's plan, and check the offer. Stop early if it is withdrawn meanwhile.
+
+        Raises:
+            HansaError: the reason for refusing the run, which the submitter may see.
+        """
+        described = await self._parse_plan(offer)
+        if not self.is_current(offer):
+            return
+
+        self._runs.keep_described(offer.run, self._add_lineage(offer, described))
+        require_consistent(offer, described, self._name)
+
+        if versions.required_protocol(described) > packets.OLDEST:
+            # An older hub would admit older nodes to the same run.
+            outdated = versions.explain_outdated(described, await self._hub_version(), "the hub", self._name)
+            if outdated:
+                raise VersionMismatch(outdated)
+
+        # Check the plan against the policy.
+        settings = self._settings()
+        require_bundle_allowed(settings, offer, described)
+        require_allowed(settings.policy, offer, plan=described, roster=offer)
+        require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
+
+        owns_data = bool(find_data_owner(offer, described, self._name))
+        if owns_data:
+            _require_bindings(settings, offer, described)
+
+        # Check the other machines' keys, and the hub's attestation.
+        self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))
+        await self._attested_hub.verify_plan(offer.run, offer.digest)
+
+        if owns_data:
+            self._budgets.require_budget(offer, described.summary)
+
+    def is_current(self, offer: Offer) -> bool:
+        """Return whether an offer is still being examined; the hub may have ended the attempt and offered a new one."""
+        return self._runs.attempt(offer.run) == offer.attempt and self._runs.state(offer.run) == "examined"
+
+    async def _parse_plan(self, offer: Offer) -> Described:
+        """Have a worker describe the offered plan, and add each party's role from the offer."""
+        # The protocol, which selects among the grants, is known only after parsing.
+        allowed_code: set[str] = set()
+        for grant in self._settings().policy.list_grants(offer.data, offer.submitter):
+            allowed_code.update(importable(grant))
+        described = await self._workers.describe(offer.plan, tuple(allowed_code))
+
+        role_by_party = {party: role for role, names in offer.roles.items() for party in names}
+        return replace(described, cast=role_by_party)
+
+    def _add_lineage(self, offer: Offer, described: Described) -> Described:
+        """Add the run's ancestors to its statement, from this node's own records; only a model file's come from the hub."""
+        earlier = {}
+        for run in offer.inputs.values():
+            has_started = self._runs.start(run) is not None
+            if not has_started:
+                continue
+            parent = self._runs.described(run)
+            if parent is not None:
+                earlier[run] = (parent, self._runs.offer(run).data)
+
+        recorded = offer.lineage if isinstance(offer, OfferWithLineage) else {}
+        resolved = replace(described, inputs={**offer.inputs, **described.files})
+        return replace(described, statement=resolved.with_lineage(offer.data, earlier, recorded).statement)
+
+
+def _require_bindings(settings: NodeSettings, offer: Offer, described: Described) -> None:
+    """Raise ``ConfigError`` unless ``node.toml`` defines the run's dataset and the programs that its plan launches."""
+    if offer.data not in settings.data:
+        raise ConfigError.from_code(DatasetNotBound(offer.data))
+
+    safeguards = described.summary.safeguards
+    programs = safeguards.programs if safeguards else ()
+    for program in programs:
+        if program not in settings.programs:
+            raise ConfigError(
+                f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
+                " with a command"
+            )
