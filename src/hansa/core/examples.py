@@ -41,12 +41,13 @@ class Examples:
         ref: (party, split), which the simulator's process pool sends in place of the data.
         ids: each example's identifier, the same at every party that holds it; None if parties hold different examples.
         weights: non-negative sample weights; None for uniform weights.
+        persons: a non-negative integer that identifies each example's person; None if each example is one person.
 
     Attributes:
         site: the party that holds the examples, for a :class:`~hansa.core.site.SupportsSite` learner; otherwise None.
     """
 
-    __slots__ = ("_ids", "_weights", "_x", "_y", "ref", "rows", "site")
+    __slots__ = ("_ids", "_persons", "_weights", "_x", "_y", "ref", "rows", "site")
 
     def __init__(
         self,
@@ -56,11 +57,14 @@ class Examples:
         ref: tuple[int, int] | None = None,
         ids: Array | None = None,
         weights: Array | None = None,
+        *,
+        persons: Array | None = None,
     ) -> None:
         self._x = x
         self._y = y
         self._ids = ids
         self._weights = weights
+        self._persons = persons
         self.rows = rows
         self.ref = ref
         self.site: Site | None = None
@@ -105,6 +109,13 @@ class Examples:
         if self._weights is None or self.rows is None:
             return self._weights
         return self._weights[self.rows]
+
+    @property
+    def persons(self) -> Array | None:
+        """The examples' persons, gathered: shape (n,); None if each example is one person."""
+        if self._persons is None or self.rows is None:
+            return self._persons
+        return self._persons[self.rows]
 
     @property
     def total(self) -> float:
@@ -158,7 +169,9 @@ class Examples:
         [6, 4]
         """
         rows = np.arange(len(self)) if self.rows is None else self.rows
-        return Examples(x=self._x, y=self._y, rows=rows[places], ref=None, ids=self._ids, weights=self._weights)
+        return Examples(
+            x=self._x, y=self._y, rows=rows[places], ids=self._ids, weights=self._weights, persons=self._persons
+        )
 
     def drop_zero_weights(self) -> Examples:
         """Return the examples without those of weight 0, unless that is all of them.
@@ -186,13 +199,18 @@ class Examples:
             features: maps the base feature array and ``rows`` to a new array of the same length. Only the entries at
                 ``rows`` are read.
         """
-        return Examples(
-            x=features(self._x, self.rows), y=self._y, rows=self.rows, ref=None, ids=self._ids, weights=self._weights
-        )
+        x = features(self._x, self.rows)
+        return Examples(x=x, y=self._y, rows=self.rows, ids=self._ids, weights=self._weights, persons=self._persons)
 
     def named(self, ref: tuple[int, int]) -> Examples:
         """Return the same examples with this ``ref``."""
-        return Examples(self._x, self._y, self.rows, ref, self._ids, self._weights)
+        return Examples(self._x, self._y, self.rows, ref, self._ids, self._weights, persons=self._persons)
+
+    def with_persons(self, persons: Array) -> Self:
+        """Return the same examples with :attr:`persons`, which is given for all entries of the underlying arrays."""
+        identified = copy.copy(self)
+        identified._persons = persons
+        return identified
 
     def at(self, site: Site) -> Self:
         """Return the same examples with this :attr:`site`."""

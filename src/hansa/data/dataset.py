@@ -115,6 +115,15 @@ class Dataset:
         x, y = self.raw.derived or (None, None)
         return self.raw.has_table and x is self.x and y is self.y
 
+    @property
+    def persons(self) -> Array | None:
+        """A number per row that identifies its person; None unless the source is a table with the option ``person``."""
+        table = self.raw.table if self.has_table else None
+        persons = None if table is None else table.persons
+        if persons is None or self.raw.kept is None:
+            return persons
+        return persons[self.raw.kept]
+
     def __len__(self) -> int:
         return len(self.y)
 
@@ -232,6 +241,8 @@ class Dataset:
             raw=self.raw,
             options=self.options if self.test is None else (*self.options, "test"),
             tables=PartyTables(self.raw, rows, assignment.offsets, assignment.names) if self.has_table else None,
+            persons=self.persons,
+            test_persons=None if self.test is None else self.test.persons,
         )
 
 

@@ -48,6 +48,7 @@ class Origin:
         raw: the source data, aligned with the rows of ``x``.
         tables: maps a party's index to its typed table; None unless every party's source is a table.
         options: the entries of :data:`hansa.core.capabilities.OPTIONS` that the examples do not show.
+        persons, test_persons: the person of each row of ``x``, and of the predefined test set; None if they are unknown.
     """
 
     test: float = 0.0
@@ -66,6 +67,8 @@ class Origin:
     raw: RawData = field(default=RawData(), kw_only=True)
     tables: Callable[[int], Table] | None = field(default=None, kw_only=True)
     options: Sequence[str] = field(default=(), kw_only=True)
+    persons: Array | None = field(default=None, kw_only=True)
+    test_persons: Array | None = field(default=None, kw_only=True)
 
 
 class FederatedData(ABC):
@@ -247,8 +250,9 @@ class Packed(FederatedData):
         middle = start + self.train.item(party)
         end = self.offsets.item(party + 1)
 
-        train = Examples(self.x, self.y, rows=self.rows[start:middle], ref=(party, TRAIN), weights=self.weights)
-        test = Examples(self.x, self.y, rows=self.rows[middle:end], ref=(party, TEST), weights=self.weights)
+        persons = self.origin.persons
+        train = Examples(self.x, self.y, self.rows[start:middle], (party, TRAIN), weights=self.weights, persons=persons)
+        test = Examples(self.x, self.y, self.rows[middle:end], (party, TEST), weights=self.weights, persons=persons)
         return Shard(train, test, self.features, classes=self.classes, mixed_by=self.mixed_by)
 
     def list_train(self, parties: Sequence[int]) -> list[Examples]:
@@ -271,10 +275,14 @@ class Packed(FederatedData):
 
     @cached_property
     def central_test(self) -> Examples:
-        if self._central is not None:
-            return self._central
-        tests = np.unique(self.rows[mask_test_rows(self.offsets, self.train)])
-        return Examples(self.x, self.y, tests, weights=self.weights)
+        central = self._central
+        if central is None:
+            tests = np.unique(self.rows[mask_test_rows(self.offsets, self.train)])
+            central = Examples(self.x, self.y, tests, weights=self.weights)
+
+        is_predefined = central.rows is None
+        persons = self.origin.test_persons if is_predefined else self.origin.persons
+        return central if persons is None else central.with_persons(persons)
 
     @cached_property
     def example(self) -> Examples:

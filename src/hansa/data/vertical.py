@@ -74,7 +74,7 @@ class Columns(FederatedData):
 
         table = self._tables[party]
         x, y = self._arrays[party]
-        rows = Examples(x, y, ids=table.ids, weights=table.weights)
+        rows = Examples(x, y, ids=table.ids, weights=table.weights, persons=table.persons)
         no_rows = Examples(x, y, np.zeros(0, np.int64), ids=table.ids, weights=table.weights)
 
         codes = _identify_encodings(table)

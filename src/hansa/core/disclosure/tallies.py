@@ -12,6 +12,8 @@ import numpy as np
 
 from hansa.core.tensor import Array
 
+UNIDENTIFIED: Final = 0
+"""The person to whom all rows without an identifier are assigned."""
 CELL_TALLIES: Final = 3
 """The numbers that :func:`tally_cells` gives per cell."""
 VARIATION_TALLIES: Final = 5

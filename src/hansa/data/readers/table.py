@@ -279,6 +279,7 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
 
     num_train_rows = len(table.origins) - held_out
     typed_table = build_typed_table(table, options, parsed.reusable)
+    persons = typed_table.persons
     if held_out:
         typed_table = typed_table.take(np.arange(num_train_rows))
 
@@ -291,7 +292,7 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
 
     recipe = build_recipe(encoded.columns, encoded.blocks, options) | record_detection(table, parsed.reusable)
     mixed_by = dataset.mixed_by or _find_first_mixing_option(encoded.columns, options)
-    test_set = _select_test_set(encoded)
+    test_set = _select_test_set(encoded, persons)
     used_options = (*dataset.options, "event") if options.event else dataset.options
 
     # These fields of the dataset tell the DP checks what was inferred from the rows.
@@ -430,8 +431,8 @@ def _read_ids(table: RawTable, options: TableOptions, rows: Rows) -> Array:
     return ids[:, 0] if len(options.ids) == 1 else ids
 
 
-def _select_test_set(encoded: _EncodedRows) -> Examples | None:
-    """Return the predefined test set, or None if the table has none."""
+def _select_test_set(encoded: _EncodedRows, persons: Array | None) -> Examples | None:
+    """Return the predefined test set, or None if the table has none. ``persons`` has an entry for each row of the table."""
     is_test = encoded.provenance.is_test
     if not is_test.any():
         return None
@@ -442,17 +443,20 @@ def _select_test_set(encoded: _EncodedRows) -> Examples | None:
     if targets.dtype.kind == "f":
         targets = targets.astype(np.float32)
     weights = None if encoded.weights is None else encoded.weights[is_test]
-    return Examples(encoded.x[is_test], targets, weights=weights)
+    test_persons = None if persons is None else persons[encoded.rows[is_test]]
+    return Examples(encoded.x[is_test], targets, weights=weights, persons=test_persons)
 
 
 def _check_options(table: RawTable, options: TableOptions, name: str, *, keys_only: bool = False) -> None:
     """Check the options' values and columns; with ``keys_only``, only the columns that a prediction needs too."""
     for option, column in options.named_columns:
-        is_required = not keys_only or option in ("ids", "target", "party")
+        is_required = not keys_only or option in ("ids", "target", "party", "person")
         if is_required and column not in table.columns:
             hint = nearest(column, table.columns)
             listing = "" if hint.startswith("known") else f" (columns: {join_names(table.columns)})"
             raise DataError(f"{name} has no column '{column}' for {option}: {hint}{listing}")
+        if column == options.person and option in ("target", "weight", "event", "exposure"):
+            raise DataError(f"{name}: '{column}' identifies the persons, so it cannot also be the {option}; remove one")
 
     for option, value, allowed in (
         ("missing", options.missing, ("error", "drop", "mean", "keep")),

@@ -37,6 +37,7 @@ class TableOptions:
         weight: the column of sample weights, which is not a feature; empty for none.
         ids: the row identifier columns, which are not features. A table with ids needs no target.
         event, event_value, exposure: see :mod:`hansa.data.readers.encoding.outcomes`; the columns are not features.
+        person: the column that identifies each row's person; see :mod:`hansa.data.readers.persons`. It is added to ``drop``.
     """
 
     target: str
@@ -57,6 +58,7 @@ class TableOptions:
     event: str = ""
     event_value: tuple[str, ...] = ()
     exposure: str = ""
+    person: str = field(default="", kw_only=True)
     encoded: frozenset[str] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -65,6 +67,16 @@ class TableOptions:
             object.__setattr__(self, option, renames.standard_value(option, getattr(self, option)))
 
         object.__setattr__(self, "encoded", frozenset(self.encode))  # a wide table has too many names to scan
+
+        if self.person and self.person not in self.drop:
+            object.__setattr__(self, "drop", (*self.drop, self.person))
+
+    @property
+    def unread(self) -> tuple[str, ...]:
+        """The columns whose cells a reader may skip: those in ``drop``, except the one that identifies the persons."""
+        if not self.person:
+            return self.drop
+        return tuple(name for name in self.drop if name.casefold().split() != self.person.casefold().split())
 
     def is_categorical(self, column: str) -> bool:
         """Return whether the options declare a column categorical, even if its values are numbers."""
@@ -82,6 +94,7 @@ class TableOptions:
             ("weight", self.weight),
             ("event", self.event),
             ("exposure", self.exposure),
+            ("person", self.person),
         )
         multi_valued: list[tuple[str, Iterable[str]]] = [
             ("ids", self.ids),

@@ -20,6 +20,7 @@ from hansa.core.table import Column, Table
 from hansa.data.conversion import find_case_collision
 from hansa.data.readers import categorical_columns, column_source, column_types
 from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
+from hansa.data.readers.persons import number_persons
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
@@ -29,6 +30,8 @@ from hansa.errors import DataError
 
 _SAMPLE_ROWS = 200
 """The number of leading cells from which :func:`parse_formatted` judges a column."""
+_PERSON_ID = "(person)"
+"""Stands for the ``person`` column among a table's ids, so that the catalogue shows that there is an id but not its name."""
 
 
 def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[str, column_source.Column]) -> Table:
@@ -53,7 +56,7 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
     }
     auxiliary = {options.party, options.weight, get_split_column(options.split_by)} - {"", options.target}
 
-    return Table(
+    typed = Table(
         columns,
         len(table.origins),
         target=options.target,
@@ -62,9 +65,10 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
         ordinal=ordinal,
         infers_ordinal=is_ordinal,
         auxiliary=frozenset(auxiliary),
-        ids=options.ids,
+        ids=tuple(_PERSON_ID if name == options.person else name for name in options.ids),
         outcomes=frozenset({options.event, options.exposure} - {""}),
     )
+    return typed.with_persons(number_persons(table, options)) if options.person else typed
 
 
 def _list_hidden(options: TableOptions) -> set[str]:

@@ -77,6 +77,8 @@ class Binding:
             table is read with the same ``options`` as the party's own.
         publish: whether a node lists the dataset's name, columns and their types in the hub's data catalogue.
         description: a text that is published with them.
+        person: the column that identifies each row's person, so that the policy's thresholds count people. It becomes the
+            option of that name, which only tables have.
 
     Raises:
         DataError: the settings are inconsistent.
@@ -94,6 +96,7 @@ class Binding:
     public: str = ""
     publish: bool = field(default=False, kw_only=True)
     description: str = field(default="", kw_only=True)
+    person: str = field(default="", kw_only=True)
 
     def __post_init__(self) -> None:
         for name in ("source", "train", "public"):
@@ -121,6 +124,22 @@ class Binding:
             raise DataError(f"party must be a non-negative index or a name, not {self.party}")
         if self.parties is not None and self.parties < 1:
             raise DataError(f"parties must be at least 1, not {self.parties}")
+
+        if self.person:
+            self._pass_person_to_source()
+
+    def _pass_person_to_source(self) -> None:
+        """Add ``person`` to the source's options."""
+        scheme, _, _ = self.source.partition(":")
+        if scheme not in TABLE_SCHEMES:
+            raise DataError(
+                f"person names a column of a table, and a {scheme}: source has no such columns; bind a table"
+                f" ({', '.join(TABLE_SCHEMES)}), or remove person, so that each row counts as one person"
+            )
+        if self.options.get("person", self.person) != self.person:
+            raise DataError("person and options.person name different columns; remove one")
+
+        object.__setattr__(self, "options", {**self.options, "person": self.person})
 
     def __repr__(self) -> str:
         return f"Binding({redact(repr(vars(self)))})"

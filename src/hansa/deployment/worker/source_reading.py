@@ -148,6 +148,6 @@ def _reindex_classes(dataset: Dataset, classes: tuple[str, ...]) -> Dataset:
     label_map = np.array([classes.index(name) for name in dataset.classes], dtype=np.int64)
     test = dataset.test
     if test is not None:
-        test = Examples(test.x, label_map[test.y], weights=test.weights)
+        test = Examples(test.x, label_map[test.y], weights=test.weights, persons=test.persons)
 
     return replace(dataset, y=label_map[dataset.y], classes=classes, inferred_classes="", raw=raw, test=test)

@@ -70,7 +70,7 @@ def describe_schema(binding: Binding) -> DatasetEntry:
         "",
         columns=(*id_columns, *columns),
         classes=_limit_classes(binding.classes or declared_classes),
-        hides_columns=bool(options.get("drop")) or len(names) < len(table.names),
+        hides_columns=bool(options.get("drop") or options.get("person")) or len(names) < len(table.names),
         has_codebook="codebook" in options,
     )
 

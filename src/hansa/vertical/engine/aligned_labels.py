@@ -71,4 +71,5 @@ def decode_integer_targets(me: Party, rows: Aligned) -> Aligned:
 def _replace_labels(rows: Aligned, labels: Array) -> Aligned:
     """Return the same aligned rows with other labels, which are given for all rows of the party's table."""
     table = rows.own
-    return Aligned(rows.alignment, Examples(table.x, labels, ids=table.ids, weights=table.weights), rows.part)
+    relabelled = Examples(table.x, labels, ids=table.ids, weights=table.weights, persons=table.persons)
+    return Aligned(rows.alignment, relabelled, rows.part)

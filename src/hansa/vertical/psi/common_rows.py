@@ -64,7 +64,7 @@ async def common_rows(
         y = examples.y if examples.labelled else None
         selected_schema = selected.read
         x = selected_schema.chosen(me, examples.x)  # the selected features, encoded as they were for the selection
-        examples = Examples(x, y, ids=examples.ids, weights=examples.weights)
+        examples = Examples(x, y, ids=examples.ids, weights=examples.weights, persons=examples.persons)
 
     if not missing and examples.x.dtype.kind == "f" and np.isnan(examples.x).any():
         raise DataError(

@@ -75,10 +75,10 @@ def build_table(
         raise DataError(f"{where} has no rows")
 
     arrays = [
-        pa.nulls(len(origins)) if name in options.drop else _convert_column(pa, values, name, where, options)
+        pa.nulls(len(origins)) if name in options.unread else _convert_column(pa, values, name, where, options)
         for name, values in zip(names, columns, strict=True)
     ]
-    table = read_frame(pa.table(arrays, names=names), options.drop, where)
+    table = read_frame(pa.table(arrays, names=names), options.unread, where)
     return replace(table, origins=origins, files=(stem,))
 
 

@@ -32,7 +32,7 @@ def read_feather(path: Path, options: TableOptions) -> RawTable:
         raise DataError(f"{path} cannot be read as Feather or Arrow IPC: {error}") from error
 
     requested = {column for _, column in options.named_columns}
-    return replace(read_frame(table, options.drop, path.name, requested), files=(path.stem,))
+    return replace(read_frame(table, options.unread, path.name, requested), files=(path.stem,))
 
 
 def _read_batches(pa: Any, file: Any, path: Path, *, is_stream: bool) -> Any:

@@ -48,7 +48,7 @@ def _read_csv(path: Path, options: TableOptions, layout: CsvDialect | None = Non
 
 _READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
     "csv": _read_csv,
-    "parquet": lambda path, options: read_parquet(path, options.drop),
+    "parquet": lambda path, options: read_parquet(path, options.unread),
     "feather": read_feather,
     "jsonl": read_json_lines,
     "excel": read_excel,

@@ -35,7 +35,7 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
         if not isinstance(record, dict):
             raise DataError(f'{path}, {unit} {number}: expected a JSON object such as {{"age": 40}}')
 
-        cells = dict(_flatten(record, "", options.drop))
+        cells = dict(_flatten(record, "", options.unread))
         key_orders[tuple(cells)] += 1
         for name, value in cells.items():
             column = columns.setdefault(name, [])

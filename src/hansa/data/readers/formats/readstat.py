@@ -109,7 +109,7 @@ def _uses_labels(
     name: str, codes: Set[Any], labels: Mapping[Any, str], requested: bool | None, options: TableOptions
 ) -> bool:
     """Return whether a column with these ``codes`` is read as their labels. ``requested`` is the option ``value_labels``."""
-    if name in (options.weight, options.exposure, *options.ids):
+    if name in (options.weight, options.exposure, options.person, *options.ids):
         return False
     if name in options.codebook:
         label_texts = {label.strip() for label in labels.values()}

@@ -43,6 +43,7 @@ def parse_table_options(
     event: str = "",
     event_value: Names = "",
     exposure: str = "",
+    person: str = "",
 ) -> TableOptions:
     """Parse the options that define how a table becomes a dataset.
 
@@ -77,6 +78,8 @@ def parse_table_options(
         event_value: the values of ``event`` that mean an event; needed unless it holds 0/1, true/false or yes/no.
         exposure: for a Poisson loss, the column with the exposure of the count in ``target``; not a feature. The
             targets and predictions are then rates per unit of exposure, which multiplies the sample weights.
+        person: the column that identifies each row's person, so that ``min_rows`` counts people and not rows. It is not
+            a feature, and no query can read it.
     """
     return TableOptions(
         target=_parse_column("target", target),
@@ -97,6 +100,7 @@ def parse_table_options(
         event=_parse_column("event", event),
         event_value=parse_list(str(event_value) if isinstance(event_value, int) else event_value),
         exposure=_parse_column("exposure", exposure),
+        person=_parse_column("person", person),
     )
 
 

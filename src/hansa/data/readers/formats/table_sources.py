@@ -79,11 +79,11 @@ def parquet(rest: Any, *, test: Any = "", **options: Any) -> Dataset:
 
     requested = {column for _, column in table_options.named_columns}
     if is_frame(test):
-        test_tables = [read_frame(test, table_options.drop, "test", requested)]
+        test_tables = [read_frame(test, table_options.unread, "test", requested)]
     else:
         test_tables = read_files(_find_test_file(test), table_options, "parquet", {})
 
-    tables = [read_frame(frame, table_options.drop, str(name), requested) for name, frame in frames.items()]
+    tables = [read_frame(frame, table_options.unread, str(name), requested) for name, frame in frames.items()]
     return _build(tables, test_tables, table_options, "the data frame")
 
 

@@ -1,0 +1,58 @@
+"""The ``person`` column of a table, which tells disclosure control whose rows belong together.
+
+The identifiers are replaced by numbers as soon as the table is read, and the column itself is dropped. Counting one person
+as two would let a result pass that rests on too few, so every doubt is resolved by merging: spellings that may be one
+identifier are one person, and so are all rows without an identifier.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import numpy as np
+
+from hansa.core.disclosure.tallies import UNIDENTIFIED
+from hansa.core.tensor import Array
+from hansa.data.readers.cells.typed import DictionaryCells
+from hansa.data.readers.detection.categories import fold
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.value_format import NUMERIC_MISSING
+from hansa.errors import DataError
+
+_WHOLE_NUMBER: Final = re.compile(r"'?0*(\d+?)(?:[.,]0*)?")
+"""A number with what spreadsheets add to it or take from it: an apostrophe, leading zeros, and zero decimals."""
+
+
+def number_persons(table: RawTable, options: TableOptions) -> Array:
+    """Return the number of each row's person: :data:`UNIDENTIFIED` for a missing identifier, and otherwise a larger one.
+
+    Raises:
+        DataError: no row has an identifier.
+    """
+    cells = DictionaryCells.encode(table.columns[options.person])
+    markers = options.spelling.missing_markers(options.person) | NUMERIC_MISSING | {""}
+
+    number_by_identifier: dict[str, int] = {}
+    numbers = []
+    for text in cells.distinct:
+        if text in markers:
+            numbers.append(UNIDENTIFIED)
+        else:
+            next_number = UNIDENTIFIED + 1 + len(number_by_identifier)
+            numbers.append(number_by_identifier.setdefault(_normalize(text), next_number))
+
+    if numbers and not number_by_identifier:
+        raise DataError(f"column '{options.person}' for person is empty in every row; name the column of identifiers")
+    return np.array(numbers, np.int64)[cells.codes]
+
+
+def _normalize(identifier: str) -> str:
+    """Return one spelling for the variants of an identifier.
+
+    >>> [_normalize(text) for text in ("00170", "170.0", "'170", "Ab-7")]
+    ['170', '170', '170', 'ab-7']
+    """
+    number = _WHOLE_NUMBER.fullmatch(identifier)
+    return fold(identifier) if number is None else number[1]
