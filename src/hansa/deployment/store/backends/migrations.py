@@ -138,6 +138,12 @@ MIGRATIONS: Final[Sequence[str]] = (
     """
     ALTER TABLE node_runs ADD COLUMN review BLOB;
     """,
+    """
+    CREATE TABLE attempts (
+        run TEXT NOT NULL, attempt INTEGER NOT NULL, parties BLOB NOT NULL, shape BLOB, after_round INTEGER,
+        PRIMARY KEY (run, attempt));
+    CREATE TABLE health_reports (node TEXT PRIMARY KEY, frame BLOB NOT NULL, received REAL NOT NULL);
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 
