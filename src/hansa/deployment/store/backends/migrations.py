@@ -144,6 +144,18 @@ MIGRATIONS: Final[Sequence[str]] = (
         PRIMARY KEY (run, attempt));
     CREATE TABLE health_reports (node TEXT PRIMARY KEY, frame BLOB NOT NULL, received REAL NOT NULL);
     """,
+    """
+    CREATE TABLE participations (
+        number INTEGER PRIMARY KEY AUTOINCREMENT, node TEXT NOT NULL, run TEXT NOT NULL, attempt INTEGER NOT NULL,
+        charge BLOB NOT NULL);
+    CREATE INDEX participations_of ON participations (node, number);
+    CREATE TABLE ledger_gaps (gap TEXT PRIMARY KEY, data TEXT NOT NULL, cause TEXT NOT NULL, time REAL NOT NULL);
+    CREATE TABLE confirmed_gaps (gap TEXT NOT NULL, data TEXT NOT NULL, PRIMARY KEY (gap, data));
+    CREATE TABLE missed_runs (
+        run TEXT NOT NULL, attempt INTEGER NOT NULL, data TEXT NOT NULL, charge BLOB NOT NULL,
+        PRIMARY KEY (run, charge));
+    CREATE TABLE differencing_requests (run TEXT PRIMARY KEY, attempt INTEGER NOT NULL, finding BLOB NOT NULL);
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

@@ -35,7 +35,7 @@ from hansa.deployment.store.backends.pg_pipeline import Batch
 from hansa.deployment.store.backends.sqlite import SQLite, migrate
 from hansa.errors import StoreError, Unavailable
 
-_UNCACHED_TABLES: Final = frozenset({"runs", "seats", "events", "traffic", "bundles"})
+_UNCACHED_TABLES: Final = frozenset({"runs", "seats", "events", "traffic", "bundles", "participations"})
 """Tables that grow with every run, and are therefore read from PostgreSQL without caching."""
 _DIALECT_MAP: Final = (
     ("INTEGER PRIMARY KEY AUTOINCREMENT", "BIGINT PRIMARY KEY"),
