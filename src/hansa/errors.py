@@ -192,6 +192,10 @@ class RunError(HansaError):
             message += f"; {remedy}"
         super().__init__(message)
 
+    def set_round(self, round: int) -> None:
+        """Name another round, for a protocol whose rounds each consist of several of its aggregation's."""
+        RunError.__init__(self, self.what, party=self.party, round=round, remedy=self.remedy, missing=self.missing)
+
     def is_caused_by(self, error_class: type[BaseException]) -> bool:
         """Return whether a missing party withdrew because its program raised an error of this class."""
         if self.missing is None:  # then only the message can have the reasons

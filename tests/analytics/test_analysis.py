@@ -98,7 +98,8 @@ def test_secure_sums_with_and_without_a_party_are_never_both_revealed() -> None:
 def test_small_counts_appear_in_no_view() -> None:
     rare = Histogram("age", (float(np.sort(AGE)[3]), 60.0))
     open_run = hs.simulate(plan(rare, deadline=5.0), DATA, record=("server",))
-    assert open_run.status == "failed" and "DataError" in open_run.cause
+    assert open_run.status == "failed" and "small cell" in open_run.cause
+    assert "client" not in open_run.cause and not open_run.failures  # a name would tell who has the rare rows
     secure = answer(rare, aggregation=SECURE, min_rows=5)
     # Complementary suppression: the total is public, so a second cell must be suppressed too.
     assert np.isnan(secure.columns["count"]).tolist() == [True, True, False]
@@ -133,8 +134,12 @@ def test_sums_that_determine_rows_are_not_sent() -> None:
     result = np.real(basis @ info_a @ np.linalg.eig(np.linalg.solve(info_a, info_b))[1])
     rows = (result[1:] / result[0]).T
     np.testing.assert_allclose(rows[rows[:, 0].argsort()], few[few[:, 0].argsort()], atol=1e-3)
-    run = hs.simulate(plan(query, deadline=5.0), data)
-    assert run.status == "failed" and "fewer than 70 rows" in run.failures[0].traceback
+    run = hs.simulate(plan(query, deadline=5.0), data, record=("server",))
+    assert run.status == "failed" and "small cell" in run.cause
+    sent: Any = run.view("server").of(Contribution)
+    assert sent and all(
+        np.count_nonzero(message.delta.array) <= 1 for message in sent
+    )  # only that it withheld its sums
 
 
 def test_views_contain_only_sums_and_public_state() -> None:

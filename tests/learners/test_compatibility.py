@@ -149,6 +149,7 @@ def make_data(is_lazy):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.* this one has an unknown one:UserWarning")  # the optimizer of a user's own loop
 @pytest.mark.parametrize("is_lazy", [False, True], ids=["arrays", "lazy"])
 @pytest.mark.parametrize("name", registry.BUILT_IN["learners"])
 def test_pair_completes_or_is_rejected_before_round_one(name, is_lazy, tmp_path, monkeypatch):

@@ -3,21 +3,28 @@
 A :class:`~hansa.analytics.query.Query` defines what is computed, and this module how. Each round has four steps:
 
 1. The server broadcasts a :class:`Question` with the query's public state, such as the current coefficients.
-2. Each party computes the query's named sums over its rows, and flattens them into one vector.
+2. Each party computes the query's named sums over its rows, passes them through its output checker, and flattens them
+   into one vector.
 3. The plan's aggregation adds up the vectors; see :class:`~hansa.aggregation.statistics.exact_sum.ExactSum`.
 4. The server unflattens the total and suppresses its small cells. From it the query computes the next state, or the answer.
 
-A *cell* is a sum that counts rows; see :mod:`hansa.analytics.suppression`. An *optional* sum is one that a party may
+The output checker (:mod:`hansa.core.disclosure`) runs unless ``min_rows`` is 1 or DP noise protects the rows. Under secure
+aggregation it judges pooled counts, so a round then has up to two *exchanges*: one that sums the parties' tallies of the
+query's supports, and one for the query's own sums, whose question carries the findings. The exchanges of round r have the
+numbers 2r - 1 and 2r. The first is left out if the findings of an earlier round still hold.
+
+A *cell* is a sum that counts rows. An *optional* sum is one that a party may
 omit, and that is never sent under noise. DP noise can come from two places: each party adds that of
 ``record_level_dp`` to its own sums, and a noise stage in the aggregation gives client-level DP.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, final
 
 import numpy as np
 from msgspec import UNSET, UnsetType, field
@@ -27,13 +34,16 @@ from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import ExactSum, is_noisy, require_linear
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
+from hansa.analytics import output_checks
+from hansa.analytics.output_checks import CHECKER_SHAPES, FLAGS, PARTIAL, PublicState
 from hansa.analytics.query import NOISY, Answer, Query, State, Sums
-from hansa.analytics.suppression import find_small_cells, find_suppressed
 from hansa.analytics.table import Table
+from hansa.analytics.vectors import Shapes, count_elements, flatten, snap_to_integers, unflatten
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements
+from hansa.core.disclosure import Criteria, DisclosureError, OutputChecker, assess
 from hansa.core.examples import Shard
 from hansa.core.learner import Learner
 from hansa.core.message import Message
@@ -54,24 +64,28 @@ from hansa.core.protocol import (
 from hansa.core.table import Reading
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
-from hansa.errors import ConfigError, DataError, MessageRefused, RunError
+from hansa.errors import ConfigError, DataError, MessageRefused, PolicyRefused, RunError
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, plus the assumptions of the plan's aggregation. With ``mean()`` the server sees each party's"
-    " local sums; with ``secure_sum`` it sees only their total. Exact answers are open to differencing attacks: two"
+    " local sums; with ``secure_sum`` it sees only their total, and the pooled number of rows behind each value,"
+    " even if that is one. Nodes trust it to report those that are too few, unless their policy has the site scope. Exact"
+    " answers are open to differencing attacks: two"
     " answers, one with a person's row and one without, reveal that row. Only DP noise limits this."
 )
 _DEFAULT_MAX_ABS_SUM: Final = 2.0**40
+_TALLY_RANGE: Final = 128
+"""Tallies are summed between 2^-128 and 2^128, because they include squares of sample weights."""
 _LAYOUT: Final = 2
 """The current value of :attr:`Inquiry.layout`."""
 
 
 class Question(Message, frozen=True):
-    """One round of a query.
+    """One exchange of a query.
 
     Args:
-        round: the round number, starting at 1.
-        state: the query's public state.
+        round: the number of the exchange, starting at 1.
+        state: the query's public state, and what :class:`~hansa.analytics.output_checks.PublicState` adds to it.
         seconds: the round timeout.
         quorum: the minimum number of answers.
         told: the settings that the aggregation's stages broadcast.
@@ -122,6 +136,14 @@ class LastAnswer(Message, frozen=True):
     round: int
 
 
+class _Exchange(NamedTuple):
+    """The outcome of one sum over the parties: the totals by name, their contributors, and the aggregation's state."""
+
+    total: dict[str, Array]
+    contributors: list[str]
+    memory: StageState
+
+
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
@@ -134,14 +156,16 @@ class Analysis(Protocol):
     - All sums of a query cover the same parties. If one drops out, the query restarts without it. Under secure
       aggregation it restarts only in the first round; a later dropout ends the run, because the old and new sums would
       differ by exactly that party's.
-    - Small cells are suppressed: no value in an answer is based on 1 to ``min_rows - 1`` rows. Where such a count
-      would follow from its table's total, the next smallest count is suppressed too (complementary suppression). Their
-      sum and this rule can still reveal the smaller count, such as 1 in a sum of 6. With ``mean()``, where the server
-      sees local sums, a party withdraws rather than send a sum over so few rows. For a regression it needs 10 rows per
+    - Small cells are suppressed: no count or mean in an answer is based on 1 to ``min_rows - 1`` rows, and the margins of
+      its table do not reveal one (complementary suppression). A regression, correlation or PCA fails if a variable, or a
+      combination of flags, singles out so few rows.
+    - With ``mean()``, where the server sees local sums, each party applies these rules to its own rows, and sends zeros for
+      what fails. The query fails if fewer than the quorum withheld nothing. For a regression a party needs 10 rows per
       coefficient, because with fewer the sums of a few rounds can be solved for the rows.
     - With a noise stage in the aggregation, no row decides whether a party answers. Its sums are clipped to the clip
       norm, and it sends zeros where it would otherwise withdraw. Both bias the answer towards zero.
-    - A value can still be a small count by its meaning: the sum of a binary column is its number of ones.
+    - A node's policy adds rules for flags, quantiles, event times and more; see :class:`~hansa.core.disclosure.DisclosureRules`.
+      No rule prevents differencing: two permitted answers may differ in a single row.
     - With ``record_level_dp``, the guarantee of :class:`~hansa.analytics.RecordLevelDP` holds against every other party, without
       secure aggregation.
 
@@ -245,7 +269,31 @@ class Analysis(Protocol):
         if self._has_noise(aggregation):
             _require_declared_categories(table, declared_only)
 
+        checker = self._get_checker(shard)
+        checker.require_allowed_columns(table.reading.columns - {shard.table.weight if shard.table else ""})
+        if self.checks_outputs(aggregation):
+            checker.require_allowed(output_checks.list_supports(self.query, self.query.first()))
+            if self.query.searches and checker.rules.scope == "site":
+                raise PolicyRefused(
+                    f'[policy.disclosure] scope = "site" does not allow {name}, whose counts jointly reveal individual rows'
+                    " to the server; query a histogram, or list the values to count"
+                )
+
         return table.reading
+
+    def checks_outputs(self, aggregation: Aggregation[Any, Any]) -> bool:
+        """Return whether the parties' sums pass the output checker. Noise replaces it, and a node's policy bounds that."""
+        return self.min_rows > 1 and not self._has_noise(aggregation)
+
+    def _pools_tallies(self, aggregation: Aggregation[Any, Any]) -> bool:
+        """Return whether a round may begin with an exchange of tallies."""
+        return self.checks_outputs(aggregation) and aggregation.is_secure
+
+    def _get_checker(self, shard: Shard) -> OutputChecker:
+        """Return the checker of the node that holds the shard; in a simulation, one that applies only ``min_rows``."""
+        if shard.output_checker is None:
+            return OutputChecker(self.min_rows, at_node=False)
+        return shard.output_checker.for_plan(self.min_rows)
 
     def _has_noise(self, aggregation: Aggregation[Any, Any]) -> bool:
         """Return whether the totals carry DP noise of either kind."""
@@ -312,52 +360,89 @@ class Analysis(Protocol):
         """Run rounds until the query has its answer, and save a checkpoint after each."""
         clients = me.roster["client"]
         aggregation.admit(clients)
-        initial_state = _to_tensors(self.query.first())
-        checkpoint = await self._start_or_resume(aggregation, me, initial_state)
+        initial_state = PublicState(self.query.first())
+        checkpoint = await self._start_or_resume(aggregation, me, initial_state.to_tensors())
 
-        quorum = share_of(len(clients), self.quorum)
         while True:
             round = checkpoint.round + 1
             self._require_within_agreed_rounds(round)
-            if checkpoint.round > 0 and aggregation.is_secure:
-                # No party may drop out any more: the sums of a restarted query would differ from the earlier ones by
-                # exactly that party's.
-                quorum = len(checkpoint.parties)
-
-            total, contributors, memory = await self._ask_and_sum(aggregation, me, checkpoint, quorum)
+            state, exchange = await self._run_round(aggregation, me, checkpoint)
+            contributors = exchange.contributors
 
             note = ""
             has_dropouts = len(contributors) < len(checkpoint.parties)
             if has_dropouts:
                 note = f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} parties"
-                next_state = dict(initial_state)
+                next_state = initial_state
             else:
-                state = _to_arrays(checkpoint.state)
-                sums = self._unflatten_and_suppress(aggregation, state, total)
-                result = self.query.next(state, sums)
+                state = self._count_partial_parties(aggregation, me, state, exchange)
+                result = self.query.next(state.query, self._prepare_totals(aggregation, state, exchange.total))
                 if isinstance(result, Answer):
                     await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}))
-                    return _qualify_answer(result, aggregation, dropouts=len(clients) - len(contributors))
-                next_state = _to_tensors(result)
+                    dropouts = len(clients) - len(contributors)
+                    return _qualify_answer(result, aggregation, dropouts, state.partial_parties)
+                next_state = self._carry_over(state, result)
 
             await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}, note=note))
             checkpoint = Inquiry(
                 round=round,
-                state=next_state,
+                state=next_state.to_tensors(),
                 parties=contributors,
-                memory=dict(memory),
+                memory=dict(exchange.memory),
                 agreement=me.agreement,
                 layout=_LAYOUT,
             )
             await me.save(checkpoint)
 
+    async def _run_round(
+        self, aggregation: Aggregation[Any, Any], me: Party, checkpoint: Inquiry
+    ) -> tuple[PublicState, _Exchange]:
+        """Run the round after ``checkpoint``, up to its last exchange or to one in which a party drops out.
+
+        Raises:
+            DisclosureError: the pooled tallies allow no sums.
+        """
+        state = PublicState.from_tensors(checkpoint.state)
+
+        # Once a secure sum has been revealed, no party may drop out: the sums of a restarted query would differ from the
+        # earlier ones by exactly that party's.
+        all_parties = len(checkpoint.parties)
+        has_revealed_sum = checkpoint.round > 0 and aggregation.is_secure
+        quorum = all_parties if has_revealed_sum else share_of(len(me.roster["client"]), self.quorum)
+        if not self._pools_tallies(aggregation):
+            return state, await self._ask_and_sum(aggregation, me, checkpoint, state, quorum)
+
+        supports = output_checks.list_supports(self.query, state.query)
+        unknown = [support for support in supports if support.name not in state.findings]
+        findings = {support.name: support.pass_all() for support in unknown}
+
+        countable = [support for support in unknown if 0 not in support.tally_shape]
+        if countable:
+            request = PublicState(state.query, requested=tuple(support.name for support in countable))
+            tallies = await self._ask_and_sum(aggregation, me, checkpoint, request, quorum)
+            if len(tallies.contributors) < all_parties:
+                return state, tallies
+
+            criteria = Criteria(min_rows=self.min_rows).with_flags(tallies.total[FLAGS])
+            findings |= assess(countable, tallies.total, criteria)
+            checkpoint = replace(checkpoint, memory=dict(tallies.memory))
+            quorum = all_parties
+
+        state = dataclasses.replace(state, findings={**state.findings, **findings})
+        return state, await self._ask_and_sum(aggregation, me, checkpoint, state, quorum)
+
     async def _ask_and_sum(
-        self, aggregation: Aggregation[Any, Any], me: Party, checkpoint: Inquiry, quorum: int
-    ) -> tuple[Array, list[str], StageState]:
-        """Run the round after ``checkpoint``, and return the total, its contributors and the aggregation's state."""
+        self, aggregation: Aggregation[Any, Any], me: Party, checkpoint: Inquiry, state: PublicState, quorum: int
+    ) -> _Exchange:
+        """Run an exchange of the round after ``checkpoint``: that of the tallies if ``state`` requests some."""
+        round = checkpoint.round + 1
+        number = round
+        if self._pools_tallies(aggregation):
+            number = 2 * round - 1 if state.requested else 2 * round
+
         question = Question(
-            round=checkpoint.round + 1,
-            state=checkpoint.state,
+            round=number,
+            state=state.to_tensors(),
             seconds=self.deadline,
             quorum=quorum,
             told=dict(aggregation.get_broadcast_settings(checkpoint.memory)),
@@ -365,8 +450,41 @@ class Analysis(Protocol):
         )
         await broadcast(me, checkpoint.parties, question)
 
-        summation = self._make_sum(aggregation, question)
-        return await summation.collect(me, checkpoint.parties, checkpoint.memory)
+        try:
+            summation = self._make_sum(aggregation, question)
+            total, contributors, memory = await summation.collect(me, checkpoint.parties, checkpoint.memory)
+        except RunError as error:
+            if error.round is not None:
+                error.set_round(round)
+            raise
+        return _Exchange(unflatten(total, self._list_shapes(aggregation, state)), contributors, memory)
+
+    def _count_partial_parties(
+        self, aggregation: Aggregation[Any, Any], me: Party, state: PublicState, exchange: _Exchange
+    ) -> PublicState:
+        """Return the state with the number of parties that withheld sums because of their own rows.
+
+        Raises:
+            DisclosureError: only because the aggregation is not secure, too few parties sent all of their sums.
+        """
+        partial_parties = int(np.rint(exchange.total.get(PARTIAL, 0)))
+        complete_parties = len(exchange.contributors) - partial_parties
+        if not aggregation.is_secure and complete_parties < share_of(len(me.roster["client"]), self.quorum):
+            # The error names no party, because that would tell which one has the rare rows.
+            raise DisclosureError(
+                "small cell: a party's local sums cover too few of its rows, and the server would see them",
+                remedy="end the aggregation with 'secure_sum'",
+            )
+        return dataclasses.replace(state, partial_parties=max(state.partial_parties, partial_parties))
+
+    def _carry_over(self, state: PublicState, next_query_state: State) -> PublicState:
+        """Return the state of the next round, with the findings that hold for it too."""
+        findings = {}
+        if state.findings:
+            for support in output_checks.list_supports(self.query, state.query):
+                if support.is_fixed:
+                    findings[support.name] = state.findings[support.name]
+        return PublicState(next_query_state, findings, partial_parties=state.partial_parties)
 
     async def _start_or_resume(
         self, aggregation: Aggregation[Any, Any], me: Party, initial_state: dict[str, Tensor]
@@ -405,11 +523,13 @@ class Analysis(Protocol):
             await me.save(LastAnswer(question.round))
 
         try:
-            state = _to_arrays(question.state)
-            self._require_within_agreed_rounds(question.round)
+            state = PublicState.from_tensors(question.state)
+            exchanges_per_round = 2 if self._pools_tallies(aggregation) else 1
+            self._require_within_agreed_rounds(math.ceil(question.round / exchanges_per_round))
+
             vector = await self._compute_vector(aggregation, me, state)
             if self.record_level_dp is not None:
-                sensitivity = self.query.reach(state)
+                sensitivity = self.query.reach(state.query)
                 vector = await self._add_noise(me, question.round, vector, sensitivity)
             await self._make_sum(aggregation, question).contribute(me, server, vector)
         except Exception as error:
@@ -417,30 +537,48 @@ class Analysis(Protocol):
             await me.send(server, Withdraw(question.round, type(error).__name__))
             raise
 
-    async def _compute_vector(self, aggregation: Aggregation[Any, Any], me: Party, state: State) -> Array:
-        """Return this party's flattened sums; under client-level DP, zeros if its rows cause an error."""
+    async def _compute_vector(self, aggregation: Aggregation[Any, Any], me: Party, state: PublicState) -> Array:
+        """Return the vector that this party contributes; under client-level DP, zeros if its rows cause an error."""
         shapes = self._list_shapes(aggregation, state)
-        noisy = self.record_level_dp is not None
+        if state.requested:
+            if not self._pools_tallies(aggregation):
+                raise MessageRefused("the server asks for tallies, which only a secure sum without noise may carry")
+            return flatten(await me.compute(self._compute_tallies, me.data, state), shapes)
+
         with conceal_failure(aggregation, me):
-            sums = dict(await me.compute(_compute_local_sums, self.query, me.data, state, noisy))
-
-            # An optional sum that this party omits counts as zero. Under noise, `shapes` has no optional sums, and
-            # none is sent.
-            optional = self.query.optional_shapes(state)
-            for name, shape in optional.items():
-                sums.setdefault(name, np.zeros(shape))
-            unsent = optional.keys() - shapes.keys()
-            sent_sums = {name: part for name, part in sums.items() if name not in unsent}
-            vector = _flatten(sent_sums, shapes)
-
-            if self._reveals_local_sums(aggregation):
-                self._require_no_small_cells(sums, state)
-            return vector
+            return flatten(await me.compute(self._compute_sums, aggregation, me.data, state), shapes)
 
         # This is reached only if conceal_failure suppressed an error. One that recurs without rows, such as a misspelt
         # column, reveals nothing about them and is reported.
-        await me.compute(_compute_empty_sums, self.query, me.data, state)
-        return np.zeros(_count_elements(shapes))
+        await me.compute(_compute_empty_sums, self.query, me.data, state.query)
+        return np.zeros(count_elements(shapes))
+
+    def _compute_tallies(self, shard: Shard, state: PublicState) -> dict[str, Array]:
+        """Return this party's tallies of the requested supports, and the criteria by which it wants them judged."""
+        table = Table(shard)
+        checker = self._get_checker(shard)
+        tallies = checker.tally(output_checks.list_requested(self.query, state), table)
+        return {FLAGS: checker.criteria.to_flags(), **tallies}
+
+    def _compute_sums(self, aggregation: Aggregation[Any, Any], shard: Shard, state: PublicState) -> dict[str, Array]:
+        """Return this party's sums as they may leave it. No other path leads from its rows to a query's sums."""
+        table = Table(shard, noisy=self.record_level_dp is not None)
+        sums = dict(self.query.sums(table, state.query))
+
+        # An optional sum that this party omits counts as zero. Under noise, none is sent.
+        for name, shape in self.query.optional_shapes(state.query).items():
+            sums.setdefault(name, np.zeros(shape))
+            if self._has_noise(aggregation) and name not in self.query.shapes(state.query):
+                del sums[name]
+
+        if not self.checks_outputs(aggregation):
+            return sums
+
+        checker = self._get_checker(shard)
+        supports = output_checks.list_supports(self.query, state.query)
+        pooled = state.findings if aggregation.is_secure else None
+        release = checker.release(sums, supports, table, pooled)
+        return {**release.sums, FLAGS: checker.criteria.to_flags(), PARTIAL: np.array(float(release.is_partial))}
 
     async def _add_noise(self, me: Party, round: int, vector: Array, sensitivity: float | None) -> Array:
         """Record the round as answered, and add row-level DP noise to this party's sums.
@@ -478,8 +616,9 @@ class Analysis(Protocol):
             )
 
     def _make_sum(self, aggregation: Aggregation[Any, Any], question: Question) -> ExactSum:
-        """Return the exact summation for a question's round."""
-        size = _count_elements(self._list_shapes(aggregation, _to_arrays(question.state)))
+        """Return the exact summation for a question's exchange."""
+        state = PublicState.from_tensors(question.state)
+        size = count_elements(self._list_shapes(aggregation, state))
 
         # The sum is bound to all public state, so a server that sends different states to the parties cannot unmask it.
         public_state = dict(question.told)
@@ -490,6 +629,9 @@ class Analysis(Protocol):
         exponent = self.query.dynamic_range
         max_abs_sum = self.max_abs_sum
         if exponent and max_abs_sum == _DEFAULT_MAX_ABS_SUM:
+            max_abs_sum = 2.0**exponent
+        if state.requested:
+            exponent = _TALLY_RANGE
             max_abs_sum = 2.0**exponent
 
         return ExactSum(
@@ -504,51 +646,37 @@ class Analysis(Protocol):
             precision=max(PRECISION_BITS, 2 * exponent),
         )
 
-    def _list_shapes(self, aggregation: Aggregation[Any, Any], state: State) -> Mapping[str, tuple[int, ...]]:
-        """Return the shapes of the sums that are sent."""
-        shapes = dict(self.query.shapes(state))
+    def _list_shapes(self, aggregation: Aggregation[Any, Any], state: PublicState) -> Shapes:
+        """Return the shapes of the sums that are sent in an exchange."""
+        if state.requested:
+            return output_checks.list_tally_shapes(output_checks.list_requested(self.query, state))
+
+        shapes = dict(self.query.shapes(state.query))
         if not self._has_noise(aggregation):
-            shapes.update(self.query.optional_shapes(state))
+            shapes.update(self.query.optional_shapes(state.query))
+        if self.checks_outputs(aggregation):
+            shapes.update(CHECKER_SHAPES)
         return shapes
 
-    def _require_no_small_cells(self, sums: Sums, state: State) -> None:
-        """Check that none of this party's local counts is a small cell.
+    def _prepare_totals(self, aggregation: Aggregation[Any, Any], state: PublicState, total: Sums) -> Sums:
+        """Return the totals that the query gets: without the sums that no party sent, and with NaN for suppressed counts."""
+        optional = self.query.optional_shapes(state.query)
+        has_noise = self._has_noise(aggregation)
 
-        Raises:
-            DataError: a count is nonzero but below the minimum.
-        """
-        for name in self.query.cells & sums.keys():
-            min_rows = self.min_rows
-            if min_rows > 1:  # 1 also disables the query's own minimum
-                min_rows = max(min_rows, self.query.get_min_local_rows(name, state))
-
-            if find_small_cells(sums[name], min_rows).any():
-                raise DataError(
-                    f"small cell: a local count in '{name}' covers fewer than {min_rows} rows, and the server would see it; "
-                    "end the aggregation with 'secure_sum'"
-                )
-
-    def _unflatten_and_suppress(self, aggregation: Aggregation[Any, Any], state: State, total: Array) -> Sums:
-        """Unflatten the total into named sums, with NaN for suppressed counts."""
-        optional = self.query.optional_shapes(state)
         sums: dict[str, Array] = {}
-        if optional and self._has_noise(aggregation):
+        if optional and has_noise:
             sums[NOISY] = np.ones(())  # tells the query that its optional sums were not sent
-
-        for name, part in _unflatten(total, self._list_shapes(aggregation, state)).items():
+        for name, part in total.items():
             is_omitted_by_all = name in optional and not part.any()
-            if is_omitted_by_all:
+            if is_omitted_by_all or name in CHECKER_SHAPES:
                 continue
+            is_count = name in self.query.cells or name in optional
+            sums[name] = snap_to_integers(part) if is_count else part
 
-            is_cell = name in self.query.cells
-            if is_cell or name in optional:
-                part = _snap_to_integers(part)
-            if is_cell:
-                suppressed = find_suppressed(np.rint(part), self.min_rows, partitioned=name in self.query.divided)
-                part = np.where(suppressed, np.nan, part)
-            sums[name] = part
-
-        return sums
+        criteria = Criteria(min_rows=self.min_rows)
+        if FLAGS in total:
+            criteria = criteria.with_flags(total[FLAGS])
+        return output_checks.suppress(self.query, state, sums, criteria, has_noise)
 
 
 def _require_declared_categories(table: Table, declared_only: bool) -> None:
@@ -567,61 +695,20 @@ def _require_declared_categories(table: Table, declared_only: bool) -> None:
         )
 
 
-def _compute_local_sums(query: Query, data: Any, state: State, noisy: bool) -> Sums:
-    return query.sums(Table(data, noisy=noisy), state)
-
-
 def _compute_empty_sums(query: Query, data: Any, state: State) -> Sums:
     """Run the query on the party's columns without rows, to raise any error that does not depend on them."""
     return query.sums(Table(data).without_rows(), state)
 
 
-def _qualify_answer(answer: Answer, aggregation: Aggregation[Any, Any], dropouts: int) -> Answer:
-    """Add to an answer that parties dropped out, and that DP clipping may have shortened the parties' sums."""
+def _qualify_answer(answer: Answer, aggregation: Aggregation[Any, Any], dropouts: int, partial_parties: int) -> Answer:
+    """Add to an answer that parties dropped out or withheld sums, and that DP clipping may have shortened their sums."""
+    if partial_parties:
+        answer = answer.with_remarks(
+            f"The answer is incomplete: {partial_parties} of the parties withheld sums that rest on too few of their own"
+            " rows. Counts may be too low, and other values cover only the remaining rows."
+        )
     if dropouts:
         answer = answer.with_remarks(f"The answer omits {dropouts} of the parties, which dropped out.")
     if isinstance(aggregation, Pipeline) and aggregation.bound is not None and is_noisy(aggregation):
         answer = replace(answer, notes={**answer.notes, "each party's sums are clipped to L2 norm": aggregation.bound})
     return answer
-
-
-def _snap_to_integers(values: Array) -> Array:
-    """Round the values that are almost integers: a mean times the number of parties is off in its last bits."""
-    nearest = np.rint(values)
-    return np.where(np.isclose(values, nearest, rtol=1e-14, atol=0), nearest, values)
-
-
-def _flatten(sums: Sums, shapes: Mapping[str, tuple[int, ...]]) -> Array:
-    """Flatten all sums into one vector.
-
-    Raises:
-        MessageRefused: their shapes differ from the query's, for which the noise is calibrated.
-    """
-    if {name: value.shape for name, value in sums.items()} != dict(shapes):
-        raise MessageRefused(
-            "query state shape mismatch: the server's state gives sums of other shapes than the query declares"
-        )
-    return np.concatenate([sums[name].ravel() for name in shapes]).astype(np.float64)
-
-
-def _unflatten(vector: Array, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Array]:
-    """Split a vector into named sums; the inverse of :func:`_flatten`."""
-    sums = {}
-    start = 0
-    for name, shape in shapes.items():
-        end = start + math.prod(shape)
-        sums[name] = vector[start:end].reshape(shape)
-        start = end
-    return sums
-
-
-def _count_elements(shapes: Mapping[str, tuple[int, ...]]) -> int:
-    return sum(math.prod(shape) for shape in shapes.values())
-
-
-def _to_tensors(state: State) -> dict[str, Tensor]:
-    return {name: Tensor(value) for name, value in state.items()}
-
-
-def _to_arrays(tensors: Mapping[str, Tensor]) -> State:
-    return {name: tensor.array for name, tensor in tensors.items()}

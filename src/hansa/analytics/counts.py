@@ -18,6 +18,7 @@ from hansa.analytics.query import (
     Query,
     State,
     Sums,
+    declare_table,
     format_label,
     get_weighted,
     get_weights,
@@ -26,6 +27,7 @@ from hansa.analytics.query import (
 )
 from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Cells, Support
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -65,6 +67,9 @@ class Histogram(Query):
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": (len(self.edges) + 1,)}
+
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        return declare_bins(self.column, self.edges)
 
     def sums(self, table: Table, state: State) -> Sums:
         """Return the number of this party's rows in each bin and, if it has weights, their sum."""
@@ -109,11 +114,31 @@ def _parse_edge(edge: float | str) -> float | datetime:
     return datetime.fromisoformat(edge)
 
 
+def find_bins(table: Table, name: str, edges: Sequence[Label]) -> Array:
+    """Return each row's bin; -1 if its value is missing or its weight is zero."""
+    bins = table.locate(name, cast("Sequence[float | str]", edges))
+    return np.where(get_weights(table) > 0, bins, -1)
+
+
+def declare_bins(name: str, edges: Sequence[Label]) -> list[Support[Table]]:
+    """Return the supports of a histogram whose sums are called ``count`` and ``weight``."""
+    size = len(edges) + 1
+    bins = Cells[Table](
+        "count",
+        (size,),
+        lambda table: find_bins(table, name, edges),
+        covers=("count", "weight"),
+        margins="rows",
+        is_fixed=True,
+    )
+    return [declare_table(bins=size), bins]
+
+
 def count_weighted(table: Table, name: str, edges: Sequence[Label]) -> Array:
     """Return the rows and the weight in each bin, including the underflow and overflow bins; shape (2, bins)."""
-    bins = table.locate(name, cast("Sequence[float | str]", edges))
+    bins = find_bins(table, name, edges)
     weights = get_weights(table)
-    kept = (bins >= 0) & (weights > 0)  # A missing value is in no bin.
+    kept = bins >= 0
 
     size = len(edges) + 1
     rows_per_bin = np.bincount(bins[kept], minlength=size)

@@ -7,20 +7,23 @@ chi-squared test of homogeneity); Cramer, "Mathematical Methods of Statistics", 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.counts import count_weighted, label_bins, normalize_edges
+from hansa.analytics.counts import count_weighted, declare_bins, label_bins, normalize_edges
 from hansa.analytics.inference.labels import Label
 from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import (
+    HIDES_EMPTY_CELLS,
     Answer,
     Query,
     State,
     Sums,
+    declare_table,
     get_weighted,
     get_weights,
     if_weighted,
@@ -31,6 +34,7 @@ from hansa.analytics.query import (
 from hansa.analytics.table import Table
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Cells, Counts, Support
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 
@@ -83,13 +87,28 @@ class DataQuality(Query):
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": (len(_CATEGORIES), len(self.columns))}
 
-    def sums(self, table: Table, state: State) -> Sums:
-        weights = get_weights(table)
-        masks = [self._classify_values(table, index) for index in range(len(self.columns))]
-        members = np.stack(masks, axis=1) & (weights > 0)  # shape (categories, columns, rows)
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        def list_members(table: Table, category: int) -> Array:
+            members: Array = self._classify_rows(table)[category].T
+            return members
 
+        # A site cannot withhold one count alone, because its others and their total would give it away.
+        supports: list[Support[Table]] = [declare_table(), Counts("all", covers=_CATEGORIES, is_required=True)]
+        for category, name in enumerate(_CATEGORIES):
+            members = partial(list_members, category=category)
+            supports.append(Cells(name, (len(self.columns),), members, are_categories=False))
+        return supports
+
+    def sums(self, table: Table, state: State) -> Sums:
+        members = self._classify_rows(table)
         counts = dict(zip(_CATEGORIES, members.sum(axis=2), strict=True))
-        return {"rows": members.sum(axis=(0, 2)), **counts, **if_weighted(table, members @ weights)}
+        return {"rows": members.sum(axis=(0, 2)), **counts, **if_weighted(table, members @ get_weights(table))}
+
+    def _classify_rows(self, table: Table) -> Array:
+        """Return whether each value belongs to each category, shape (categories, columns, rows)."""
+        masks = [self._classify_values(table, index) for index in range(len(self.columns))]
+        members: Array = np.stack(masks, axis=1) & (get_weights(table) > 0)
+        return members
 
     def _classify_values(self, table: Table, index: int) -> list[Array]:
         """Return, for each category, the mask of the rows whose value in one column belongs to it."""
@@ -109,8 +128,15 @@ class DataQuality(Query):
         """Return the next round's public state, or the answer, from the aggregated sums."""
         counts = np.array([total[name] for name in _CATEGORIES])
 
-        # Complementary suppression: the total and three categories determine the fourth.
-        for column in np.flatnonzero(np.isnan(counts).any(axis=0)):
+        # Complementary suppression: the total and three categories determine the fourth. Where every empty cell is
+        # suppressed, that would leave nothing of a clean column. The count of valid values, which no answer shows, is then
+        # the complement, unless it is suppressed itself.
+        needs_complement = np.isnan(counts).any(axis=0)
+        if HIDES_EMPTY_CELLS in total:
+            counts[counts == 0] = np.nan
+            needs_complement = np.isnan(counts[_CATEGORIES.index("possible")])
+
+        for column in np.flatnonzero(needs_complement):
             smallest = np.where(counts[:, column] > 0, counts[:, column], np.inf).argmin()
             counts[smallest, column] = np.nan
 
@@ -168,6 +194,9 @@ class Drift(Query):
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {} if state else {"weight": (len(self.edges) + 1,)}
+
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        return declare_bins(self.column, self.edges)
 
     def sums(self, table: Table, state: State) -> Sums:
         count, observed = count_weighted(table, self.column, self.edges)

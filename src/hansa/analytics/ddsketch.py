@@ -25,12 +25,14 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
+from hansa.analytics.declarations import QuantileSpacing, read_variables
 from hansa.analytics.query import (
     NOISY,
     Answer,
     Query,
     State,
     Sums,
+    declare_table,
     flag_dates,
     format_date,
     if_weighted,
@@ -42,6 +44,7 @@ from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
@@ -120,6 +123,16 @@ class QuantileSketch(Query):
             return {"dates": per_column}
         return {"weighted": per_column, "tiny": per_column}
 
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        def find_buckets(table: Table) -> Array:
+            values = read_variables(table, self.columns)
+            buckets = self._get_sketch(state)._to_buckets(np.nan_to_num(values))
+            return np.where(np.isnan(values), np.nan, buckets)
+
+        if "found" not in state:
+            return [declare_table()]
+        return [declare_table(), *QuantileSpacing(self.q, state["found"]).declare(find_buckets)]
+
     def sums(self, table: Table, state: State) -> Sums:
         """Return this party's bucket counts or, in the second round, its rows on both sides of each quantile."""
         sketch = self._get_sketch(state)
@@ -187,6 +200,10 @@ class QuantileSketch(Query):
     def _build_answer(self, state: State, total: Sums) -> Answer:
         """Return the answer, without the quantiles whose counts on either side were suppressed."""
         hidden = np.isnan(total["below"] + total["above"]) | state["empty"][:, None]
+        spacing = QuantileSpacing(self.q, state["found"])
+        spacing_remarks = spacing.describe(total, is_visible=~hidden)
+        hidden = hidden | spacing.find_suppressed(total)
+
         quantiles = np.where(hidden, np.nan, self._from_buckets(state["found"])).T.tolist()
         columns = {f"{level:g}": values for level, values in zip(self.q, quantiles, strict=True)}
 
@@ -198,7 +215,8 @@ class QuantileSketch(Query):
             ]
 
         remarks = [
-            f"The quantiles are approximate, within a relative error of {self.relative_accuracy:g}; Quantiles is exact."
+            f"The quantiles are approximate, within a relative error of {self.relative_accuracy:g}; Quantiles is exact.",
+            *spacing_remarks,
         ]
         for name, binds in zip(self.columns, state["binds"], strict=True):
             if binds:

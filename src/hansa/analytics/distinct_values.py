@@ -10,7 +10,7 @@ ACM Transactions on Database Systems 15(2), 1990.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Final, final
 
@@ -21,7 +21,9 @@ from hansa.analytics.table import Table
 from hansa.analytics.value_keys import encode_values, mix_bits
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.tensor import Array
 from hansa.errors import RunError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -63,16 +65,22 @@ class DistinctValues(Query):
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"marked": (self.size,)}
 
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        return [Subset("rows", self._find_complete_rows, only_at_nodes=True)]
+
+    def _find_complete_rows(self, table: Table) -> Array:
+        has_values = [table.read_column(name).valid for name in self.columns]
+        is_complete: Array = np.all(has_values, axis=0) & (get_weights(table) > 0)
+        return is_complete
+
     def sums(self, table: Table, state: State) -> Sums:
         hashes = np.full(len(table), self.seed % 2**64, np.uint64)
-        complete = get_weights(table) > 0
         for column in map(table.read_column, self.columns):
             kinds, keys = encode_values(column)
             hashes = mix_bits(mix_bits(hashes ^ kinds.astype(np.uint64)) ^ keys)
-            complete &= column.valid
 
         bitmap = np.zeros(self.size)
-        bitmap[hashes[complete] % np.uint64(self.size)] = 1
+        bitmap[hashes[self._find_complete_rows(table)] % np.uint64(self.size)] = 1
         return {"marked": bitmap}
 
     def next(self, state: State, total: Sums) -> Answer:

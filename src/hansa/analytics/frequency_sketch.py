@@ -17,7 +17,7 @@ Reference: Charikar, Chen and Farach-Colton, "Finding Frequent Items in Data Str
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Final, final
 
@@ -26,6 +26,7 @@ import numpy as np
 from hansa.analytics.heavy_hitters import (
     KeyedRows,
     count_indices,
+    declare_candidates,
     is_spelling_round,
     list_heavy_hitters,
     list_spelling_shapes,
@@ -34,12 +35,13 @@ from hansa.analytics.heavy_hitters import (
     require_spellable,
     spell_strings,
 )
-from hansa.analytics.query import Answer, Query, State, Sums, get_weighted
+from hansa.analytics.query import Answer, Query, State, Sums, declare_table, get_weighted
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import KINDS, mix_bits
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -124,6 +126,9 @@ class FrequencySketch(Query):
     def check(self, table: Table) -> None:
         require_spellable(table, self.column)
         table.read_column(self.column)
+
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        return declare_candidates(self.column, state) if state else [declare_table()]
 
     def sums(self, table: Table, state: State) -> Sums:
         if is_spelling_round(state):

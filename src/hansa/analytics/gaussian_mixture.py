@@ -9,14 +9,16 @@ Royal Statistical Society B 39(1), 1977.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations, combinations_with_replacement
 from typing import ClassVar, Final, NamedTuple, final
 
 import numpy as np
 
+from hansa.analytics.declarations import declare_clustered_rows, find_complete_rows
 from hansa.analytics.query import (
+    CHECKS_COMPLEMENTS,
     Answer,
     Query,
     State,
@@ -33,6 +35,7 @@ from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Cells, Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -139,6 +142,17 @@ class GaussianMixture(Query):
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": (self.n_components,)}
 
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        def find_shares(table: Table) -> Array:
+            values, _ = select_weighted_rows(table, self.columns, complete=True)
+            shares = np.zeros((len(table), self.n_components))
+            shares[find_complete_rows(table, self.columns)], _ = _run_e_step(self._rescale(values), state)
+            return shares
+
+        components = Cells("share", (self.n_components,), find_shares, covers=("sum", "product"), are_categories=False)
+        parameters = self.n_components * (len(self.columns) + 1)
+        return [*declare_clustered_rows(self.columns, parameters=parameters), components]
+
     def sums(self, table: Table, state: State) -> Sums:
         """Run the E-step on this party's rows.
 
@@ -148,11 +162,7 @@ class GaussianMixture(Query):
         values, weights = select_weighted_rows(table, self.columns, complete=True)
         rows = self._rescale(values)
 
-        # Each row's largest log density is subtracted so that the exponential does not underflow.
-        log_density = np.log(state["share"]) + _log_density(rows, state["mean"], state["covariance"])
-        highest = log_density.max(axis=1, keepdims=True, initial=-np.inf)
-        unnormalized = np.exp(log_density - highest)
-        responsibilities = unnormalized / unnormalized.sum(axis=1, keepdims=True)
+        responsibilities, log_likelihoods = _run_e_step(rows, state)
         weighted = weights[:, None] * responsibilities  # shape (rows, components)
 
         return {
@@ -160,7 +170,7 @@ class GaussianMixture(Query):
             "share": responsibilities.sum(axis=0),
             "sum": weighted.T @ rows,
             "product": np.einsum("ng,na,nb->gab", weighted, rows, rows),
-            "likelihood": weights @ (highest[:, 0] + np.log(unnormalized.sum(axis=1))),
+            "likelihood": weights @ log_likelihoods,
             **if_weighted(table, weighted.sum(axis=0)),
         }
 
@@ -187,10 +197,19 @@ class GaussianMixture(Query):
             remarks.append(f"EM did not converge in {round} rounds; raise rounds.")
         remarks += _describe_degeneracies(mixture)
 
+        columns = self._tabulate(mixture)
+        if CHECKS_COMPLEMENTS in total and np.isnan(total["share"]).any():
+            smallest = int(np.where(mixture.is_active, mixture.shares, np.inf).argmin())
+            for values in columns.values():
+                values[smallest] = np.nan
+            remarks.append(
+                "The next smallest component is suppressed, because the overall mean would reveal the small one."
+            )
+
         # Subtract the log Jacobian of the rescaling, to report the likelihood in the original units.
         notes = {"likelihood": float(likelihood - np.log(self._half_widths).sum()), "rounds": float(round)}
         names = [f"group {k}" for k in range(1, self.n_components + 1)]
-        return Answer.of(names, self._tabulate(mixture), notes, remarks=remarks)
+        return Answer.of(names, columns, notes, remarks=remarks)
 
     def _tabulate(self, mixture: _Mixture) -> dict[str, list[float]]:
         """Return the columns of the answer, in the original units."""
@@ -214,6 +233,17 @@ class GaussianMixture(Query):
     def _rescale(self, rows: Array) -> Array:
         """Rescale rows so that each column's range maps to [-1, 1]."""
         return (2 * rows - np.add(self.low, self.high)) / np.subtract(self.high, self.low)
+
+
+def _run_e_step(rows: Array, state: State) -> tuple[Array, Array]:
+    """Return each row's responsibilities, shape (rows, components), and its log-likelihood."""
+    log_density = np.log(state["share"]) + _log_density(rows, state["mean"], state["covariance"])
+
+    # Each row's largest log density is subtracted so that the exponential does not underflow.
+    highest = log_density.max(axis=1, keepdims=True, initial=-np.inf)
+    unnormalized = np.exp(log_density - highest)
+    totals = unnormalized.sum(axis=1, keepdims=True)
+    return unnormalized / totals, (highest + np.log(totals))[:, 0]
 
 
 def _maximize(state: State, total: Sums, total_weight: Array) -> _Mixture:

@@ -2,7 +2,8 @@
 
 Values are read as :mod:`64-bit keys <hansa.analytics.value_keys>`. Each round counts the rows under every candidate
 prefix, and extends the prefixes that reach the threshold by a byte, or by half a byte if there are many. A last round
-spells the frequent strings: the sum of their UTF-8 bytes, divided by their count, is the string. The paper gets its
+spells the frequent strings: the sum of their UTF-8 bytes, divided by their count, is the string. At nodes that round always
+takes place, because it is where the output checker counts each value's people. The paper gets its
 privacy from sampling a few voters per level. Here all rows count, so the answer is exact, and privacy comes from
 :class:`~hansa.analytics.RecordLevelDP`.
 
@@ -21,7 +22,7 @@ Reference: Zhu, Kairouz, McMahan, Sun and Li, "Federated Heavy Hitters Discovery
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, Final, NamedTuple, final
 
@@ -29,11 +30,15 @@ import numpy as np
 
 from hansa.analytics.inference.labels import Label, encode_levels, format_level, normalize_labels
 from hansa.analytics.query import (
+    AT_NODE,
+    CHECKS_COMPLEMENTS,
     NOISY,
     Answer,
     Query,
     State,
     Sums,
+    declare_table,
+    get_suppressed,
     get_weighted,
     get_weights,
     if_weighted,
@@ -44,6 +49,7 @@ from hansa.analytics.value_keys import KINDS, TEXT, encode_text, encode_values, 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Cells, Counts, Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.table import ColumnError
 from hansa.core.tensor import Array
@@ -200,6 +206,29 @@ class HeavyHitters(Query):
         if not self.values:
             require_spellable(table, self.column)
 
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        if is_spelling_round(state):
+            return declare_candidates(self.column, state)
+        if not self.values:
+            return [declare_table(), Counts("prefixes", covers=("count",))]
+
+        def has_value(table: Table) -> Array:
+            mask: Array = table.read_column(self.column).valid & (get_weights(table) > 0)
+            return mask
+
+        def find_values(table: Table) -> Array:
+            return np.where(has_value(table), encode_levels(table, self.column, self.values), _NO_MATCH)
+
+        rows = Subset(
+            "rows",
+            has_value,
+            description="rows with a value",
+            excluded=lambda table: has_value(table) & (find_values(table) == _NO_MATCH),
+            levels=len(self.values),
+            only_at_nodes=True,
+        )
+        return [rows, Cells("count", (len(self.values),), find_values, covers=("count", "weight"), margins="rows")]
+
     def sums(self, table: Table, state: State) -> Sums:
         """Return this party's counts of the listed values or of the prefixes' children, or its spelled strings."""
         if is_spelling_round(state):
@@ -273,6 +302,28 @@ def is_spelling_round(state: State) -> bool:
     return "counts" in state
 
 
+def declare_candidates(name: str, state: State) -> list[Support[Table]]:
+    """Return the supports of a round that counts or spells the values of the state's keys."""
+
+    def has_value(table: Table) -> Array:
+        mask: Array = table.read_column(name).valid & (get_weights(table) > 0)
+        return mask
+
+    def find_candidates(table: Table) -> Array:
+        candidates = np.full(len(table), _NO_MATCH)
+        candidates[has_value(table)] = KeyedRows.read(table, name).find(state["kinds"], state["keys"])
+        return candidates
+
+    def find_others(table: Table) -> Array:
+        return np.where(has_value(table) & (find_candidates(table) == _NO_MATCH), 0, _NO_MATCH)
+
+    return [
+        declare_table(),
+        Cells("count", state["keys"].shape, find_candidates, covers=("count", "weight", "bytes"), are_categories=False),
+        Cells("others", (1,), find_others, are_categories=False),
+    ]
+
+
 def reaches(total: Sums, min_count: int) -> Array:
     """Return the mask of the counts that reach ``min_count``. With weights, a ``min_count`` of 1 accepts any weight."""
     if "weight" not in total:
@@ -320,7 +371,7 @@ def rank_heavy_hitters(
     flags = np.array([omitted, suppressed, "weight" in total], np.int64)
     state = {"kinds": kinds[top], "keys": keys[top], "counts": counts[top], "flags": flags}
 
-    if (state["kinds"] == TEXT).any():
+    if (state["kinds"] == TEXT).any() or AT_NODE in total:
         return state
     return list_heavy_hitters(state, {})
 
@@ -351,9 +402,14 @@ def spell_strings(table: Table, name: str, state: State) -> Sums:
 
 def list_heavy_hitters(state: State, total: Sums) -> Answer:
     """Return the answer from the state of :func:`rank_heavy_hitters` and the totals of :func:`spell_strings`."""
+    # The search counted rows, so the output checker may find that a value belongs to too few people.
+    is_suppressed = get_suppressed(total, "count", state["keys"].shape)
+
     labels = []
     for index, (kind, key) in enumerate(_list_keys(state)):
-        if kind == TEXT:
+        if is_suppressed[index]:
+            labels.append("")
+        elif kind == TEXT:
             labels.append(_decode_text(total["bytes"][index] / total["count"][index], key))
         else:
             labels.append(format_key(kind, key))
@@ -366,16 +422,22 @@ def list_heavy_hitters(state: State, total: Sums) -> Answer:
         text = labels[index] if kinds[index] == TEXT else ""
         return -counts[index], kinds[index], text
 
-    order = sorted(range(len(labels)), key=sort_key)
+    order = sorted(np.flatnonzero(~is_suppressed).tolist(), key=sort_key)
+    listed_counts = counts[order].tolist()
 
     omitted, suppressed, weighted = state["flags"].tolist()
     remarks = list_weight_remarks(bool(weighted))
-    if suppressed:
+    if suppressed or is_suppressed.any():
         remarks.append("Values in fewer than min_rows rows are not listed.")
     if omitted:
         remarks.append(f"{omitted} further values are not listed; raise max_values.")
 
-    return Answer.of([labels[index] for index in order], {"count": counts[order].tolist()}, remarks=remarks)
+    has_few_others = get_suppressed(total, "others", ()).any() or is_suppressed.any()
+    if CHECKS_COMPLEMENTS in total and has_few_others and listed_counts:
+        listed_counts[-1] = np.nan
+        remarks.append("The smallest count is suppressed, because the total would reveal how few rows are not listed.")
+
+    return Answer.of([labels[index] for index in order], {"count": listed_counts}, remarks=remarks)
 
 
 def _list_keys(state: State) -> list[tuple[int, int]]:

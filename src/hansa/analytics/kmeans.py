@@ -15,13 +15,15 @@ Reference: Lloyd, "Least Squares Quantization in PCM", IEEE Transactions on Info
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Final, final
 
 import numpy as np
 
+from hansa.analytics.declarations import declare_clustered_rows, find_complete_rows
 from hansa.analytics.query import (
+    CHECKS_COMPLEMENTS,
     NOISY,
     Answer,
     Query,
@@ -38,14 +40,14 @@ from hansa.analytics.query import (
 from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Cells, Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 
 THREAT_MODEL: Final = ThreatModel(
     "A single row that changes cluster is the difference of two rounds' sums, so the server can compute it, although"
-    " under secure aggregation not which party holds it. A singleton cluster reveals its row. ``record_level_dp`` protects"
-    " each row."
+    " under secure aggregation not which party holds it. ``record_level_dp`` protects each row."
 )
 
 
@@ -103,12 +105,27 @@ class KMeans(Query):
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": (self.clusters,)}
 
-    def sums(self, table: Table, state: State) -> Sums:
-        """Assign this party's rows to their nearest centroids, and return the sums that the module describes."""
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        def find_clusters(table: Table) -> Array:
+            rows, _ = self._select_rows(table)
+            clusters = np.full(len(table), -1)
+            clusters[find_complete_rows(table, self.columns)], _ = _assign_clusters(rows, state["centres"])
+            return clusters
+
+        clusters = Cells("count", (self.clusters,), find_clusters, covers=("sum", "weight"), are_categories=False)
+        return [*declare_clustered_rows(self.columns, parameters=self.clusters), clusters]
+
+    def _select_rows(self, table: Table) -> tuple[Array, Array]:
+        """Return the complete rows, clipped if the query says so, and their weights."""
         rows, weights = select_weighted_rows(table, self.columns, complete=True)
-        middle, half = self._range
         if self.clipped:
             rows = rows.clip(self.low, self.high)
+        return rows, weights
+
+    def sums(self, table: Table, state: State) -> Sums:
+        """Assign this party's rows to their nearest centroids, and return the sums that the module describes."""
+        rows, weights = self._select_rows(table)
+        middle, half = self._range
 
         nearest, distance = _assign_clusters(rows, state["centres"])
         member = (nearest[:, None] == np.arange(self.clusters)).astype(float)  # one-hot, shape (rows, clusters)
@@ -163,8 +180,17 @@ class KMeans(Query):
                 " another seed, or a range closer to the data."
             )
 
+        counts = get_weighted(total)
+        if CHECKS_COMPLEMENTS in total and np.isnan(counts).any():
+            is_smallest = np.arange(self.clusters) == np.where(counts > 0, counts, np.inf).argmin()
+            counts = np.where(is_smallest, np.nan, counts)
+            centres = np.where(is_smallest[:, None], np.nan, centres)
+            remarks.append(
+                "The next smallest cluster is suppressed, because the overall mean would reveal the small one."
+            )
+
         names = [f"cluster {k}" for k in range(1, self.clusters + 1)]
-        columns = {"count": get_weighted(total).tolist()}
+        columns = {"count": counts.tolist()}
         columns.update(zip(self.columns, centres.T.tolist(), strict=True))
         notes = {"distance": total["distance"].item() * self._squared_diagonal, "rounds": float(rounds)}
         return Answer.of(names, columns, notes, remarks=remarks)

@@ -15,14 +15,16 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import compress
 from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.counts import count_weighted
+from hansa.analytics.counts import count_weighted, find_bins
+from hansa.analytics.declarations import declare_complete_rows, declare_products, declare_values, read_variables
 from hansa.analytics.query import (
     NOISY,
     WEIGHTED,
@@ -30,8 +32,10 @@ from hansa.analytics.query import (
     Query,
     State,
     Sums,
+    declare_table,
     flag_dates,
     format_date,
+    get_suppressed,
     get_weighted,
     if_weighted,
     list_weight_remarks,
@@ -45,6 +49,7 @@ from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Cells, Combinations, Counts, Subset, Support, Variation
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
@@ -58,6 +63,7 @@ _DYNAMIC_RANGE: Final = 160
 _SECONDS_PER_DAY: Final = 86400
 _MEAN_ROUNDING: Final = 4e-15
 """A bound on the relative rounding error of a pooled mean."""
+_NEARLY_CONSTANT: Final = "A column is suppressed if it has the same value in all but fewer than min_rows rows."
 
 
 def _is_second_pass(state: State) -> bool:
@@ -132,6 +138,34 @@ class Statistics(Query):
             return {}
         return {"weight": (size,), "dates": (size,), "bin weights": (size, self.bins)}
 
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        moments = ("sum", "squares")
+        supports = [
+            declare_table(bins=self.bins),
+            declare_values("count", self.columns, covers=("count", "weight", "bins", "bin weights", *moments)),
+            Variation(
+                "variation",
+                self.columns,
+                partial(read_variables, names=self.columns),
+                covers=moments,
+                is_required=False,
+                is_fixed=True,
+                only_at_nodes=True,
+            ),
+        ]
+        if self.bins:
+            shape = (len(self.columns), self.bins)
+            supports.append(Cells("bins", shape, self._find_bins, covers=("bins", "bin weights"), margins="rows"))
+        return supports
+
+    def _find_bins(self, table: Table) -> Array:
+        """Return each row's bin in each column, numbered across all columns' bins; -1 for none."""
+        numbered = []
+        for index, (name, edges) in enumerate(zip(self.columns, self._inner_edges, strict=True)):
+            bins = find_bins(table, name, edges)
+            numbered.append(np.where(bins >= 0, index * self.bins + bins, -1))
+        return np.column_stack(numbered)
+
     def sums(self, table: Table, state: State) -> Sums:
         """Return this party's sums: of one of the two passes, or of the single round with a known range."""
         rows, weights = select_weighted_rows(table, self.columns)
@@ -163,9 +197,8 @@ class Statistics(Query):
 
     def _count_bins(self, table: Table) -> Sums:
         """Return the rows, and any weights, in each bin of each column."""
-        inner_edges = np.linspace(self.low, self.high, self.bins + 1)[1:-1].T
         histograms = [
-            count_weighted(table, name, edges.tolist()) for name, edges in zip(self.columns, inner_edges, strict=True)
+            count_weighted(table, name, edges) for name, edges in zip(self.columns, self._inner_edges, strict=True)
         ]
         bin_counts, bin_weights = np.stack(histograms, axis=1)
         return {"bins": bin_counts, **if_weighted(table, bin_weights, "bin weights")}
@@ -194,6 +227,12 @@ class Statistics(Query):
             variance = squares / _count_degrees_of_freedom(moments["total"], moments["count"])
 
         columns = {"count": moments["total"], "mean": moments["mean"], "deviation": np.sqrt(np.maximum(variance, 0))}
+        is_nearly_constant = get_suppressed(total, "variation", (len(self.columns),))
+        if is_nearly_constant.any():
+            columns["mean"] = np.where(is_nearly_constant, np.nan, columns["mean"])
+            columns["deviation"] = np.where(is_nearly_constant, np.nan, columns["deviation"])
+            remarks = [*remarks, _NEARLY_CONSTANT]
+
         if self.bins:
             for number, counts in enumerate(get_weighted(total, "bins", "bin weights").T, start=1):
                 columns[f"{number}/{self.bins}"] = counts
@@ -202,7 +241,7 @@ class Statistics(Query):
         dates = moments.get("dates", np.zeros(len(self.columns)))
         mean_texts = [
             format_date(np.rint(days * _SECONDS_PER_DAY) / _SECONDS_PER_DAY) if is_date else ""
-            for days, is_date in zip(moments["mean"], dates, strict=True)
+            for days, is_date in zip(columns["mean"], dates, strict=True)
         ]
 
         remarks = remarks + list_weight_remarks("weight" in moments)
@@ -224,6 +263,12 @@ class Statistics(Query):
         names = ", ".join(f"'{name}'" for name in compress(self.columns, cancelled))
         advice = "the values vary little compared with their distance from the middle of [low, high]; omit the range"
         return [f"The deviation of {names} is inexact: {advice}."]
+
+    @property
+    def _inner_edges(self) -> list[list[float]]:
+        """The edges between each column's bins."""
+        edges: list[list[float]] = np.linspace(self.low, self.high, self.bins + 1)[1:-1].T.tolist()
+        return edges
 
     @property
     def _range(self) -> tuple[Array, Array]:
@@ -299,6 +344,10 @@ class CrossProducts(Query):
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {} if _is_second_pass(state) else {"weight": ()}
 
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        rows = declare_complete_rows(self.columns, parameters=len(self.columns), min_local_rows=self.fewest)
+        return [rows, *declare_products(self.columns, partial(read_variables, names=self.columns, complete=True))]
+
     def sums(self, table: Table, state: State) -> Sums:
         rows, weights = select_weighted_rows(table, self.columns, complete=True)
         if not _is_second_pass(state):
@@ -356,6 +405,29 @@ class Correlation(CrossProducts):
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": self.shapes(state)["count"]}
 
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        values = partial(read_variables, names=self.columns)
+        is_pairwise = _is_second_pass(state)
+        return [
+            Subset(
+                "rows",
+                lambda table: ~np.isnan(values(table)).all(axis=1),
+                description="rows with a value",
+                parameters=len(self.columns),
+                is_fixed=True,
+            ),
+            Counts("local counts", covers=("count",), min_local_rows=self.fewest, is_required=True),
+            Combinations("combinations", self.columns, values, is_fixed=True),
+            Variation(
+                "variation",
+                self.columns,
+                values,
+                covers=("sum", "squares", "products"),
+                is_required=False,
+                is_pairwise=is_pairwise,
+            ),
+        ]
+
     def sums(self, table: Table, state: State) -> Sums:
         rows, weights = select_weighted_rows(table, self.columns)
         present = (~np.isnan(rows)).astype(np.float64)
@@ -388,6 +460,9 @@ class Correlation(CrossProducts):
             correlation = _correlate_pairs(total, weight, state["mean"])
 
         remarks = list_weight_remarks("weight" in total)
+        if get_suppressed(total, "variation", ()).any():  # the parties sent zeros, so those entries are NaN
+            remarks.append(_NEARLY_CONSTANT)
+
         have_pairs_different_rows = NOISY not in total and np.ptp(np.rint(total["count"])) != 0
         if have_pairs_different_rows:
             remarks.append(

@@ -17,18 +17,21 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar, Final, Literal, final
 
 import numpy as np
 
+from hansa.analytics.declarations import QuantileSpacing, declare_values, read_variables
 from hansa.analytics.query import (
     NOISY,
     Answer,
     Query,
     State,
     Sums,
+    declare_table,
     flag_dates,
     format_date,
     get_weighted,
@@ -41,6 +44,7 @@ from hansa.analytics.table import Table
 from hansa.analytics.value_keys import from_sort_keys, to_sort_keys
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
@@ -68,7 +72,8 @@ class Quantiles(Query):
     """The exact quantiles of the pooled columns.
 
     By default the q-quantile is the smallest value that at least the fraction q of the rows, or of their weight, do not
-    exceed, so it is the value of some row. A quantile with too few rows on either side is suppressed.
+    exceed, so it is the value of some row. A quantile with too few rows on either side is suppressed. Nodes also suppress one
+    that is fewer than ``min_rows`` rows above the last.
 
     Args:
         columns: the column names.
@@ -127,6 +132,16 @@ class Quantiles(Query):
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return dict.fromkeys(("weight", "dates"), (len(self.columns),))
+
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        supports = [declare_table(), declare_values("rows", self.columns, covers=("up to",))]
+        if state["ended"]:
+            supports += self._get_spacing(state).declare(partial(read_variables, names=self.columns))
+        return supports
+
+    def _get_spacing(self, state: State) -> QuantileSpacing:
+        """Return the quantiles that the searches found. Of two neighbours, the lower one stands for their quantile."""
+        return QuantileSpacing(self.q, from_sort_keys(state["key"][:, : len(self.q)]))
 
     def sums(self, table: Table, state: State) -> Sums:
         """Return this party's weight up to each threshold or, in the last round, its rows on both sides of each result."""
@@ -198,10 +213,15 @@ class Quantiles(Query):
         with np.errstate(invalid="ignore"):
             values = np.where(fractions > 0, lower + fractions * (upper - lower), lower)
 
+        spacing = self._get_spacing(state)
+        remarks = spacing.describe(total, is_visible=~np.isnan(values))
+        values = np.where(spacing.find_suppressed(total), np.nan, values)
+
         texts = self._format_texts(state, total, located, values, fractions)
         names = [f"{share:g}" for share in self.q]
         columns = dict(zip(names, values.T.tolist(), strict=True))
-        return Answer.of(list(self.columns), columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))
+        texts_by_name = dict(zip(names, texts.T.tolist(), strict=True))
+        return Answer.of(list(self.columns), columns, remarks=remarks, texts=texts_by_name)
 
     def _format_texts(self, state: State, total: Sums, located: Array, values: Array, fractions: Array) -> Array:
         """Return the text of each quantile that is a date, or an integer that float64 cannot hold; empty for others.

@@ -11,7 +11,8 @@ secure aggregation and DP noise apply to it as they do to model updates. :class:
         state = query.next(state, total)
 
 A *small cell* is a pooled count of fewer rows than the plan's ``min_rows``. It is *suppressed*: ``next`` gets NaN in
-its place.
+its place. A query declares the rows behind its sums in :meth:`Query.supports`, and each party's output checker
+(:mod:`hansa.core.disclosure`) withholds what rests on too few.
 
 After :class:`Answer` and :class:`Query`, this module has the helpers with which queries check their settings, select
 rows and handle sample weights.
@@ -28,6 +29,7 @@ import numpy as np
 from msgspec import UNSET, UnsetType, field, structs
 
 from hansa.analytics.table import Table
+from hansa.core.disclosure import Counts, Subset, Support
 from hansa.core.message import Message
 from hansa.core.renames.columns import to_standard_columns
 from hansa.core.tensor import Array
@@ -39,6 +41,12 @@ Sums: TypeAlias = Mapping[str, Array]
 """Sums over rows, float64, by name."""
 NOISY: Final = "noisy"
 """An entry of the totals of a query with :meth:`Query.optional_shapes`, present if they carry DP noise."""
+AT_NODE: Final = "@at_node"
+HIDES_EMPTY_CELLS: Final = "@hide_empty_cells"
+CHECKS_COMPLEMENTS: Final = "@check_complements"
+"""Entries of the totals, each present if a node asked for that one of the :class:`~hansa.core.disclosure.Criteria`."""
+SUPPRESSED: Final = "@suppressed/"
+"""The prefix of the entries of the totals that hold a support's mask; see :func:`get_suppressed`."""
 WEIGHTED: Final = "The rows are weighted as frequencies: a count is a sum of weights."
 _EPOCH: Final = datetime(1970, 1, 1)
 
@@ -258,6 +266,21 @@ class Query(ABC):
         """
         return {}
 
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        """Return the sets of rows behind a round's sums, for the output checker.
+
+        By default, a query declares the sums in ``cells`` as counts, and all others as resting on the whole table. Without
+        ``cells`` it declares nothing, and a node with the default policy does not answer it.
+        """
+        if not self.cells:
+            return ()
+
+        supports: list[Support[Table]] = [declare_table()]
+        for name in sorted(self.cells):
+            min_local_rows = self.get_min_local_rows(name, state)
+            supports.append(Counts(name, covers=(name,), min_local_rows=min_local_rows, is_required=True))
+        return supports
+
     def check(self, table: Table) -> None:
         """Check before round 1 that a party's columns suit the query. ``table`` has no rows.
 
@@ -285,6 +308,24 @@ class Query(ABC):
         Raises:
             RunError: the query has no answer on this data.
         """
+
+
+def declare_table(*, levels: int = 0, bins: int = 0) -> Subset[Table]:
+    """Return the support of sums over a whole table. The arguments are those of :class:`~hansa.core.disclosure.Subset`."""
+    return Subset(
+        "table",
+        lambda table: get_weights(table) > 0,
+        description="rows",
+        levels=levels,
+        bins=bins,
+        is_fixed=True,
+        only_at_nodes=True,
+    )
+
+
+def get_suppressed(total: Sums, support: str, shape: tuple[int, ...]) -> Array:
+    """Return the mask of what the output checker suppressed for the support of this name; all false if it did not run."""
+    return total.get(SUPPRESSED + support, np.zeros(shape, bool))
 
 
 def require_columns(query: Query, columns: Sequence[str], minimum: int = 1) -> None:

@@ -180,6 +180,7 @@ def test_excluded_protocols_reject_secure_sum(name):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:weights = 'examples' of .* has no effect:UserWarning")  # every protocol gets both
 @pytest.mark.parametrize(("name", "learner", "secure", "weights", "bits", "compression"), list_cases())
 def test_model_and_metrics_match_plain_mean(monkeypatch, name, learner, secure, weights, bits, compression):
     if (name, secure) == ("hierarchical", "two_server_sum"):  # edges have no second server

@@ -7,7 +7,7 @@ References: Pearson, "On the criterion that a given system of deviations ...", P
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
@@ -16,9 +16,10 @@ from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design, Factor
 from hansa.analytics.inference.labels import Label, format_level, normalize_labels
 from hansa.analytics.inference.wide_sums import FLOAT_LIMBS, join_floats, split_floats
 from hansa.analytics.p_values import run_chi_squared_test
-from hansa.analytics.query import Answer, State, Sums
+from hansa.analytics.query import Answer, State, Sums, get_weights
 from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Cells, Support
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -31,7 +32,8 @@ _MIN_EXPECTED_COUNT: Final = 5
 class Contingency(FactorQuery):
     """A contingency table of two columns, with Pearson's chi-squared test of independence.
 
-    Empty categories are left out of the test. Weights count as frequencies.
+    Empty categories are left out of the test. Weights count as frequencies. If a cell is suppressed, so are the empty
+    ones, and enough others that the totals of the rows and columns do not determine it.
 
     Args:
         rows, columns: the names of the two columns.
@@ -65,18 +67,40 @@ class Contingency(FactorQuery):
     def _read_numbers(self, table: Table) -> Array:
         return table.columns([])
 
+    def _get_table_shape(self, design: Design) -> tuple[int, int]:
+        return len(design.levels[self.rows]), len(design.levels[self.columns])
+
     def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
-        size = len(design.levels[self.rows]) * len(design.levels[self.columns])
-        return {"count": (size,), "weight": (FLOAT_LIMBS, size), "weighted": ()}
+        n_rows, n_columns = self._get_table_shape(design)
+        return {"count": (n_rows, n_columns), "weight": (FLOAT_LIMBS, n_rows * n_columns), "weighted": ()}
+
+    def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
+        cells = Cells[Table](
+            "count",
+            self._get_table_shape(design),
+            lambda table: self._find_cells(table, design),
+            covers=("count",),
+            covers_flat=("weight",),
+            margins="both",
+        )
+        return [replace(self._declare_rows(design), only_at_nodes=True), cells]
+
+    def _find_cells(self, table: Table, design: Design) -> Array:
+        """Return each row's cell, numbered row by row; -1 if the query does not cover it."""
+        mask, codes, _ = self._select_rows(table, design)
+        cells = np.full(len(table), -1)
+        cells[mask] = codes[self.rows] * len(design.levels[self.columns]) + codes[self.columns]
+        return cells
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
-        _, codes, weights = self._select_rows(table, design)
-        cells = codes[self.rows] * len(design.levels[self.columns]) + codes[self.columns]
-        (size,) = self._get_shapes(design, state)["count"]
+        cells = self._find_cells(table, design)
+        is_covered = cells >= 0
+        n_rows, n_columns = self._get_table_shape(design)
+        size = n_rows * n_columns
 
         return {
-            "count": np.bincount(cells, minlength=size),
-            "weight": split_floats(np.bincount(cells, weights, size)),
+            "count": np.bincount(cells[is_covered], minlength=size).reshape(n_rows, n_columns),
+            "weight": split_floats(np.bincount(cells[is_covered], get_weights(table)[is_covered], size)),
             "weighted": np.asarray(table.weights is not None),
         }
 
@@ -84,7 +108,7 @@ class Contingency(FactorQuery):
         rows = _name_categories(design, self.rows)
         columns = _name_categories(design, self.columns)
         is_suppressed = np.isnan(total["count"])
-        count = np.where(is_suppressed, np.nan, join_floats(total["weight"])).reshape(len(rows), -1)
+        count = np.where(is_suppressed, np.nan, join_floats(total["weight"]).reshape(is_suppressed.shape))
         notes, remarks = _test_independence(count, [*rows, *columns])
         some_party_has_weights = total["weighted"] > 0.5
         if some_party_has_weights:

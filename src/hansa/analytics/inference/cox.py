@@ -16,6 +16,7 @@ The public state of these rounds holds:
     unit            the power of two by which the weights are divided
     repeats         whether the weights count as repeated rows
     times, tied     the event times, and which of them need Efron's correction
+    merged          present if the output checker merged times of the grid, so that each has enough events
     wide            whether the risk-set sums are sent as limbs (see the module ``wide_sums``)
     rows, died      the numbers of rows and of events, for the answer
     hazards         for the sandwich round, each risk set's hazard and mean covariates; ``covariance`` is the fit's
@@ -45,18 +46,19 @@ from hansa.analytics.inference.events import EventValue
 from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design
 from hansa.analytics.inference.labels import Label
 from hansa.analytics.p_values import tabulate_coefficients
-from hansa.analytics.query import Answer, State, Sums, require_columns, require_finite, require_rows
+from hansa.analytics.query import Answer, State, Sums, get_suppressed, require_columns, require_finite, require_rows
 from hansa.analytics.table import TARGET, Table
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Steps, Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 
 THREAT_MODEL: Final = ThreatModel(
     "The server sees the pooled sums over each time's risk set. Two consecutive sets differ by the rows that left"
-    " between them, so with exact times or a fine grid the server can recover single rows' times and covariates, though"
-    " not whose they are. The parties receive the times that have an event and which of them are tied, each column's"
+    " between them, so the server can recover the covariates of a row that leaves alone, though not whose they are. Nodes"
+    " merge the times of a grid until each has ``min_rows`` events, but fewer rows may be censored between two of them. The parties receive the times that have an event and which of them are tied, each column's"
     " pooled mean and standard deviation, and every step's coefficients. With ``robust`` they also receive each risk"
     " set's hazard and mean covariates, from which they can recover rows as the server can.",
     extends="hansa.analytics.inference.factors",
@@ -117,6 +119,7 @@ class Cox(RegressionQuery):
         time: the column with the time to the event or to censoring.
         grid: strictly increasing times. Each time is rounded up to the grid; rows beyond the last are censored. Empty
             for the exact times, which can reveal single rows to the server and need ``min_rows = 1`` in a node's policy.
+            Nodes merge neighbouring times until each has ``min_rows`` events.
         event: the column that tells an event from censoring.
         event_value: the value or values of ``event`` that are the event; all others are censored. Not needed for 0/1,
             booleans, or an unambiguous pair such as alive/dead.
@@ -202,6 +205,30 @@ class Cox(RegressionQuery):
             "sets": sets_shape,
         }
 
+    def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
+        def find_intervals(table: Table) -> Array:
+            mask, _, _ = self._select_rows(table, design)
+            time, indicator = self._read_numbers(table).T
+            intervals = np.searchsorted(table.round(self.grid, self.time), time)
+            is_within_grid = intervals < len(self.grid) if self.grid else True
+            return np.where(mask & (indicator == 1) & is_within_grid, intervals, -1)
+
+        supports: list[Support[Table]] = [
+            self._declare_rows(design, parameters=len(self._name_coefficients(design))),
+            Subset[Table](
+                "events",
+                lambda table: find_intervals(table) >= 0,
+                description="rows with the event",
+                is_fixed=True,
+                only_at_nodes=True,
+            ),
+            *self._declare_matrix(design, self.time, outcome_index=0),
+        ]
+        if self.grid:
+            shape = (1, len(self.grid))
+            supports.append(Steps("steps", shape, find_intervals, keeps_empty=True, is_fixed=True, only_at_nodes=True))
+        return supports
+
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
         """Return this party's sums for the current phase."""
         x, numbers, weights = self._build_matrix(table, design)
@@ -218,6 +245,9 @@ class Cox(RegressionQuery):
             return {**self._summarize_rows(table, x, weights, died), **time_summary}
         if phase == "times":
             return {"times": event_times.encode_times(time[died], state)}
+
+        if "merged" in state:
+            time = _round_up_to_merged(time, state["times"])
 
         rows = _select_rows_at_risk(x, weights, died, time, state)
         if phase == "fit":
@@ -256,6 +286,16 @@ class Cox(RegressionQuery):
         rows = np.nan_to_num(total["rows"]).item()
         self._check_summary(total, rows)
 
+        is_merged = False
+        if self.grid:  # a time is its index in the grid, and the summary has already counted the events at each
+            is_skipped = get_suppressed(total, "steps", (1, len(self.grid)))[0]
+            times, counts = _merge_times(np.rint(total["events"]), is_skipped)
+            is_merged = len(times) < np.count_nonzero(np.rint(total["events"]))
+        if is_merged:
+            design = design.add_remarks(
+                f"The grid was merged into {len(times)} times with at least min_rows events each, which ties more events."
+            )
+
         design = design.add_remarks(
             *events.describe_event(self.event, self.event_value, total["event"]),
             *self._describe_factors(design),
@@ -277,11 +317,9 @@ class Cox(RegressionQuery):
         state = design.to_state({name: np.asarray(value, np.float64) for name, value in arrays.items()})
         if not self.grid:
             return {**state, **event_times.start_search(total["distinct"].item())}
-
-        # On a grid, a time is its index in the grid, and the summary has already counted the events at each.
-        counts = np.rint(total["events"])
-        times = np.flatnonzero(counts).astype(np.float64)
-        return self._start_fit(state, times, counts[counts > 0])
+        if is_merged:
+            state = {**state, "merged": np.array(1)}
+        return self._start_fit(state, times, counts)
 
     def _check_summary(self, total: Sums, rows: float) -> None:
         """Check that the pooled data have enough rows, a coefficient to fit, and events.
@@ -402,6 +440,23 @@ def _round_up_to_grid(time: Array, died: Array, grid: Array) -> tuple[Array, Arr
         "coarse": np.array([has_rounded_times, has_late_events]),
     }
     return indices.astype(np.float64), died, summary
+
+
+def _merge_times(events: Array, is_skipped: Array) -> tuple[Array, Array]:
+    """Return the indices of the grid's times that have events, and their counts, after merging each skipped time into the next.
+
+    Skipped times at the end are merged with the last remaining one, which moves to the last event.
+    """
+    has_events = events > 0
+    times = np.flatnonzero(has_events & ~is_skipped)
+    times = np.append(times[:-1], np.flatnonzero(has_events)[-1])
+    return times.astype(np.float64), np.diff(events.cumsum()[times], prepend=0)
+
+
+def _round_up_to_merged(time: Array, merged: Array) -> Array:
+    """Round indices of the grid up to the merged times. One after the last stays as it is."""
+    following = np.searchsorted(merged, time)
+    return np.where(following < len(merged), merged[following.clip(max=len(merged) - 1)], time)
 
 
 def _describe_grid(total: Sums) -> list[str]:

@@ -10,9 +10,11 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from hansa.analytics.declarations import declare_products
 from hansa.analytics.inference.factors import Design, FactorQuery
 from hansa.analytics.inference.labels import Label, format_level, normalize_label, normalize_labels
 from hansa.analytics.table import Table
+from hansa.core.disclosure import Support
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError, nearest
 
@@ -101,6 +103,23 @@ class RegressionQuery(FactorQuery):
             remarks.append(f"The reference level of {name} is {reference}{suffix}.")
 
         return remarks
+
+    def _declare_matrix(self, design: Design, outcome: str, outcome_index: int) -> list[Support[Table]]:
+        """Return the supports of the products of the design matrix's columns and the outcome.
+
+        Args:
+            design: the factors' levels.
+            outcome, outcome_index: the outcome's name, and its position among the columns of ``_read_numbers``.
+        """
+
+        def read_variables(table: Table) -> Array:
+            mask, _, _ = self._select_rows(table, design)
+            x, numbers, _ = self._build_matrix(table, design)
+            variables = np.full((len(table), x.shape[1] + 1), np.nan)
+            variables[mask] = np.column_stack([x, numbers[:, outcome_index]])
+            return variables
+
+        return declare_products([*self._name_coefficients(design), outcome], read_variables)
 
     def _build_matrix(self, table: Table, design: Design) -> tuple[Array, Array, Array]:
         """Return three arrays for the rows that the query covers.

@@ -28,8 +28,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics.inference.labels import Label, encode_levels, factorize, format_level, holds_text, sort_levels
-from hansa.analytics.query import Answer, Query, State, Sums
+from hansa.analytics.query import Answer, Query, State, Sums, declare_table, get_weights
 from hansa.analytics.table import Table
+from hansa.core.disclosure import Cells, Counts, Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.errors import RunError
@@ -111,6 +112,10 @@ class FactorQuery(Query):
     def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
         """Return the next state or the answer after one of the query's own rounds."""
 
+    @abstractmethod
+    def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
+        """Return the supports of one of the query's own rounds; see :meth:`_declare_rows`."""
+
     def check(self, table: Table) -> None:
         self._read_numbers(table)
 
@@ -143,6 +148,61 @@ class FactorQuery(Query):
             "count": {"level rows": (n_levels,), "unlisted": (len(design.levels),)},
         }
         return shapes_by_stage[design.stage]
+
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        design = self._read_design(state)
+        if design.stage == "query":
+            return self._declare_supports(design, state)
+
+        whole_table = declare_table(levels=_count_most_levels(design))
+        if design.stage in ("types", "prefix"):
+            return [whole_table, Counts("prefixes", covers=("level rows",))]
+
+        find_levels = self._number_levels if design.stage == "count" else self._number_hashes
+        shape = self.shapes(state)["level rows"]
+        levels = Cells[Table](
+            "level rows", shape, lambda table: find_levels(table, design), covers=("level rows", "bytes")
+        )
+        return [whole_table, levels]
+
+    def _number_levels(self, table: Table, design: Design) -> Array:
+        """Return each covered row's level in each column, numbered across all columns' levels; -1 for the other rows."""
+        mask, codes, _ = self._select_rows(table, design)
+        numbers = np.full((len(table), len(codes)), -1)
+        start = 0
+        for index, (name, levels) in enumerate(design.levels.items()):
+            numbers[mask, index] = start + codes[name]
+            start += len(levels)
+        return numbers
+
+    def _number_hashes(self, table: Table, design: Design) -> Array:
+        """Return each row's hash in each column under discovery, numbered across all kept hashes; -1 for any other."""
+        columns = []
+        start = 0
+        for name, hashes in design.prefixes.items():
+            number_of_hash = {digest: start + index for index, digest in enumerate(hashes)}
+            labels, codes = factorize(table.read_column(name))
+            numbers = [number_of_hash.get(_hash(label), -1) for label in labels]
+            columns.append(np.array([*numbers, -1])[codes])  # the code -1 of a missing value selects the last entry
+            start += len(hashes)
+        return np.where(get_weights(table)[:, None] > 0, np.column_stack(columns), -1)
+
+    def _declare_rows(self, design: Design, *, parameters: int = 0, min_local_rows: int = 1) -> Subset[Table]:
+        """Return the support of sums over the rows that the query covers, with those of other levels as the complement."""
+
+        def find_covered(table: Table) -> Array:
+            mask, _, _ = self._select_rows(table, design)
+            return mask
+
+        return Subset(
+            "rows",
+            find_covered,
+            excluded=lambda table: self._find_complete_rows(table, design) & ~find_covered(table),
+            parameters=parameters,
+            levels=_count_most_levels(design),
+            min_local_rows=min_local_rows,
+            is_fixed=True,
+        )
 
     def sums(self, table: Table, state: State) -> Sums:
         design = self._read_design(state)
@@ -260,16 +320,18 @@ class FactorQuery(Query):
 
     def _spell_levels(self, design: Design, total: Sums) -> Design:
         """Recover the level under each hash: the sum of its rows' bytes, divided by their number."""
-        mean_bytes = np.rint(total["bytes"] / total["level rows"][:, None])
-        spellings = iter(mean_bytes.astype(np.uint8))  # one per hash, column after column
+        sums = zip(total["bytes"], total["level rows"], strict=True)  # one pair per hash, column after column
         levels = dict(design.levels)
         for name, hashes in design.prefixes.items():
-            labels = [next(spellings).tobytes().rstrip(b"\0").decode(errors="replace") for _ in hashes]
-            if list(map(_hash, labels)) != hashes:
-                raise RunError(
-                    f"a value of '{name}' is longer than {_LABEL_BYTES} bytes or shares its hash with another",
-                    remedy="list the column's values in the query",
-                )
+            labels = []
+            for digest in hashes:
+                byte_sums, rows = next(sums)
+                if rows > 0.5:
+                    labels.append(_spell(name, byte_sums / rows, digest))
+                else:  # The search counted rows, and the output checker found that they belong to too few people.
+                    design = design.add_remarks(_describe_rare_values(name))
+
+            _require_levels(name, len(labels))
             levels[name] = list(sort_levels(labels))
 
         return self._start_counting(replace(design, levels=levels))
@@ -308,6 +370,36 @@ class FactorQuery(Query):
         # The rows of a small cell also leave the levels of the other columns, which may become small cells in turn.
         recount = has_small_cell and len(design.levels) > 1
         return replace(design, stage="count" if recount else "query", levels=kept).add_remarks(*remarks)
+
+
+def _count_most_levels(design: Design) -> int:
+    """Return the largest number of levels of a column."""
+    return max(map(len, design.levels.values()), default=0)
+
+
+def _spell(name: str, mean_bytes: Array, digest: int) -> str:
+    """Return a level of the column ``name`` from the mean of its rows' bytes, after checking it against its hash."""
+    label = np.rint(mean_bytes).astype(np.uint8).tobytes().rstrip(b"\0").decode(errors="replace")
+    if _hash(label) != digest:
+        raise RunError(
+            f"a value of '{name}' is longer than {_LABEL_BYTES} bytes or shares its hash with another",
+            remedy="list the column's values in the query",
+        )
+    return label
+
+
+def _require_levels(name: str, count: int) -> None:
+    """Raise ``RunError`` if the discovery found no level of a column, or too many."""
+    if not 0 < count <= MAX_LEVELS:
+        problem = f"more than {MAX_LEVELS} distinct values" if count else "no value in min_rows rows"
+        raise RunError(
+            f"the column '{name}' is read as categorical, but has {problem}",
+            remedy="list the values to use in the query, or remove the column",
+        )
+
+
+def _describe_rare_values(name: str) -> str:
+    return f"Rows whose {name} occurs in fewer than min_rows rows are excluded."
 
 
 def _to_plain(label: Label) -> float | str:
@@ -365,15 +457,9 @@ def _extend_prefixes(design: Design, total: Sums) -> Design:
 
         occurring = np.argwhere(counts > 0.5).tolist()  # the aggregation may round, and NaN fails the comparison
         extended[name] = [_BYTE_VALUES * prefixes[row] + byte for row, byte in occurring]
-        if not 0 < len(extended[name]) <= MAX_LEVELS:
-            problem = f"more than {MAX_LEVELS} distinct values" if extended[name] else "no value in min_rows rows"
-            raise RunError(
-                f"the column '{name}' is read as categorical, but has {problem}",
-                remedy="list the values to use in the query, or remove the column",
-            )
-
+        _require_levels(name, len(extended[name]))
         if np.isnan(counts).any():
-            design = design.add_remarks(f"Rows whose {name} occurs in fewer than min_rows rows are excluded.")
+            design = design.add_remarks(_describe_rare_values(name))
 
     depth = design.depth + 1
     return replace(design, stage="spell" if depth == _HASH_BYTES else "prefix", prefixes=extended, depth=depth)

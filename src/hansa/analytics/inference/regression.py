@@ -20,7 +20,7 @@ White, "A Heteroskedasticity-Consistent Covariance Matrix Estimator", Econometri
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import ClassVar, Final, Literal, final
 
@@ -37,6 +37,7 @@ from hansa.analytics.query import Answer, State, Sums, require_rows
 from hansa.analytics.table import TARGET, Table
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError, RunError
@@ -161,6 +162,11 @@ class Regression(RegressionQuery):
         if self.robust:
             shapes["meat"] = (size, size)  # M, the middle of the sandwich covariance
         return shapes
+
+    def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
+        parameters = 1 + len(self._name_coefficients(design))
+        rows = self._declare_rows(design, parameters=parameters, min_local_rows=self.get_min_local_rows("rows", state))
+        return [rows, *self._declare_matrix(design, self.target, outcome_index=0)]
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
         x, numbers, weights = self._build_matrix(table, design)

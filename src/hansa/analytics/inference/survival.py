@@ -26,7 +26,7 @@ of survival data and two new rank order statistics", Cancer Chemotherapy Reports
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import ClassVar, Final, Literal, NamedTuple, final
 
 import numpy as np
@@ -34,12 +34,13 @@ import numpy as np
 from hansa.analytics.inference import event_times, events, wide_sums
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design, FactorQuery
-from hansa.analytics.inference.labels import Label, format_level, format_number, normalize_labels
+from hansa.analytics.inference.labels import Label, encode_levels, format_level, format_number, normalize_labels
 from hansa.analytics.p_values import run_chi_squared_test
-from hansa.analytics.query import Answer, State, Sums, require_finite
+from hansa.analytics.query import Answer, State, Sums, get_suppressed, require_finite
 from hansa.analytics.table import TARGET, Table
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Steps, Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
@@ -80,8 +81,9 @@ class _Rows(NamedTuple):
 class Survival(FactorQuery):
     """Each group's Kaplan-Meier survival curve and median, with 95% confidence intervals and the log-rank test.
 
-    A curve ends at its group's last follow-up, and is suppressed once too few rows are at risk. Its steps reveal the
-    number of events between two times, even a single one; a coarser grid reveals less. Weights count as frequencies.
+    A curve ends at its group's last follow-up, and is suppressed once too few rows are at risk. A step reveals the
+    number of events between two times, so nodes show a curve only at times that are ``min_rows`` events apart. Weights
+    count as frequencies.
 
     Args:
         time: the column with the time to the event or to censoring.
@@ -164,6 +166,28 @@ class Survival(FactorQuery):
         times = len(self.grid or state["times"])
         bins = 2 * times + 1
         return {"died": (groups, bins), "left": (groups, bins), "at risk": (groups, times)}
+
+    def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
+        def find_events(table: Table) -> Array:
+            mask, _, _ = self._select_rows(table, design)
+            has_event: Array = mask & (self._read_numbers(table)[:, 1] == 1)
+            return has_event
+
+        def find_intervals(table: Table) -> Array:
+            intervals = np.searchsorted(table.round(self.grid, self.time), self._read_numbers(table)[:, 0])
+            is_within_grid = intervals < len(self.grid)
+            if self.by is not None:
+                intervals += encode_levels(table, self.by, design.levels[self.by]) * len(self.grid)
+            return np.where(find_events(table) & is_within_grid, intervals, -1)
+
+        supports: list[Support[Table]] = [
+            replace(self._declare_rows(design), only_at_nodes=True),
+            Subset("events", find_events, description="rows with the event", is_fixed=True, only_at_nodes=True),
+        ]
+        if self.grid:
+            shape = (len(self._name_groups(design)), len(self.grid))
+            supports.append(Steps("steps", shape, find_intervals, is_fixed=True, only_at_nodes=True))
+        return supports
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
         """Return this party's sums for the current phase."""
@@ -261,6 +285,15 @@ class Survival(FactorQuery):
         if self.event_value is not None and not died.any():
             remarks.append("No row has the event; check event_value.")
 
+        # The medians are quantiles of the whole curves, so they are found before the curves are thinned.
+        for group, curve in zip(self._name_groups(design), series["survival"], strict=True):
+            notes[f"{group}median"] = _find_median(axis, curve)
+
+        is_thinned = get_suppressed(total, "steps", is_hidden.shape)
+        if (is_thinned & ~is_hidden).any():
+            series = {name: np.where(is_thinned, np.nan, values) for name, values in series.items()}
+            remarks.append("A curve is shown only at times that are at least min_rows events apart.")
+
         # An exact event time is listed only if some group's count at risk is shown there.
         is_listed: Array = np.full(len(axis), True)
         if not self.grid:
@@ -273,24 +306,21 @@ class Survival(FactorQuery):
         axis: Array,
         is_listed: Array,
         series: Mapping[str, Array],
-        test: Mapping[str, float],
+        notes: Mapping[str, float],
         remarks: Sequence[str],
     ) -> Answer:
-        """Return the answer, with a row per listed time, a column per group and series, and each group's median.
+        """Return the answer, with a row per listed time, and a column per group and series.
 
         Args:
             design: the groups.
             axis, is_listed: the times, and which of them get a row.
             series: the curves by name, each of shape (groups, times).
-            test: the results of the log-rank test, if there is one.
-            remarks: the answer's remarks.
+            notes, remarks: those of the answer.
         """
-        notes = dict(test)
         columns: dict[str, list[float]] = {}
         for index, group in enumerate(self._name_groups(design)):
             for name, values in series.items():
                 columns[f"{group}{name}"] = values[index, is_listed].tolist()
-            notes[f"{group}median"] = _find_median(axis, series["survival"][index])
 
         format_time = format_level if self.grid else format_number
         labels = [format_time(time) for time in axis[is_listed].tolist()]

@@ -22,6 +22,7 @@ from hansa.analytics.query import Answer, State, Sums
 from hansa.analytics.table import Table
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Support, Variation
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 
@@ -62,6 +63,19 @@ class GroupComparison(FactorQuery):
 
     def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"moments": (len(design.levels[self.by]), *MOMENTS_SHAPE), "weighted": ()}
+
+    def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
+        levels = design.levels[self.by]
+
+        def split_by_group(table: Table) -> Array:
+            mask, codes, _ = self._select_rows(table, design)
+            values = np.full((len(table), len(levels)), np.nan)
+            values[mask, codes[self.by]] = self._read_numbers(table)[mask, 0]
+            return values
+
+        # A group's mean of a flag is a cell of their contingency table.
+        labels = [f"{self.column} where {self.by} is {format_level(level)}" for level in levels]
+        return [self._declare_rows(design), Variation("variation", labels, split_by_group, only_at_nodes=True)]
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
         """Return the moments of the column in each group, and whether this party has sample weights."""

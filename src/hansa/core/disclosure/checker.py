@@ -107,6 +107,17 @@ class OutputChecker:
                     " list fewer levels in the query"
                 )
 
+    def require_allowed_columns(self, names: Collection[str]) -> None:
+        """Check the columns that a query reads, as the table spells them.
+
+        Raises:
+            PolicyRefused: the rule ``columns`` does not list one.
+        """
+        allowed = [column.casefold().split() for column in self.rules.columns]
+        for name in sorted(names):
+            if allowed and name.casefold().split() not in allowed:
+                raise PolicyRefused(f"[policy.disclosure] columns does not allow a query to read {name!r}")
+
     def tally(self, supports: Sequence[Support[Source]], source: Source) -> dict[str, Array]:
         """Return this site's part of the pooled tallies. With the site scope, it holds only what the site will release.
 

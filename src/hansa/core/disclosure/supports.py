@@ -167,7 +167,7 @@ class Subset(Support[Source]):
             raise DisclosureError(
                 f"the query's levels or groups leave out fewer than min_rows = {min_rows} rows, which its difference from"
                 " a query on all rows would reveal",
-                remedy="list the levels or groups to use, and leave out one more",
+                remedy="list the levels or groups to use and leave out one more, or ask the owners to correct rare values",
             )
         return np.asarray(people)
 
@@ -192,8 +192,9 @@ class Cells(Support[Source]):
 
     Args:
         shape: the shape of the cells.
-        members: returns each row's cell as an index into the flattened shape, or -1 for none. If the cells overlap, it
-            returns a matrix of shape (rows, cells) with the share of each row in each cell.
+        members: returns each row's cell as an index into the flattened shape, or -1 for none.
+            :func:`~hansa.core.disclosure.tallies.tally_cells` has the forms for cells that overlap.
+        covers_flat: further sums that rest on the cells, whose last axis is the flattened shape.
         margins: the totals that are assumed to be known.
         are_categories: whether the cells stand for values, so that a visible zero would tell that no row has one.
         is_required: whether a suppressed cell prevents the whole round.
@@ -202,6 +203,7 @@ class Cells(Support[Source]):
     shape: tuple[int, ...]
     members: Callable[[Source], Array]
     _: KW_ONLY
+    covers_flat: tuple[str, ...] = ()
     margins: Margins = "none"
     are_categories: bool = True
     is_required: bool = False
@@ -232,7 +234,8 @@ class Cells(Support[Source]):
         return np.zeros(self.shape, bool)
 
     def withhold(self, sums: Sums, finding: Array) -> Sums:
-        return _zero_where(sums, self.covers, finding)
+        flat = {name: np.where(finding.ravel(), 0.0, sums[name]) for name in sums.keys() & self.covers_flat}
+        return {**_zero_where(sums, self.covers, finding), **flat}
 
     def censor(self, tally: Array, finding: Array) -> Array:
         return np.where(finding, 0, tally)
@@ -248,10 +251,12 @@ class Counts(Support[Source]):
 
     Args:
         min_local_rows: as in :class:`Subset`.
+        is_required: whether such a site withholds all sums of the round if one of these is small.
     """
 
     _: KW_ONLY
     min_local_rows: int = 1
+    is_required: bool = False
 
     def assess_locally(self, tally: Array, criteria: Criteria) -> Array:
         return np.array([max(criteria.min_rows, self.min_local_rows)])
@@ -259,10 +264,11 @@ class Counts(Support[Source]):
     def withhold(self, sums: Sums, finding: Array) -> Sums:
         if not finding.size:
             return {}
-        return {
-            name: np.where(find_small_cells(sums[name], finding.item()), 0.0, sums[name])
-            for name in sums.keys() & self.covers
-        }
+
+        small = {name: find_small_cells(sums[name], finding.item()) for name in sums.keys() & self.covers}
+        if self.is_required and any(mask.any() for mask in small.values()):
+            return {name: np.zeros(np.shape(values)) for name, values in sums.items()}
+        return {name: np.where(mask, 0.0, sums[name]) for name, mask in small.items()}
 
 
 @final
@@ -352,8 +358,12 @@ class Variation(Support[Source]):
         return np.reshape(by_column, (-1, tallies.VARIATION_TALLIES)).T
 
     def assess(self, tally: Array, criteria: Criteria) -> Array:
-        minority, is_constant_flag = tallies.count_minority(tally)
-        hidden: Array = find_small_cells(minority, criteria.min_rows) | (is_constant_flag & criteria.hide_empty_cells)
+        spread = tallies.read_spread(tally)
+        hidden = find_small_cells(spread.people, criteria.min_rows) | find_small_cells(
+            spread.minority, criteria.min_rows
+        )
+        if criteria.hide_empty_cells:
+            hidden = hidden | spread.is_constant_flag
         if self.is_pairwise:
             hidden = hidden | hidden.T
 

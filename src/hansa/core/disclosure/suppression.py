@@ -75,8 +75,8 @@ def _protect_lines(counts: Array, hidden: Array, min_rows: int) -> None:
         while is_hidden.any() and not is_hidden.all():
             if is_hidden.sum() > 1 and line[is_hidden].sum() >= min_rows:
                 break
-            smallest_visible = np.where(is_hidden, np.inf, line).argmin()
-            is_hidden[smallest_visible] = True
+            (visible,) = np.nonzero(~is_hidden)
+            is_hidden[visible[line[visible].argmin()]] = True
 
 
 def _protect_bridge(counts: Array, hidden: Array) -> None:
@@ -109,8 +109,8 @@ def _protect_bridge(counts: Array, hidden: Array) -> None:
     if not candidates.any():
         candidates = ~hidden
 
-    smallest = np.where(candidates, counts, np.inf).argmin()
-    hidden[np.unravel_index(smallest, hidden.shape)] = True
+    smallest = np.argwhere(candidates)[counts[candidates].argmin()]
+    hidden[tuple(smallest)] = True
 
 
 def thin_steps(counts: Array, min_rows: int, keep_empty: bool) -> Array:

@@ -6,7 +6,7 @@ cell. A person with rows at two sites counts at both, because sites do not compa
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -16,8 +16,11 @@ UNIDENTIFIED: Final = 0
 """The person to whom all rows without an identifier are assigned."""
 CELL_TALLIES: Final = 3
 """The numbers that :func:`tally_cells` gives per cell."""
-VARIATION_TALLIES: Final = 5
+_HASH_SPLITS: Final = 4
+_SPLITS: Final = 2 + _HASH_SPLITS
+VARIATION_TALLIES: Final = 1 + 2 * _SPLITS
 """The numbers that :func:`tally_variation` gives."""
+_HASH_FACTOR: Final = np.uint64(0x9E3779B97F4A7C15)
 _MAX_WEIGHT_SHARE: Final = 0.5
 _CODES: Final = (0, 1, 2)
 """The values of a column that encodes a flag or a few categories."""
@@ -34,15 +37,16 @@ def tally_cells(members: Array, size: int, persons: Array | None, weights: Array
     """Return each cell's number of people, the sum of their weights, and that of the squares; shape (3, size).
 
     Args:
-        members: each row's cell, or -1 for none. If cells overlap, it is instead a matrix of shape (rows, size) with the
-            share of each row that belongs to each cell.
+        members: integers of shape (rows,) or (rows, k), which give each row's cells, with -1 for none; or booleans or floats
+            of shape (rows, size), which give the share of each row that belongs to each cell.
         size: the number of cells.
         persons: each row's person; None if each row is one.
         weights: each row's sample weight. If it is None, the sums of weights are zero.
     """
-    if members.ndim == 1:
-        (rows,) = np.nonzero(members >= 0)
-        cells = members[rows]
+    if members.dtype.kind == "i":
+        is_member = members >= 0
+        rows = np.nonzero(is_member)[0]
+        cells = members[is_member]
         shares = np.ones(len(rows))
     else:
         rows, cells = np.nonzero(members)
@@ -72,35 +76,55 @@ def find_dominated(weight: Array, squares: Array) -> Array:
 
 
 def tally_variation(values: Array, persons: Array | None) -> Array:
-    """Count the people whose value differs from this site's most common one, and those with and without 0 and 1.
+    """Count what bounds the number of people whose value differs from the most common one; NaN marks a row that is left out.
 
-    NaN marks a row that is left out.
+    No site knows the pooled most common value, and none may send its own. So this counts the people who differ from the
+    site's most common value, and then those on either side of several splits of all possible values: 0 from the rest, 1 from
+    the rest, and by bits of a hash. The most common value is on one side of a split, so all on the other side differ from it.
     """
     is_present = ~np.isnan(values)
-    if not is_present.any():
+    values = values[is_present] + 0.0  # -0.0 becomes 0.0
+    if not len(values):
         return np.zeros(VARIATION_TALLIES)
 
-    present = values[is_present]
     if persons is not None:  # so that one person's many rows do not make a value the most common
-        present = np.unique(np.column_stack([present, persons[is_present]]), axis=0)[:, 0]
-    distinct, counts = np.unique(present, return_counts=True)
+        values, persons = np.unique(np.column_stack([values, persons[is_present]]), axis=0).T.copy()
+    distinct, counts = np.unique(values, return_counts=True)
     most_common = distinct[counts.argmax()]
 
-    masks = (values != most_common, values == 0, values != 0, values == 1, values != 1)
-    return np.array([count_people(persons, mask & is_present) for mask in masks], np.float64)
+    bits = values.astype(np.float64).view(np.uint64)
+    hashes = (bits ^ (bits >> np.uint64(32))) * _HASH_FACTOR
+    splits = [values == 0, values == 1]
+    splits += [(hashes >> np.uint64(63 - bit)) % np.uint64(2) == 1 for bit in range(_HASH_SPLITS)]
+
+    masks = [values != most_common, *splits, *(~side for side in splits)]
+    return np.array([count_people(persons, mask) for mask in masks], np.float64)
 
 
-def count_minority(tallies: Array) -> tuple[Array, Array]:
-    """Interpret the sum of the sites' :func:`tally_variation`, whose numbers lie along the first axis.
+class Spread(NamedTuple):
+    """What the sum of the sites' :func:`tally_variation` says about each variable.
 
-    Returns:
-        A lower bound on the people whose value differs from the pooled most common one, which is exact for a 0/1 column;
-        and whether all values are 0, or all are 1.
+    Attributes:
+        people: the people with a value. One who has several values may count twice.
+        minority: a lower bound on those whose value differs from the most common one. It is exact for a 0/1 variable.
+        is_constant_flag: whether all values are 0, or all are 1.
     """
-    unlike_site, zero, not_zero, one, not_one = np.rint(tallies)
-    minority = np.maximum.reduce([unlike_site, np.minimum(zero, not_zero), np.minimum(one, not_one)])
-    is_constant_flag = ((zero > 0) & (not_zero == 0)) | ((one > 0) & (not_one == 0))
-    return minority, is_constant_flag
+
+    people: Array
+    minority: Array
+    is_constant_flag: Array
+
+
+def read_spread(tallies: Array) -> Spread:
+    """Interpret the sum of the sites' :func:`tally_variation`, whose numbers lie along the first axis."""
+    tallies = np.rint(tallies)
+    unlike_site = tallies[0]
+    inside = tallies[1 : 1 + _SPLITS]
+    outside = tallies[1 + _SPLITS :]
+
+    smaller_sides = np.minimum(inside, outside).max(axis=0)
+    is_only_value = (inside[:2] > 0) & (outside[:2] == 0)  # the first two splits are those of 0 and of 1
+    return Spread(inside[0] + outside[0], np.maximum(unlike_site, smaller_sides), is_only_value.any(axis=0))
 
 
 def tally_products(matrix: Array, persons: Array | None) -> Array:

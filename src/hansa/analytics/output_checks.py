@@ -1,0 +1,134 @@
+"""How the output checker takes part in a query: what travels with a question, and what the server hides from the query.
+
+:mod:`hansa.core.disclosure.checker` describes the checks, and :mod:`hansa.analytics.analysis` the exchanges of a round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, final
+
+import numpy as np
+
+from hansa.analytics.declarations import declare_indicators
+from hansa.analytics.query import AT_NODE, CHECKS_COMPLEMENTS, HIDES_EMPTY_CELLS, SUPPRESSED, Query, State, Sums
+from hansa.analytics.table import Table
+from hansa.analytics.vectors import Shapes
+from hansa.core.disclosure import Cells, Criteria, Findings, Steps, Support, Variation
+from hansa.core.disclosure.rules import FLAG_COUNT
+from hansa.core.disclosure.suppression import Margins, add_complementary_cells, find_small_cells
+from hansa.core.tensor import Array, Tensor
+
+FLAGS: Final = "@flags"
+"""The sum, in a tally and beside a query's own sums, of the criteria that the parties ask for."""
+PARTIAL: Final = "@partial"
+"""The sum that counts the parties which withheld something because of their own rows."""
+CHECKER_SHAPES: Final[Shapes] = {FLAGS: (FLAG_COUNT,), PARTIAL: ()}
+"""The sums that accompany those of a checked query."""
+
+_FINDING: Final = "@finding/"
+_REQUEST: Final = "@tally/"
+
+
+@final
+@dataclass(frozen=True)
+class PublicState:
+    """The content of a question's or a checkpoint's ``state``: the query's own, and the checker's under names with ``@``.
+
+    Args:
+        query: the query's public state.
+        findings: the findings for the pooled tallies, by support.
+        requested: the supports that the parties are asked to tally. If there are none, they send the query's sums.
+        partial_parties: the largest number of parties that withheld something in a round so far.
+    """
+
+    query: State
+    findings: Findings = field(default_factory=dict)
+    requested: tuple[str, ...] = ()
+    partial_parties: int = 0
+
+    def to_tensors(self) -> dict[str, Tensor]:
+        """Return the state as a message holds it."""
+        arrays = dict(self.query)
+        arrays.update({_FINDING + name: finding for name, finding in self.findings.items()})
+        arrays.update({_REQUEST + name: np.array(True) for name in self.requested})
+        if self.partial_parties:
+            arrays[PARTIAL] = np.array(self.partial_parties)
+        return {name: Tensor(np.asarray(value)) for name, value in arrays.items()}
+
+    @staticmethod
+    def from_tensors(tensors: Mapping[str, Tensor]) -> PublicState:
+        """Return the state that :meth:`to_tensors` wrote."""
+        query = {}
+        findings = {}
+        requested = []
+        partial_parties = 0
+        for name, tensor in tensors.items():
+            if name.startswith(_FINDING):
+                findings[name.removeprefix(_FINDING)] = tensor.array
+            elif name.startswith(_REQUEST):
+                requested.append(name.removeprefix(_REQUEST))
+            elif name == PARTIAL:
+                partial_parties = int(tensor.array)
+            else:
+                query[name] = tensor.array
+        return PublicState(query, findings, tuple(requested), partial_parties)
+
+
+def list_supports(query: Query, state: State) -> list[Support[Table]]:
+    """Return the supports of a round: the query's own, and unless it declares none, that of its indicators."""
+    declared = query.supports(state)
+    return [*declare_indicators(query), *declared] if declared else []
+
+
+def list_requested(query: Query, state: PublicState) -> list[Support[Table]]:
+    """Return the supports whose tallies a question asks for."""
+    return [support for support in list_supports(query, state.query) if support.name in state.requested]
+
+
+def list_tally_shapes(supports: Sequence[Support[Table]]) -> Shapes:
+    """Return the shapes of the sums in an exchange of tallies."""
+    return {FLAGS: (FLAG_COUNT,), **{support.name: support.tally_shape for support in supports}}
+
+
+def suppress(query: Query, state: PublicState, total: Sums, criteria: Criteria, is_noisy: bool) -> dict[str, Array]:
+    """Return the totals as the query gets them: with NaN for suppressed counts, and with the masks of the findings."""
+    supports = {support.name: support for support in list_supports(query, state.query)}
+    sums = dict(total)
+
+    for name in query.cells & total.keys():
+        support = supports.get(name)
+        if isinstance(support, Cells) and name in state.findings:
+            is_suppressed = state.findings[name]
+        else:
+            is_suppressed = _judge_counts(query, name, support, np.rint(total[name]), criteria, is_noisy)
+        sums[name] = np.where(is_suppressed, np.nan, total[name])
+
+    for name, finding in state.findings.items():
+        if isinstance(supports.get(name), Cells | Steps | Variation):
+            sums[SUPPRESSED + name] = finding
+
+    requests = (
+        (AT_NODE, criteria.at_node),
+        (HIDES_EMPTY_CELLS, criteria.hide_empty_cells),
+        (CHECKS_COMPLEMENTS, criteria.check_complements),
+    )
+    sums.update({name: np.ones(()) for name, is_requested in requests if is_requested})
+    return sums
+
+
+def _judge_counts(
+    query: Query, name: str, support: Support[Table] | None, counts: Array, criteria: Criteria, is_noisy: bool
+) -> Array:
+    """Return the mask of the counts to suppress in a sum for which there was no tally, so that it stands for one."""
+    margins: Margins = "rows" if name in query.divided else "none"
+    if isinstance(support, Cells):
+        margins = support.margins
+        if not is_noisy:
+            without_weights = np.zeros_like(counts)
+            return support.assess(np.array([counts, without_weights, without_weights]), criteria)
+
+    # Noise can make a count zero or negative. Such a cell hides nothing, so it is never chosen as a complement.
+    is_small = find_small_cells(counts, criteria.min_rows)
+    return add_complementary_cells(np.where(counts > 0, counts, np.inf), is_small, margins, criteria.min_rows)
