@@ -81,7 +81,7 @@ class Explanation:
             "ancestors": [ancestor.describe() for ancestor in self.privacy.ancestors],
             "model_guarantees": msgspec.to_builtins(self.privacy.model_guarantees),
             "training": [setting._asdict() for setting in self.training],
-            "warnings": list(self.privacy.warnings),
+            "warnings": [*self.privacy.rating.warnings, *self.privacy.warnings],
         }
 
     def text(self) -> str:

@@ -184,6 +184,12 @@ def _render_privacy(run: SavedRun) -> list[str]:
         scope = f" {statement.budget_scope}".rstrip()
         lines.append(f"Epsilon that {spender} spent: {epsilons[-1]:.3g}{scope}.")
 
+    rating = statement.rating
+    lines += [f"\n**Warning:** {_escape_markdown(warning)}\n" for warning in rating.warnings]
+    for condition in rating.conditions:
+        if condition not in statement.own_guarantee:
+            lines.append(f"The guarantee assumes that {_escape_markdown(condition, _MAX_PROSE)}.")
+
     lines += [f"- {_escape_markdown(effect)}" for _, effect in statement.protections]
     return lines
 

@@ -216,6 +216,11 @@ def has_central_noise(claim: DPClaim) -> bool:
     return claim.mechanism.startswith((phrases.CENTRAL, phrases.DP_FTRL))
 
 
+def has_distributed_noise(claim: DPClaim) -> bool:
+    """Return whether each party adds only a share of a claim's noise, and so relies on the others' shares."""
+    return claim.mechanism.startswith(phrases.DISTRIBUTED)
+
+
 def _name_mechanism(release: events.Event) -> str:
     """Return a claim's ``mechanism``. It is stored, and :func:`has_central_noise` reads its first words."""
     match release:
@@ -224,9 +229,9 @@ def _name_mechanism(release: events.Event) -> str:
         case events.LocalDPEvent(event):
             return f"local {_name_noise(event)}"
         case events.SkellamEvent():
-            return "distributed Skellam"
+            return f"{phrases.DISTRIBUTED} Skellam"
         case events.DiscreteGaussianEvent():
-            return "distributed discrete Gaussian"
+            return f"{phrases.DISTRIBUTED} discrete Gaussian"
         case events.Correlated(correlation=correlation):
             return f"{phrases.DP_FTRL} with {correlation}"
         case _:

@@ -19,10 +19,16 @@ from hansa.privacy.noise_to_signal import describe_excess_noise
 
 _NO_NOISE: Final = f"No noise is added, so {phrases.NO_DP} holds"
 _SEES_UPDATES: Final = f"the aggregating party {phrases.SEES_UPDATES}"
+_SEES_NOISY_UPDATES: Final = f"{_SEES_UPDATES}, {phrases.SENDER_ADDS_NOISE}"
 
 
 def describe_guarantee(
-    plan: Plan, terms: Terms, stages: Sequence[Any], population: int | None, sizes: Collection[int]
+    plan: Plan,
+    terms: Terms,
+    stages: Sequence[Any],
+    claims: Sequence[DPClaim],
+    population: int | None,
+    sizes: Collection[int],
 ) -> str:
     """Describe the combined guarantee of secure aggregation, the noise stages and the learner's DP-SGD.
 
@@ -30,6 +36,7 @@ def describe_guarantee(
         plan: the plan.
         terms: the terms to account with.
         stages: the plan's aggregation stages; empty if its protocol does not aggregate.
+        claims: the plan's DP claims.
         population: the number of parties that own data, if known.
         sizes: each party's number of training examples, if known.
     """
@@ -40,7 +47,11 @@ def describe_guarantee(
     noise_events = [stage.guarantee() for stage in stages if isinstance(stage, Mechanism)]
     if noise_events:
         client_dp = _describe_client_dp(plan, noise_events, terms, population)
-        sentences = [_describe_aggregator_view(plan, stages), f"Differential privacy by {client_dp}"]
+        view = _describe_aggregator_view(plan, stages)
+        if _sees_only_noisy_updates(plan, claims):
+            view = _SEES_NOISY_UPDATES
+
+        sentences = [view, f"Differential privacy by {client_dp}"]
         if example_dp:
             sentences.append(example_dp)
 
@@ -85,16 +96,21 @@ def describe_visibility(plan: Plan, stages: Sequence[Any], claims: Sequence[DPCl
     if not stages:
         return ""
 
-    view = _describe_aggregator_view(plan, stages)
-    aggregator_adds_noise = any(has_central_noise(claim) for claim in claims)
-    if plan.aggregation.is_secure or plan.protocol.exposes:
-        if aggregator_adds_noise:
-            return f"{view}; the aggregating party is trusted to add the noise"
-        return view
+    if _sees_only_noisy_updates(plan, claims):
+        return _SEES_NOISY_UPDATES
 
-    if claims and not aggregator_adds_noise:
-        return f"{_SEES_UPDATES}, {phrases.SENDER_ADDS_NOISE}"
+    view = _describe_aggregator_view(plan, stages)
+    says_trusted = not (plan.aggregation.is_secure or plan.protocol.exposes)
+    if any(map(has_central_noise, claims)) and not says_trusted:
+        return f"{view}; the aggregating party is trusted to add the noise"
     return view
+
+
+def _sees_only_noisy_updates(plan: Plan, claims: Sequence[DPClaim]) -> bool:
+    """Return whether the aggregating party sees single updates, but needs no trust because their senders add the noise."""
+    if plan.aggregation.is_secure or plan.protocol.exposes:
+        return False
+    return bool(claims) and not any(map(has_central_noise, claims))
 
 
 def _describe_protocol_without_learner(plan: Plan) -> str:

@@ -52,6 +52,7 @@ from hansa.privacy.lineage import (
     select_data_inputs,
 )
 from hansa.privacy.noise_to_signal import describe_excess_noise
+from hansa.privacy.rating import Rating, rate_guarantee
 from hansa.privacy.threat_models import find_threat_model
 
 _BUNDLED_CODE: Final = (
@@ -191,6 +192,12 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             return ()
         return tuple(compose(claim, self.ancestors, self.fingerprints) for claim in self._claims or ())
 
+    @property
+    def rating(self) -> Rating:
+        """How strong the run's differential privacy is. With toy keys it counts for nothing."""
+        claims = self._claims if self.protects else None
+        return rate_guarantee(claims or (), self.model_guarantees)
+
     def with_lineage(self, ancestors: Iterable[Ancestor], fingerprints: Collection[str]) -> Statement:
         """Return the statement of a run with these ancestors, on the data with these fingerprints."""
         unique = deduplicate(ancestors)
@@ -228,11 +235,15 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return dump_lineage(self.pass_on(name or "without a name", ""))
 
     def summarize(self) -> list[str]:
-        """Return one line for each DP claim of the run and, if it has ancestors, for each guarantee of its model."""
+        """Return one line for each DP claim of the run and, if it has ancestors, for each guarantee of its model.
+
+        A warning follows for each of them that is weak.
+        """
         alone = ", for this run alone" if self.ancestors else ""
         return [
             *(f"privacy: {claim.format(claim.epsilon)}{alone}" for claim in self.dp),
             *(f"model guarantee: {guarantee}" for guarantee in self.model_guarantees),
+            *(f"warning: {text}" for text in self.rating.warnings),
         ]
 
     @property
@@ -246,7 +257,7 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         rows += [("Derived from", ancestor.describe()) for ancestor in self.ancestors]
         rows += self._guarantee_rows()
         rows += self._construction_rows()
-        rows += [("Warning", text) for text in self.warnings]
+        rows += [("Warning", text) for text in (*self.rating.warnings, *self.warnings)]
         return rows
 
     def _guarantee_rows(self) -> list[tuple[str, str]]:
@@ -323,7 +334,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     disclosures = _list_disclosures(plan, roles)
 
-    guarantee = describe_guarantee(plan, terms, pipeline, population, sizes)
+    guarantee = describe_guarantee(plan, terms, pipeline, claims, population, sizes)
     sentences = [guarantee, *qualify_claims(claims)]
     if plan.code and not guarantee.startswith(phrases.NO_GUARANTEE):
         sentences.append(_BUNDLE_ASSUMPTION)

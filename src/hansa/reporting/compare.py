@@ -24,6 +24,7 @@ from hansa.artifacts.strict_json import finite
 from hansa.config.respell import to_standard
 from hansa.config.toml import tables_of
 from hansa.core.escaping import printable
+from hansa.core.privacy.strength import describe_weakness
 from hansa.errors import ConfigError, nearest
 from hansa.learners.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Better
@@ -396,7 +397,15 @@ def _compose_runs(lineages: Sequence[Sequence[Ancestor]]) -> list[str]:
         return []
 
     others = deduplicate(entry for lineage in lineages for entry in lineage if entry.key != first.key)
-    return [f"all runs together: {compose(claim, others, first.fingerprints)}" for claim in first.claims or ()]
+
+    lines = []
+    for claim in first.claims or ():
+        guarantee = compose(claim, others, first.fingerprints)
+        lines.append(f"all runs together: {guarantee}")
+        weakness = "" if guarantee.epsilon is None else describe_weakness(guarantee.epsilon, guarantee.delta)
+        if weakness:
+            lines.append(f"all runs together: warning: {weakness}")
+    return lines
 
 
 def _mean_and_std(values: Sequence[float | None]) -> MeanStd | None:

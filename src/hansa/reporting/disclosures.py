@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import Final, Literal
+from typing import Final
 
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.protocol import OBSERVER
@@ -136,18 +136,12 @@ def _render_item(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
     return f"<li>{text(disclosure.discloses)}<small>from {text(senders + volume)}</small></li>"
 
 
-def _rate_guarantee(statement: Statement) -> Literal["good", "open"]:
-    """Return the guarantee's CSS class, which is green only if differential privacy holds."""
-    void = any(guarantee.voided_by for guarantee in statement.model_guarantees)
-    has_dp = statement.dp or not statement.denies_dp  # A statement of 0.2.0 has no claims in dp.
-    return "good" if statement.protects and has_dp and not void else "open"
-
-
 def _render_guarantee(statement: Statement, label: str) -> str:
     """Render the guarantee: as a table of its DP claims, or else as a sentence with its warnings."""
-    kind = _rate_guarantee(statement)
+    rating = statement.rating
+    kind = "good" if rating.is_strong else "open"
     if not statement.dp:
-        warnings = "".join(f" {text(warning)}" for warning in statement.warnings)
+        warnings = "".join(f" {text(warning)}" for warning in (*rating.warnings, *statement.warnings))
         return f'<p class="guarantee {kind}"><strong>{label}:</strong> {text(statement.guarantee)}.{warnings}</p>'
 
     rows = key_value_table([(name.strip(), value) for name, value in statement.rows()])

@@ -438,6 +438,8 @@ def _privacy_figures(run: SavedRun) -> list[_Figure]:
     spent = math.inf if epsilons[-1] is None else epsilons[-1]
 
     remarks = []
+    if run.statement is not None and run.statement.rating.warnings:
+        remarks.append("very weak, as the guarantee below explains")
     if run.statement is not None and run.statement.ancestors:
         remarks.append("for this run alone, without its ancestors")
     limits = [value for _, value in metric_series.series(run.records, "epsilon_limit")]

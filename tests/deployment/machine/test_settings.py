@@ -56,7 +56,7 @@ def test_node_template_shows_defaults() -> None:
     settings = parse(NodeSettings, template_node(), PATH)
     assert replace(settings, data={}, policy=Policy()) == NodeSettings()
     assert replace(settings.policy, data=(), protocols=(), learners=()) == Policy(
-        published_only=True, trust_hub=False, disclosure=DisclosureRules()
+        published_only=True, trust_hub=False, check_every_delta=True, disclosure=DisclosureRules()
     )
     assert settings.data == {"hearts": Binding("csv:/srv/hansa/hearts.csv", options={"target": "disease"})}
 

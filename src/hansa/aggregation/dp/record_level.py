@@ -11,18 +11,16 @@ from __future__ import annotations
 import importlib.util
 import math
 from dataclasses import dataclass
-from typing import Final, final
+from typing import final
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import require_independent_rows
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
+from hansa.core.privacy.strength import MAX_STRONG_EPSILON
 from hansa.core.tensor import Array
 from hansa.errors import MissingExtra
-
-_MAX_EPSILON: Final = 10.0
-"""The maximum epsilon that counts as protecting records. At 100, the noise on a count is below 0.5."""
 
 
 @final
@@ -54,7 +52,7 @@ class RecordLevelDP:
     @property
     def suffices(self) -> bool:
         """Whether epsilon is small enough (at most 10) for a party's noised sums to be seen individually."""
-        return self.epsilon <= _MAX_EPSILON
+        return self.epsilon <= MAX_STRONG_EPSILON
 
     @property
     def claim(self) -> DPClaim:

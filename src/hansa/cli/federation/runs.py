@@ -196,6 +196,8 @@ def _print_download(credentials: Credentials, view: RunView, folder: Path, fetch
     if saved is not None and saved.statement is not None:
         for guarantee in saved.statement.model_guarantees:
             show(f"model guarantee: {printable(str(guarantee), 4000)}")
+        for warning in saved.statement.rating.warnings:
+            show(f"warning: {warning}")
 
     if folder / "report.html" in fetched.files:
         show(f"report: {folder / 'report.html'}")

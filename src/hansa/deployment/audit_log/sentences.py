@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from hansa.core.escaping import printable
+from hansa.core.privacy.strength import describe_weakness
 from hansa.deployment.audit_log.activity import RunLabel
 
 _MAX_CHARS: Final = 1200
@@ -32,13 +33,17 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "sent": ("Sent {bytes:,} bytes to {receiver}: {discloses}", "Sent {bytes:,} bytes to {receiver}"),
     "withheld": ("A message to {receiver} was withheld",),
     "counted": (
+        "Answer {answers} was charged to the budget of {data}; its budgeted runs now have epsilon {epsilon:g}, but {weakness}",
         "Answer {answers} was charged to the budget of {data}; its budgeted runs now have epsilon {epsilon:g}",
     ),
     "failed": ("The program of {party} failed with {error}",),
     "ended": ("The run ended with the status {status}",),
     "set-back": ("The run was set back",),
     "recalled": ("The hub announced that {name} was revoked",),
-    "reloaded": ("The settings were reloaded, with changes to {changed}",),
+    "reloaded": (
+        "The settings were reloaded, with changes to {changed}; the policy was relaxed in {relaxed}",
+        "The settings were reloaded, with changes to {changed}",
+    ),
     "published": ("The schema of the dataset {data} was published to the hub's catalogue",),
     "unpublished": ("The dataset {data} was withdrawn from the hub's catalogue",),
     "catalogue": ("{peer} updated its catalogue; datasets listed: {datasets}",),
@@ -89,8 +94,8 @@ def _prepare_values(fields: Mapping[str, Any], label: RunLabel) -> dict[str, Any
     values = {}
     for key, value in fields.items():
         if isinstance(value, list):
-            values[key] = ", ".join(str(item) for item in value)
-        elif value not in ("", None):
+            value = ", ".join(str(item) for item in value)
+        if value not in ("", None):
             values[key] = value
 
     values["verdict"] = "refused" if fields.get("refused") else "allowed"
@@ -98,6 +103,14 @@ def _prepare_values(fields: Mapping[str, Any], label: RunLabel) -> dict[str, Any
     values["files"] = "the run's result" if fields.get("model", True) else "the run's metrics and report"
     if fields.get("by") == "owner":
         values["by"] = "The node's owner"
+
+    epsilon = fields.get("epsilon")
+    delta = fields.get("delta", 0.0)
+    if isinstance(epsilon, int | float) and isinstance(delta, int | float):
+        weakness = describe_weakness(epsilon, delta)
+        if weakness:
+            values["weakness"] = weakness
+
     if "receiver" in values:
         values["receiver"] = label.name_receiver(str(values["receiver"]))
     return values

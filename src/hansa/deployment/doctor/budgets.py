@@ -27,7 +27,8 @@ def check_budgets(home: Path, settings: NodeSettings) -> Iterator[Diagnostic]:
             yield Diagnostic("warning", f"privacy.{name}", str(error))
             continue
 
-        level: Verdict = "ok" if balance.epsilon < limit and not balance.unbudgeted else "warning"
+        is_protected = not balance.unbudgeted and not balance.weakness
+        level: Verdict = "ok" if balance.epsilon < limit and is_protected else "warning"
         text = f"cumulative epsilon {balance.epsilon:.3g}, budget {limit:g}"
         scope = balance.qualify()
         if scope:

@@ -31,6 +31,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.identity.names import HUB
+from hansa.deployment.machine.policy.comparison import list_relaxed_settings
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.retention import Retention
 from hansa.deployment.machine.settings import NodeSettings
@@ -360,7 +361,11 @@ class Node:
         self.settings = reload.settings
 
         if reload.changed:
-            self.audit.append("reloaded", changed=list(reload.changed), sha256=reload.digest)
+            relaxed = list_relaxed_settings(previous.policy, reload.settings.policy)
+            self.audit.append("reloaded", changed=list(reload.changed), sha256=reload.digest, relaxed=relaxed)
+            if relaxed:
+                self.log.warning("the policy was relaxed", settings=", ".join(relaxed))
+
             self.active_runs.enforce_policy()
             self.offers.reconsider(previous)
 

@@ -182,7 +182,7 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
     servers = {offer.hosts[name] for name, role in plan.roles.items() if not role.owns and not role.many}
     for server in servers or {""}:
         request = RunRequest(offer.run, offer.digest, offer.submitter, offer.data, data_owners, server)
-        check(policy, plan.summary, request)
+        check(policy, plan.summary, request, claims=plan.statement.dp if plan.statement else ())
 
 
 def make_placeholders(roster: Offer | Start) -> list[str]:

@@ -19,6 +19,7 @@ from typing import final
 
 from hansa.core.privacy.claim import format_scope
 from hansa.core.privacy.relation import Relation
+from hansa.core.privacy.strength import describe_weakness
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.machine.policy import Policy, check_privacy, check_question
 from hansa.deployment.machine.supervisor import RunSpec
@@ -41,12 +42,19 @@ class Balance:
     unbudgeted: int
     assumptions: tuple[str, ...] = ()
 
+    @property
+    def weakness(self) -> str:
+        """Why the total protects little or nothing; empty if it is strong."""
+        return describe_weakness(self.epsilon, self.delta)
+
     def describe_scope(self) -> str:
         """Describe what ``epsilon`` means."""
         clauses = []
         if self.epsilon:
             clauses.append(format_scope(self.delta, *self.relation))
         clauses += [f"assumes that {assumption}" for assumption in self.assumptions]
+        if self.weakness:
+            clauses.append(self.weakness)
         return "; ".join(clauses)
 
     def qualify(self) -> str:

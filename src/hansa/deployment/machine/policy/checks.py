@@ -16,15 +16,18 @@ from typing import final
 
 from hansa.config import registry
 from hansa.config.respell import find_component_renames
+from hansa.core.privacy.claim import DPClaim
 from hansa.core.terms import UNCOUNTED
 from hansa.deployment.machine.policy import floors
 from hansa.deployment.machine.policy.budget_checks import check_privacy
+from hansa.deployment.machine.policy.noise_checks import check_delta, check_noise, replaces_output_checker
 from hansa.deployment.machine.policy.refusal import refuse
 from hansa.deployment.machine.policy.rules import Required, is_listed
 from hansa.deployment.machine.policy.table import ANY, HUB, Policy, abbreviate
 from hansa.deployment.wire.plan_summary import PlanSummary, StageSummary, summary_of
 from hansa.errors import PolicyRefused
 from hansa.plan import Plan
+from hansa.privacy.claims import list_claims
 
 
 @final
@@ -49,13 +52,14 @@ class RunRequest:
     server: str = HUB
 
 
-def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None:
+def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest, *, claims: Sequence[DPClaim] = ()) -> None:
     """Check a run against the policy.
 
     Args:
         policy: the party's policy.
         plan: the plan as the party itself parsed it, or its summary from another of the party's processes.
         request: the hub's request.
+        claims: the DP claims of a plan that is given as a summary. Without them, its noise counts for nothing.
 
     Raises:
         PolicyRefused: the run is not allowed. The message cites the policy line and is sent to the submitter, so it
@@ -69,7 +73,10 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
     Traceback (most recent call last):
     hansa.errors.PolicyRefused: policy: [policy] protocols allows nothing, so it does not allow fedavg
     """
-    plan = summary_of(plan) if isinstance(plan, Plan) else plan
+    if isinstance(plan, Plan):
+        claims = list_claims(plan)
+        plan = summary_of(plan)
+
     digests = (plan.digest, *plan.former_digests)
     if request.digest not in digests:
         raise PolicyRefused(
@@ -89,11 +96,12 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
     _check_allowlists(policy, plan, request, protocol)
     _check_stages(policy, plan)
     _check_group_sizes(policy, plan, request)
-    _check_row_counts(policy, plan)
+    _check_row_counts(policy, plan, claims)
     _check_workload(policy, plan, request.data)
     for setting, reason in floors.find_violations(policy, plan, request.data, len(request.parties)):
         refuse(policy, setting, reason)
     check_privacy(policy, plan, request.data)
+    check_delta(policy, plan)
     _check_trust_in_hub(policy, plan, request)
 
 
@@ -231,10 +239,12 @@ def _check_group_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -
         refuse(policy, "min_parties", f"= {minimum} does not allow an aggregate of {min_aggregate}; {remedy}")
 
 
-def _check_row_counts(policy: Policy, plan: PlanSummary) -> None:
+def _check_row_counts(policy: Policy, plan: PlanSummary, claims: Sequence[DPClaim]) -> None:
     """Check that no statistic and no intersection is of fewer rows than the policy requires."""
     rows_per_value = plan.rests_on
-    if rows_per_value is not None and rows_per_value < policy.min_rows:
+    if replaces_output_checker(policy, plan, claims):
+        check_noise(policy, claims)
+    elif rows_per_value is not None and rows_per_value < policy.min_rows:
         refuse(
             policy,
             "min_rows",

@@ -14,21 +14,29 @@ from typing import Any, Final
 
 from hansa.config import schema
 from hansa.config.spellings import renames_of
+from hansa.core.disclosure import DisclosureRules
 from hansa.deployment.machine.policy.table import Policy
 
 EDITIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     "0.3": {},
-    # An empty [policy.disclosure] table switches on every rule of the output checker.
-    "0.4": {"trust_hub": False, "published_constructions_only": True, "disclosure": {}},
+    "0.4": {
+        "trust_hub": False,
+        "published_constructions_only": True,
+        "check_every_delta": True,
+        "disclosure": {},  # an empty table switches on every rule of the output checker
+    },
 }
 """The settings that each edition adds to a ``[policy]`` table that lacks them, as TOML would give them."""
+
+SAFE_POLICY: Final = Policy(**{**EDITIONS["0.4"], "disclosure": DisclosureRules()})
+"""The policy of a new node whose file sets nothing."""
 
 
 def fill_defaults(policy: Mapping[str, Any], home_edition: str, note: schema.Note) -> dict[str, Any]:
     """Return a ``[policy]`` table in which the settings of an edition replace the key ``defaults``.
 
     >>> fill_defaults({"trust_hub": True}, "0.4", print)
-    {'trust_hub': True, 'published_constructions_only': True, 'disclosure': {}}
+    {'trust_hub': True, 'published_constructions_only': True, 'check_every_delta': True, 'disclosure': {}}
 
     Args:
         policy: the table, before it is checked against the schema.

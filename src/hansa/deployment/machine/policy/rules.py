@@ -18,6 +18,7 @@ NODE_WIDE: Final = frozenset(
     {
         "max_epsilon",
         "max_delta",
+        "check_every_delta",
         "epsilon_unit",
         "epsilon_adjacency",
         "max_queries",

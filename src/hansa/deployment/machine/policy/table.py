@@ -55,6 +55,8 @@ def submitter_name(kind: str, name: str) -> str:
 class Policy:
     """The ``[policy]`` table of a node. A run must satisfy every setting.
 
+    The defaults are those of release 0.3.0. The ``node.toml`` of a newer home has safer ones; see :mod:`.defaults`.
+
     Args:
         protocols, learners: the allowed protocols and learners, by registered name.
         submitters: the allowed submitters, as :func:`submitter_name` spells them: ``"ada"``, or ``"operator/ada"`` for
@@ -69,15 +71,17 @@ class Policy:
         forbid_stages: stages that the aggregation must not contain.
         plan_digests: if not empty, only plans with these digests are allowed.
         min_parties: the minimum number of parties in an aggregate after dropouts, that is, the quorum of the cohort.
-        min_rows: for analytics queries, the minimum number of rows behind each value in an answer. Row-level noise
-            with an epsilon of at most 10 also satisfies it.
+        min_rows: for analytics queries, the minimum number of rows behind each value in an answer. Noise with an
+            epsilon of at most 10 for one row, and a delta of at most ``max_delta``, also satisfies it.
         disclosure: the output checker's further rules.
         min_intersection: the minimum size of the PSI intersection that the parties train on, or whose size they learn.
         max_rounds: the maximum number of rounds in a run; 0 for no limit.
         max_deadline: the maximum round timeout, in seconds.
         max_epsilon: per dataset, the lifetime epsilon across all runs; ``"*"`` covers all other datasets. Only plans
             with a privacy budget may then use the dataset.
-        max_delta: the maximum delta of a plan on such a dataset, and the delta at which its epsilon is computed.
+        max_delta: the maximum delta of a plan on such a dataset, and the delta at which its epsilon is computed. It also
+            bounds the delta of noise that replaces ``min_rows``.
+        check_every_delta: whether ``max_delta`` bounds the delta of all other plans too.
         epsilon_unit, epsilon_adjacency: the neighbouring relation of ``max_epsilon``. ``"auto"`` keeps that of the
             dataset's first run. A run under another relation is converted if that is sound, and otherwise refused.
         max_queries: per dataset, the lifetime limit on analytics queries; ``"*"`` covers all other datasets.
@@ -140,6 +144,7 @@ class Policy:
     rules: tuple[PolicyRule, ...] = field(default=(), kw_only=True)
     allowed_models: tuple[str, ...] = field(default=(), kw_only=True)
     disclosure: DisclosureRules = field(default=MIN_ROWS_ONLY, kw_only=True)
+    check_every_delta: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         errors = [
@@ -207,7 +212,7 @@ class Policy:
 
             earlier.append(variant)
 
-    def _covers(self, data: str, submitter: str, protocol: str) -> bool:
+    def covers(self, data: str, submitter: str, protocol: str) -> bool:
         """Return whether the allowlists contain a run's dataset, submitter and protocol."""
         protocol = registry.standard_name("protocols", protocol)
         protocols = [registry.standard_name("protocols", name) for name in self.protocols]
@@ -235,7 +240,7 @@ class Policy:
         """
         grants = self.list_grants(data, submitter)
         for grant in grants:
-            if grant._covers(data, submitter, protocol):
+            if grant.covers(data, submitter, protocol):
                 return grant
         return grants[0]
 
@@ -323,7 +328,7 @@ class HubPolicy:
 
 def _is_covered(run: tuple[str, str, str], policies: Collection[Policy]) -> bool:
     """Return whether one of the policies lists a run's dataset, submitter and protocol."""
-    return any(policy._covers(*run) for policy in policies)
+    return any(policy.covers(*run) for policy in policies)
 
 
 def _validate_approvers(approvers: Mapping[str, str], approval: str) -> list[str]:

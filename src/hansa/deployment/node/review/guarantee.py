@@ -13,13 +13,12 @@ from typing import Final
 
 from hansa.core.escaping import unmistakable
 from hansa.core.privacy.claim import DPClaim
+from hansa.core.privacy.strength import MAX_STRONG_EPSILON
 from hansa.deployment.node.review.model import Item, Section, Tone, as_sentence, name_machines
 from hansa.deployment.node.run_facts import BudgetFacts, RunFacts
 from hansa.privacy import phrases
 from hansa.privacy.statement import Statement
 
-WEAK_EPSILON: Final = 10.0
-"""The epsilon above which a guarantee is not marked as good: e^10 is over 20,000."""
 # How two neighbouring datasets differ, by a DP claim's unit and adjacency.
 _CHANGES: Final = {
     ("example", "add/remove"): "Adding or removing one record",
@@ -33,8 +32,9 @@ _SEMI_HONEST: Final = "Semi-honest means following the protocol, but studying ev
 
 
 def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
-    """Describe the guarantee. It is marked as good only if DP with a moderate epsilon covers the model and whole records."""
-    items = [Item("Warning", as_sentence(text), tone="open") for text in statement.warnings]
+    """Describe the guarantee. It is marked as good only if its rating is strong."""
+    warnings = (*statement.rating.warnings, *statement.warnings)
+    items = [Item("Warning", as_sentence(text), tone="open") for text in warnings]
 
     # A model that builds on earlier runs has a further guarantee, for all of them together.
     covers_earlier_runs = True
@@ -88,8 +88,12 @@ def _summarize(statement: Statement) -> tuple[str, Tone]:
 
     if statement.dp:
         claims = "; ".join(f"{_format_parameters(claim)} for {_UNITS[claim.unit]}" for claim in statement.dp)
-        tone: Tone = "good" if any(_is_strong(claim) for claim in statement.dp) else "open"
-        return f"Differential privacy: {claims}.", tone
+        rating = statement.rating
+        if rating.is_strong:
+            return f"Differential privacy: {claims}.", "good"
+
+        caution = " That is very weak." if rating.warnings else ""
+        return f"Differential privacy: {claims}.{caution}", "open"
 
     if not statement.denies_dp:  # a protocol's own promise, or a node of 0.2.0
         return as_sentence(statement.own_guarantee.removeprefix("that of the threat model, and ")), ""
@@ -98,11 +102,6 @@ def _summarize(statement: Statement) -> tuple[str, Tone]:
     if not statement.protects or statement.shows_updates:
         return f"None. {no_dp} The receivers see this site's messages unprotected, and must be trusted.", "bad"
     return f"{no_dp} Only the protocol limits what the receivers learn.", "open"
-
-
-def _is_strong(claim: DPClaim) -> bool:
-    """Return whether a claim protects whole records, and not only their labels, with a moderate epsilon."""
-    return claim.unit != "label" and claim.epsilon is not None and claim.epsilon <= WEAK_EPSILON
 
 
 def _format_parameters(claim: DPClaim) -> str:
@@ -134,13 +133,13 @@ def _explain_claim(claim: DPClaim, reports_metrics: bool) -> Iterator[Item]:
 def _explain_epsilon(claim: DPClaim, epsilon: float) -> str:
     """Restate a claim's epsilon as a bound on how much more likely an outcome can become."""
     change = _CHANGES.get((claim.unit, claim.adjacency), f"Changing one {claim.unit}")
-    if epsilon <= WEAK_EPSILON:
+    if epsilon <= MAX_STRONG_EPSILON:
         decimals = 2 if epsilon < 2 else 0
         factor = f"{math.exp(epsilon):,.{decimals}f}"
         exception = f", except with probability {claim.delta:g}" if claim.delta else ""
         text = f"{change} makes no outcome of the run more than {factor} times as likely (e^ε){exception}."
     else:
-        text = f"{change} can make an outcome e^{epsilon:.3g} times as likely. This bound is very weak."
+        text = f"{change} can make an outcome e^{epsilon:.3g} times as likely."
 
     if claim.replace_epsilon is not None:
         text += f" For one record of a site that is known to take part, ε is {claim.replace_epsilon:.3g}."

@@ -171,16 +171,19 @@ def _describe_without_facts(request: PendingRun, statement: Statement | None) ->
 
 
 def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
-    """Return a sentence on the last related approved plan, and the lines of a unified diff against it."""
+    """Return a sentence on the last related accepted plan, and the lines of a unified diff against it."""
     if not request.before:
-        return "This node has approved no related plan on this dataset before.", []
+        return "This node has accepted no related plan on this dataset before.", []
 
-    earlier = "the last one approved on this dataset"
+    # The policy may have accepted the earlier plan by itself, so the reader must not take it for one that was reviewed.
+    earlier = "the last one accepted on this dataset"
     related = request.facts.related if request.facts else None
     if related is not None:
         name = unmistakable(related.name)
         submitter = unmistakable(related.submitter)
-        earlier = f"that of '{name}' by {submitter} (run {related.run}), which this node approved"
+        earlier = (
+            f"that of '{name}' by {submitter} (run {related.run}), which this node accepted, with or without a review"
+        )
 
     if request.before == request.plan:
         return f"The plan is identical to {earlier}.", []
