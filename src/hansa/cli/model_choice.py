@@ -54,11 +54,16 @@ def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedD
     from hansa.deployment.machine.settings import load_node
     from hansa.deployment.worker.binding import read
     from hansa.deployment.worker.loading import population
+    from hansa.deployment.worker.signatures import make_entries
 
     datasets = load_node(home / "node.toml").data
     if name not in datasets:
         raise ConfigError(f"{home / 'node.toml'} has no dataset {name!r}; {nearest(name, datasets)}")
 
     codebook = tables_of(run.plan).get("codebook", {})
-    data, party = population(read(datasets[name].plain(codebook)))
+
+    # The table may have been exported again since the run, so it is encoded with the signature that the node recorded.
+    run_id = str(run.table("settings").get("run", ""))
+    entries = make_entries(home, run_id, inputs={}) if run_id.isalnum() else {}
+    data, party = population(read(datasets[name].plain(codebook)), entries)
     return convert_form(data, choose_form(run.parse_plan())), party

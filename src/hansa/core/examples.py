@@ -391,6 +391,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
         scaling: for vertical data, the center and scale of each feature, whose value in the source is
             ``x * scale + center``; empty if the features are unscaled.
         output_checker: the disclosure control of the node that holds the data; None in a simulation.
+        data_version: the :class:`~hansa.deployment.wire.data_version.DataVersion` of the rows; None in a simulation.
     """
 
     train: Examples
@@ -404,6 +405,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
     dataset: Any = None
     scaling: tuple[tuple[float, float], ...] = ()
     output_checker: OutputChecker | None = None
+    data_version: Any = None
 
 
 def attach_site(shard: Shard, site: Site) -> Shard:

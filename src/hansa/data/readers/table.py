@@ -41,6 +41,7 @@ from hansa.data.readers.encoding.recipe import build_recipe
 from hansa.data.readers.encoding.source_table import SourceTable
 from hansa.data.readers.encoding.target import encode_target
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
+from hansa.data.readers.table_digest import order_and_digest
 from hansa.data.readers.table_evidence import attach_evidence, record_detection
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.typed_table import build_typed_table, parse_formatted
@@ -59,6 +60,7 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
         DataError: a column or option is unknown, or a value is missing or cannot be parsed.
     """
     table, options = attach_evidence(table, options)
+    table = order_and_digest(table, options, held_out)
     is_for_query = skips_features()  # the caller is inside `hansa.data.raw.skip_features`
     is_vertical = bool(options.ids) and not held_out and not is_for_query
     _check_options(table, options, name, keys_only=is_vertical)

@@ -87,7 +87,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return not self.features or self.names.startswith(_LAZY)
 
     @property
-    def _is_query(self) -> bool:
+    def is_query(self) -> bool:
         """Whether the shape describes how a query's columns are read, rather than a whole dataset."""
         return self.names.startswith(_QUERY)
 
@@ -119,7 +119,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return Examples(x, y, no_rows)
 
     def __str__(self) -> str:
-        if self._is_query:
+        if self.is_query:
             return "the columns of the query"
         if self.is_lazy:
             return "examples that the learner reads lazily"
@@ -144,7 +144,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         Raises:
             DataError: they differ. The message is phrased about the party that has this shape.
         """
-        if self.is_lazy or earlier.is_lazy or self._is_query or earlier._is_query:
+        if self.is_lazy or earlier.is_lazy or self.is_query or earlier.is_query:
             return  # such a shape has no digest of the columns
         if self.names != earlier.names and self._folded != earlier._folded:
             raise DataError("its columns or classes differ in name or order from those of the run in [inputs] model")
@@ -155,7 +155,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         Raises:
             DataError: the shapes differ. The message is phrased about the party that has this shape.
         """
-        if self._is_query:
+        if self.is_query:
             self._require_same_reading(other)
 
         if self.is_lazy or other.is_lazy:

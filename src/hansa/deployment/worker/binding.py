@@ -21,7 +21,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final, final
+from typing import Any, Final, Literal, final
 from urllib.parse import parse_qsl, quote, urlencode
 
 from hansa.config import schema
@@ -31,6 +31,7 @@ from hansa.data import Partitioner
 from hansa.data.codebook import add_plan_codebook
 from hansa.data.dataset import check_test_fraction
 from hansa.deployment.wire.catalogue import MAX_DESCRIPTION_CHARS
+from hansa.deployment.wire.data_version import MAX_LABEL_CHARS
 from hansa.errors import ConfigError, DataError
 
 DP_UNIT: Final = "@dp_unit"
@@ -50,6 +51,10 @@ FORM: Final = "@form"
 """The entry with the form of :mod:`hansa.data.forms` that the plan reads; absent for features."""
 PLAN: Final = "@plan"
 """The entry with a plan's text and the code that it may import, from which a worker derives the two forms."""
+VERSION_CHECK: Final = "@version_check"
+"""The entry with a :class:`~hansa.deployment.wire.data_version.VersionCheck`."""
+VERSION_ONLY: Final = "@version_only"
+"""The entry that asks a worker to measure only the data's version, for a node whose roles in the run own no data."""
 SCHEMA: Final = "@schema"
 """The entry that asks a worker for the dataset's catalogue entry instead of its shape."""
 
@@ -79,6 +84,10 @@ class Binding:
         description: a text that is published with them.
         person: the column that identifies each row's person, so that the policy's thresholds count people. It becomes the
             option of that name, which only tables have.
+        version: the owner's name for the current state of the data, such as the date of an export. It is part of the
+            data's version, so changing it counts as a change of the data.
+        on_change: what an approved run does when the rows have changed: ``"withdraw"`` voids a waiting approval and leaves
+            a running run; ``"continue"`` uses the new rows, and records that.
 
     Raises:
         DataError: the settings are inconsistent.
@@ -97,6 +106,8 @@ class Binding:
     publish: bool = field(default=False, kw_only=True)
     description: str = field(default="", kw_only=True)
     person: str = field(default="", kw_only=True)
+    version: str = field(default="", kw_only=True)
+    on_change: Literal["withdraw", "continue"] = field(default="withdraw", kw_only=True)
 
     def __post_init__(self) -> None:
         for name in ("source", "train", "public"):
@@ -110,6 +121,8 @@ class Binding:
         check_test_fraction(self.test)
         if len(self.description) > MAX_DESCRIPTION_CHARS:
             raise DataError(f"description has {len(self.description)} characters; the limit is {MAX_DESCRIPTION_CHARS}")
+        if len(self.version) > MAX_LABEL_CHARS or not self.version.isprintable():
+            raise DataError(f"version must be one line of at most {MAX_LABEL_CHARS} characters")
         if len(set(self.classes)) < len(self.classes):
             raise DataError("classes contains a duplicate name")
 
@@ -145,11 +158,15 @@ class Binding:
         return f"Binding({redact(repr(vars(self)))})"
 
     @property
+    def source_options(self) -> dict[str, Any]:
+        """The source's options, from its query string and from ``options``."""
+        _, _, query = split_source(self.source)
+        return {**dict(parse_qsl(query)), **self.options}
+
+    @property
     def target(self) -> str:
         """The column that the source names as its target; empty for none."""
-        _, _, query = split_source(self.source)
-        options = {**dict(parse_qsl(query)), **self.options}
-        return str(options.get("target", ""))
+        return str(self.source_options.get("target", ""))
 
     def plain(self, codebook: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Serialize the binding to plain data for a message. The inverse is :func:`read`.

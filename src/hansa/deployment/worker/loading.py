@@ -7,13 +7,13 @@ from typing import Any
 
 from msgspec import structs
 
-from hansa.config.source_strings import TABLE_SCHEMES
-from hansa.core.examples import Examples, Shard, make_empty_like
-from hansa.data import FederatedData
+from hansa.core.examples import Shard, make_empty_like
+from hansa.data import Dataset, FederatedData
 from hansa.data.forms import Form, Tables, convert_form
 from hansa.data.neighbours import find_dependence, require_independent_clients, split_for_unit
-from hansa.data.sources import load_one
-from hansa.deployment.worker import signatures
+from hansa.deployment.wire.data_shape import shape_of
+from hansa.deployment.wire.data_version import DataVersion, VersionCheck
+from hansa.deployment.worker import fingerprints, server_alignment, signatures
 from hansa.deployment.worker.binding import (
     DP_UNIT,
     FORM,
@@ -23,7 +23,9 @@ from hansa.deployment.worker.binding import (
     Binding,
     read_serialized,
 )
-from hansa.deployment.worker.source_reading import get_own_shard, get_party_index, load_partitioned
+from hansa.deployment.worker.bound_data import read_bound_data
+from hansa.deployment.worker.source_reading import get_own_shard, get_party_index
+from hansa.errors import DataError
 
 
 def load_serialized(table: Mapping[str, Any], many: bool) -> Shard:
@@ -68,9 +70,10 @@ def load(
             split, so the secret is not used.
         screen: the DP unit for which invalid rows of the party's own table are skipped; empty rejects them.
         lazy, form: as :data:`LAZY_FORM` and :data:`FORM`.
-        entries: those of :mod:`hansa.deployment.worker.signatures`, if any.
+        entries: the version check, and the entries of :mod:`.signatures` and :mod:`.server_alignment`, if any.
 
     Raises:
+        DataChangedError: the data is not the one that the run is bound to.
         DataError: the data cannot be used; the message is one line.
         MissingExtra: the source needs a library that is not installed.
 
@@ -79,26 +82,54 @@ def load(
     (120, 30, 0)
     """
     owns_data = many
-    federated = load_partitioned(binding, screen=screen if owns_data else "", lazy=lazy, form=form)
+    check = fingerprints.read_check(entries)
+
+    # A server on a node that also holds a client reads the rows as the client does, so that both have one version.
+    is_at_data_owner = owns_data or (check is not None and check.shape is not None)
+    bound = read_bound_data(binding, check, screen=screen if is_at_data_owner else "", lazy=lazy, form=form)
 
     # A query reads all rows of a table, so data that has tables needs no split. Any other form is produced after the
     # split; converting a second time changes nothing.
+    federated = bound.federated
     if form == "table":
         federated = convert_form(federated, form)
     if not isinstance(federated, Tables):
         federated = _split_for_dp(federated, binding, owns_data, unit, secret)
-    federated = signatures.align_to_earlier(convert_form(federated, form), entries)
+
+    federated = convert_form(federated, form)
+    if form != "table":
+        federated = _align(federated, bound.version, check, entries)
+    if not is_at_data_owner:  # the hub has compared a data owner's shape with the others'
+        federated = server_alignment.align_to_parties(federated, entries)
 
     if owns_data:
         shard = get_own_shard(binding, federated)
         party = federated.names[get_party_index(binding, federated)]
         signatures.record(federated, party, entries)
     else:
-        shard = _build_server_shard(binding, federated)
+        shard = _build_server_shard(federated, bound.extras.get("train"))
 
-    if binding.public:
-        return structs.replace(shard, public=_load_public(binding))
-    return shard
+    if "public" in bound.extras:
+        shard = structs.replace(shard, public=server_alignment.align_extra("public", bound.extras["public"], federated))
+    return structs.replace(shard, data_version=bound.version)
+
+
+def _align(
+    data: FederatedData, version: DataVersion | None, check: VersionCheck | None, entries: Mapping[str, Any]
+) -> FederatedData:
+    """Encode the data as the run has so far. Rows that the node has not reviewed must also give the shape that it reported."""
+    if check is None or version is None or fingerprints.is_approved(check, version):
+        return signatures.align_to_earlier(data, entries)
+
+    try:
+        aligned = signatures.align_to_earlier(data, entries)
+    except DataError as error:
+        if check.approved is None:
+            raise
+        raise fingerprints.DataChangedError(str(error), version) from None
+
+    fingerprints.require_reported_shape(check, version, shape_of(aligned))
+    return aligned
 
 
 def _split_for_dp(data: FederatedData, binding: Binding, owns_data: bool, unit: str, secret: bytes) -> FederatedData:
@@ -112,29 +143,25 @@ def _split_for_dp(data: FederatedData, binding: Binding, owns_data: bool, unit: 
     return split_for_unit(data, unit)
 
 
-def _build_server_shard(binding: Binding, data: FederatedData) -> Shard:
+def _build_server_shard(data: FederatedData, train_source: Dataset | None) -> Shard:
     """Return the data of a role that owns none: the central test set, and the binding's ``train`` source if it has one."""
     central = data.central_test
-    train = load_one(binding.train).all_rows if binding.train else make_empty_like(central)
-    return Shard(train, central, data.features)
+    if train_source is None:
+        return Shard(make_empty_like(central), central, data.features)
+    return Shard(server_alignment.align_extra("train", train_source, data), central, data.features)
 
 
-def _load_public(binding: Binding) -> Examples:
-    """Load the public data set that all machines hold."""
-    scheme, _, _ = binding.source.partition(":")
-    public_scheme, _, _ = binding.public.partition(":")
-    is_same_table_format = public_scheme == scheme and scheme in TABLE_SCHEMES
-    options = binding.options if is_same_table_format else {}
-    return load_one(binding.public, **options).all_rows
-
-
-def population(binding: Binding) -> tuple[FederatedData, str]:
+def population(binding: Binding, entries: Mapping[str, Any] = {}) -> tuple[FederatedData, str]:
     """Return the source's partitioned data, and this party's name in it (empty if it is the only party).
+
+    Args:
+        binding: a binding with absolute paths.
+        entries: those of :mod:`hansa.deployment.worker.signatures`, to encode the data as in a run.
 
     Raises:
         DataError: the data cannot be used; the message is one line.
     """
-    federated = load_partitioned(binding)
+    federated = signatures.align_to_earlier(read_bound_data(binding).federated, entries)
     if len(federated) <= 1:
         return federated, ""
     return federated, federated.names[get_party_index(binding, federated)]

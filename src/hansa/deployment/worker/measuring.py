@@ -15,6 +15,7 @@ from hansa.data.forms import Form, convert_form, require_form
 from hansa.data.neighbours import find_dependence, format_declarations
 from hansa.data.readers.detection.record import get_units
 from hansa.deployment.wire.data_shape import add_units, shape_of, shape_of_reading
+from hansa.deployment.wire.data_version import rank_columns
 from hansa.deployment.wire.worker_messages import DataUse, Measured
 from hansa.deployment.worker import signatures
 from hansa.deployment.worker.binding import (
@@ -22,10 +23,13 @@ from hansa.deployment.worker.binding import (
     FORM,
     LAZY_FORM,
     SCREEN,
+    VERSION_ONLY,
     Binding,
     read_serialized,
 )
-from hansa.deployment.worker.source_reading import get_own_shard, get_party_index, load_partitioned
+from hansa.deployment.worker.bound_data import read_bound_data
+from hansa.deployment.worker.fingerprints import read_check
+from hansa.deployment.worker.source_reading import get_own_shard, get_party_index
 from hansa.errors import ConfigError, DataError
 
 _Check: TypeAlias = Callable[[Shard, bool], Reading]
@@ -73,16 +77,23 @@ def measure(
         DataError: the data cannot be used; the message is one line.
         MissingExtra: the source needs a library that is not installed.
     """
-    data = load_partitioned(binding, screen=screen, lazy=lazy, keep=True, form=form)
+    bound = read_bound_data(binding, read_check(entries), screen=screen, lazy=lazy, form=form, keep=True)
+    version = bound.version or UNSET
+    if entries.get(VERSION_ONLY):
+        return Measured(shape_of_reading(Reading()), version=version)
+
+    data = bound.federated
     require_form(data, form)
     if admit is not None:
         admit(data)
 
     if check is not None:
-        return _measure_for_query(binding, convert_form(data, form), check, declared_only)
+        measured = _measure_for_query(binding, convert_form(data, form), check, declared_only)
+        return structs.replace(measured, version=version)
+
     if declared_only:
         _require_declarations(data)
-    return _measure_for_training(binding, data, screen, form, entries)
+    return structs.replace(_measure_for_training(binding, data, screen, form, entries), version=version)
 
 
 def _measure_for_training(
@@ -109,6 +120,7 @@ def _measure_for_training(
         unstable_split=unstable_split,
         train_rows=train_rows,
         labelled=data.example.labelled,
+        column_ranks=rank_columns(aligned.recipe.get("columns", ())),
         use=DataUse(tuple(data.recipe.get("columns", data.features)), rows),
     )
 

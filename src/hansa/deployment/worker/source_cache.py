@@ -16,23 +16,24 @@ _MIN_LIFETIME: Final = 60.0
 _kept: dict[str, Any] = {}
 
 
-def load(key: str, read: Callable[[], T], keep: bool) -> T:
-    """Return the source that was kept under ``key``, or else ``read()``. Either way, no earlier source stays in memory.
+def load(key: str, read: Callable[[], T], keep: bool, is_usable: Callable[[T], bool]) -> T:
+    """Return the source that was kept under ``key`` if it ``is_usable``, or else ``read()``.
 
-    With ``keep``, the source is always read, and is kept for the next call if that was slow.
+    Either way, no earlier source stays in memory. With ``keep``, the source is always read, and is kept for the next call if that was slow.
     """
     source: T | None = None if keep else _kept.get(key)
     _kept.clear()
-    if source is not None:
+    if source is not None and is_usable(source):
         return source
+    del source  # free its memory before the next one is read
 
     started = time.monotonic()
-    source = read()
+    fresh = read()
     seconds = time.monotonic() - started
     if keep and seconds >= MIN_SECONDS:
-        _kept[key] = source
+        _kept[key] = fresh
         timer = threading.Timer(max(_MIN_LIFETIME, seconds), _kept.clear)
         timer.daemon = True
         timer.start()
 
-    return source
+    return fresh

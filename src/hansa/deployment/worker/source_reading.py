@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -15,13 +14,9 @@ from hansa.data import IID, Columns, Dataset, FederatedData
 from hansa.data.forms import Form, read_for_query
 from hansa.data.lazy.deferred import DeferredDataset
 from hansa.data.lazy.parties import LocalDataset, federate
-from hansa.data.readers.row_screening import screen_rows
 from hansa.data.sources import load_party
-from hansa.deployment.worker import source_cache
-from hansa.deployment.worker.binding import (
-    Binding,
-)
-from hansa.errors import DataError, HansaError, nearest
+from hansa.deployment.worker.binding import Binding
+from hansa.errors import DataError, nearest
 
 
 def get_own_shard(binding: Binding, data: FederatedData) -> Shard:
@@ -32,36 +27,19 @@ def get_own_shard(binding: Binding, data: FederatedData) -> Shard:
     return structs.replace(shard, table=shard.table.hide_auxiliary())
 
 
-def load_partitioned(
-    binding: Binding, screen: str = "", lazy: str = "", keep: bool = False, form: Form = "features"
-) -> FederatedData:
-    """Read the source and split it among its parties.
-
-    ``keep`` caches the source for the next call, as in :func:`source_cache.load`. The other arguments are those of
-    :func:`.loading.load`.
-    """
-    read: Callable[[], Dataset | LocalDataset] = partial(_read_source, binding, lazy)
+def read_source(binding: Binding, lazy: str, form: Form) -> Dataset | LocalDataset:
+    """Read a binding's own source. ``lazy`` and ``form`` are those of :func:`.loading.load`."""
+    read = partial(_read_source, binding, lazy)
     if form == "table":
-        read = partial(read_for_query, binding.source, binding.partition, read)
+        return read_for_query(binding.source, binding.partition, read)
+    return read()
 
-    try:
-        # A partitioned source is shared, and every machine must assign the same rows, so none of them is skipped.
-        with screen_rows(screen if binding.partition is None else "", binding.classes):
-            cache_key = repr((binding.source, binding.options, binding.classes, screen, lazy, form == "table"))
-            source = source_cache.load(cache_key, read, keep)
-            if isinstance(source, LocalDataset):
-                return _partition_lazily(source, binding)
-            dataset = _reindex_classes(source, binding.classes)
 
-        return _partition(dataset, binding, form)
-    except HansaError:
-        raise
-    except Exception as error:  # third-party sources and partitioners may raise anything
-        cause = type(error).__name__
-        lines = str(error).splitlines()
-        if lines and lines[0]:
-            cause += f": {lines[0]}"
-        raise DataError(f"{redact(binding.source)} cannot be used: {cause}") from error
+def partition_source(source: Dataset | LocalDataset, binding: Binding, form: Form) -> FederatedData:
+    """Divide a source among the parties and into training and test rows, with its classes in the binding's order."""
+    if isinstance(source, LocalDataset):
+        return _partition_lazily(source, binding)
+    return _partition(_reindex_classes(source, binding.classes), binding, form)
 
 
 def _partition(dataset: Dataset, binding: Binding, form: Form) -> FederatedData:

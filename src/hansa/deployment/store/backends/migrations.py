@@ -156,6 +156,10 @@ MIGRATIONS: Final[Sequence[str]] = (
         PRIMARY KEY (run, charge));
     CREATE TABLE differencing_requests (run TEXT PRIMARY KEY, attempt INTEGER NOT NULL, finding BLOB NOT NULL);
     """,
+    """
+    CREATE TABLE data_versions (run TEXT PRIMARY KEY, bound BLOB NOT NULL);
+    ALTER TABLE seats ADD COLUMN data BLOB;
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

@@ -1,0 +1,125 @@
+"""A digest of the tables that a source reads, and a fixed order for their columns.
+
+A node must know whether a table is the one that its owner approved. Hashing the file would leave a gap, because the file
+can be replaced between hashing and parsing. The digest is therefore taken of the cells in memory, from which the dataset is
+then built. It does not depend on the delimiter, quoting or compression, on the order of the columns, or on the columns in
+``drop``. It does depend on the order of the rows, which decides the train/test split.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from itertools import islice
+from typing import Final, final
+
+import numpy as np
+
+from hansa.core.tensor import Array
+from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
+from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
+from hansa.data.readers.table_options import TableOptions
+
+_CELLS_PER_CHUNK: Final = 1 << 14
+_BYTES_PER_BLOCK: Final = 1 << 24
+
+
+@final
+@dataclass
+class TablesRead:
+    """What :func:`digest_tables` has seen.
+
+    Args:
+        order: the column order that was asked for.
+        columns: the columns of the last table, in the order in which they were used.
+        digests: one for each table.
+    """
+
+    order: Sequence[str]
+    columns: tuple[str, ...] = ()
+    digests: list[str] = field(default_factory=list)
+
+
+_ACTIVE: Final[ContextVar[TablesRead | None]] = ContextVar("tables read", default=None)
+
+
+@contextmanager
+def digest_tables(order: Sequence[str] = ()) -> Iterator[TablesRead]:
+    """Digest each table that is read in this context, and put its columns in ``order``; any others follow them."""
+    tables = TablesRead(order)
+    token = _ACTIVE.set(tables)
+    try:
+        yield tables
+    finally:
+        _ACTIVE.reset(token)
+
+
+def order_and_digest(table: RawTable, options: TableOptions, held_out: int) -> RawTable:
+    """Apply :func:`digest_tables` to a table with ``held_out`` test rows; outside that context, return it unchanged."""
+    tables = _ACTIVE.get()
+    if tables is None:
+        return table
+
+    names = sort_columns(list(table.columns), tables.order)
+    tables.columns = tuple(names)
+    tables.digests.append(_digest_table(table, options, held_out))
+    return replace(table, columns={name: table.columns[name] for name in names})
+
+
+def sort_columns(names: Sequence[str], order: Sequence[str]) -> list[str]:
+    """Return the names that ``order`` lists in its order, ignoring case, and then the others.
+
+    >>> sort_columns(["chol", "new", "Age"], ["age", "sex", "chol"])
+    ['Age', 'chol', 'new']
+    """
+    exact = {name: position for position, name in enumerate(order)}
+    folded = {name.lower(): position for position, name in enumerate(order)}
+    return sorted(names, key=lambda name: exact.get(name, folded.get(name.lower(), len(order))))
+
+
+def _digest_table(table: RawTable, options: TableOptions, held_out: int) -> str:
+    """Return the digest of the columns that a run can read, and of the way in which the rows are divided among files."""
+    columns = {}
+    for name, cells in table.columns.items():
+        is_unread = name in options.drop or (INDEX_COLUMN.fullmatch(name) and name not in options.encoded)
+        if not is_unread or name == options.person:
+            columns[name] = _digest_cells(cells)
+
+    # Each of several files can be a party, and a row of units is no cell.
+    rows_per_file = np.bincount(table.origins.file).tolist()
+    units = [dict(layout.units) for layout in table.layouts]
+    return sha256(json.dumps([columns, rows_per_file, held_out, units], sort_keys=True).encode()).hexdigest()
+
+
+def _digest_cells(cells: Sequence[str]) -> str:
+    """Return the digest of one column. Typed columns are hashed as arrays, since formatting their cells would be slow."""
+    if isinstance(cells, NumberCells):
+        absent = cells.absent
+        return digest_array(np.where(absent, 0, cells.values)) + digest_array(absent)
+    if isinstance(cells, DictionaryCells):
+        return _digest_texts(cells.distinct) + _digest_texts(cells.order) + digest_array(cells.codes.astype(np.int64))
+    return _digest_texts(cells)
+
+
+def _digest_texts(texts: Sequence[str]) -> str:
+    digest = sha256()
+    remaining = iter(texts)
+    while chunk := list(islice(remaining, _CELLS_PER_CHUNK)):
+        digest.update(json.dumps(chunk).encode())
+    return digest.hexdigest()
+
+
+def digest_array(array: Array) -> str:
+    """Return the digest of an array's type, shape and values. It is read in blocks, because it may be memory-mapped."""
+    if array.dtype.kind in "OSTU":  # the bytes of these types hold pointers or padding
+        return _digest_texts([str(array.shape), *map(str, array.ravel().tolist())])
+
+    digest = sha256(f"{array.dtype.str} {array.shape}".encode())
+    rows_per_block = max(1, _BYTES_PER_BLOCK * len(array) // max(1, array.nbytes))
+    for start in range(0, len(array), rows_per_block):
+        digest.update(array[start : start + rows_per_block].tobytes())
+    return digest.hexdigest()

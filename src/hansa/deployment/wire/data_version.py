@@ -1,0 +1,101 @@
+"""The version of a machine's data, and what its owner process tells a worker about it.
+
+A version is a keyed fingerprint of a dataset's content and of the settings with which it is read. The key is a secret of
+the machine, so the hub can compare two versions of one site, but cannot test a guess about the rows against them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final, Literal, TypeAlias, final
+
+import msgspec
+
+from hansa.deployment.wire.data_shape import DataShape
+
+MAX_LABEL_CHARS: Final = 64
+"""Maximum length of the ``version`` that an owner writes into a binding."""
+MAX_RANKS: Final = 1 << 16
+"""Maximum number of columns whose order a node reports."""
+
+Scope: TypeAlias = Literal["rows", "file", "listing", "settings"]
+"""What a version covers besides the binding's settings.
+
+``rows``: every value, as it was read into memory. The other scopes are those of lazy data, which the learner reads later.
+``file``: the bytes of its file. ``listing``: the names and sizes of the files in its folder. ``settings``: only its
+location, and its number of examples if it has one.
+"""
+VersionText = Annotated[str, msgspec.Meta(max_length=MAX_LABEL_CHARS + 32)]
+"""A :class:`DataVersion` as text, which is all that leaves a node."""
+ColumnRanks = Annotated[
+    tuple[Annotated[int, msgspec.Meta(ge=0, lt=MAX_RANKS)], ...], msgspec.Meta(max_length=MAX_RANKS)
+]
+"""The result of :func:`rank_columns`."""
+
+
+@final
+class DataVersion(msgspec.Struct, frozen=True):
+    """The version of a dataset, as a worker has read it.
+
+    Args:
+        fingerprint: 16 hexadecimal digits that cover the content, the settings and the label.
+        label: the binding's ``version``; empty if its owner set none.
+        scope: how much of the content the fingerprint covers.
+        settings: a digest of the binding's settings, which no run outlasts a change of.
+        columns: the order in which a table's columns were used; empty for other data.
+    """
+
+    fingerprint: str
+    label: str
+    scope: Scope
+    settings: str
+    columns: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.fingerprint} ({self.label})" if self.label else self.fingerprint
+
+
+@final
+class VersionCheck(msgspec.Struct, frozen=True):
+    """How a worker computes and verifies the version of the data that it reads.
+
+    Args:
+        key: the key of the fingerprint, in hexadecimal.
+        settings: see :attr:`DataVersion.settings`. The worker's copy of the binding also holds the plan's codebook, so
+            the owner process computes it.
+        columns: the order in which the run has used the table's columns so far.
+        approved: the version that the run is bound to; None accepts any.
+        shape: the shape that this node has reported for the run; None if it has reported none.
+    """
+
+    key: str
+    settings: str
+    columns: tuple[str, ...] = ()
+    approved: DataVersion | None = None
+    shape: DataShape | None = None
+
+
+def rank_columns(columns: Sequence[str]) -> tuple[int, ...]:
+    """Return each column's position in alphabetical order; empty if there are too many.
+
+    A server that has the same columns can restore their order from these ranks, which name none of them.
+
+    >>> rank_columns(["chol", "Sex", "age"])
+    (1, 2, 0)
+    """
+    if len(columns) > MAX_RANKS:
+        return ()
+    ranks = {name: rank for rank, name in enumerate(sorted(columns, key=str.lower))}
+    return tuple(ranks[name] for name in columns)
+
+
+def order_by_ranks(columns: Sequence[str], ranks: Sequence[int]) -> list[str]:
+    """Return the columns in the order that has these ranks, or in their own if the ranks cannot be theirs.
+
+    >>> order_by_ranks(["age", "chol", "sex"], (1, 2, 0))
+    ['chol', 'sex', 'age']
+    """
+    if sorted(ranks) != list(range(len(columns))):
+        return list(columns)
+    alphabetical = sorted(columns, key=str.lower)
+    return [alphabetical[rank] for rank in ranks]

@@ -1,0 +1,144 @@
+"""Aligns the data that no node has compared with the others': a server's test set, and ``train`` and ``public`` sources.
+
+The hub compares the shapes of the data owners before a run starts. The remaining data is matched to theirs here, by name.
+Data whose features are only numbered has no names to match, and is used by position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import islice, permutations
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+
+from hansa.core.examples import Examples, LocalData, has_index_names
+from hansa.data import IID, Columns, Dataset, FederatedData
+from hansa.data.forms import Tables
+from hansa.data.signature.affine import list_columns
+from hansa.data.signature.alignment import align
+from hansa.data.signature.digests import digest_codes, digest_names
+from hansa.data.signature.signature import Signature
+from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.data_version import order_by_ranks
+from hansa.errors import ConfigError, DataError
+
+PARTIES_SHAPE: Final = "@parties_shape"
+COLUMN_RANKS: Final = "@column_ranks"
+"""The entries of a serialized binding with the data owners' common shape, and with the order of their columns."""
+_MAX_CLASS_ORDERS: Final = 720
+"""The number of orders in which the classes are tried: all orders of up to six classes."""
+_MOMENTS: Final = ("mean", "deviation", "parties", "features")
+"""The entries of a recipe that standardize the features."""
+
+
+def make_entries(shape: DataShape | None, ranks: Sequence[int]) -> dict[str, Any]:
+    """Return the entries that tell a server how the parties encode their data; none if they have no common shape."""
+    if shape is None:
+        return {}
+    return {PARTIES_SHAPE: msgspec.to_builtins(shape), COLUMN_RANKS: list(ranks)}
+
+
+def align_to_parties(data: FederatedData, entries: Mapping[str, Any]) -> FederatedData:
+    """Return a server's data with its columns and classes in the order of the parties'.
+
+    The server knows only digests of the parties' names. It puts its own columns in the order that the parties' ranks give,
+    and checks the result against those digests.
+
+    Raises:
+        ConfigError: its columns, categories or classes are not the parties'. The message names none of them.
+    """
+    if PARTIES_SHAPE not in entries or not _has_feature_arrays(data):
+        return data
+
+    shape = msgspec.convert(entries[PARTIES_SHAPE], DataShape)
+    if shape.is_lazy or shape.is_query:
+        return data
+
+    if data.example.shape != shape.features:
+        raise _make_mismatch(f"it has features of shape {data.example.shape}, and theirs have {shape.features}")
+    if not data.features or has_index_names(data.features):
+        return data
+
+    ranks = entries[COLUMN_RANKS]
+    for features, codes in _list_column_orders(data, ranks):
+        for classes in islice(permutations(data.classes), _MAX_CLASS_ORDERS):
+            if _matches(shape, features, classes, codes):
+                return align(data, Signature(list(classes), [], features, {}))
+
+    differing = "names" if ranks else "names or the order"  # nodes before release 0.4.0 send no ranks
+    raise _make_mismatch(f"the {differing} of its columns, categories or classes differ from theirs, or a scale does")
+
+
+def _has_feature_arrays(data: FederatedData) -> bool:
+    """Return whether the data has the features of one horizontal model in memory."""
+    return not isinstance(data, Columns | Tables) and not isinstance(data.example, LocalData)
+
+
+def _list_column_orders(data: FederatedData, ranks: Sequence[int]) -> Iterator[tuple[list[str], list[str]]]:
+    """Yield the data's features and the codes of its columns: in its own order, and then in the order of ``ranks``."""
+    yield list(data.features), list(data.codes)
+
+    features_by_column = {column.name: column.features for column in list_columns(data.recipe)}
+    if not features_by_column:
+        return
+
+    codes_by_column = dict(zip(features_by_column, data.codes, strict=False))
+    columns = order_by_ranks(list(features_by_column), ranks)
+    features = [feature for column in columns for feature in features_by_column[column]]
+    yield features, [codes_by_column[column] for column in columns if column in codes_by_column]
+
+
+def _matches(shape: DataShape, features: Sequence[str], classes: Sequence[str], codes: Sequence[str]) -> bool:
+    """Return whether the parties' data has these names and codes, or numbers its features or classes instead."""
+    if shape.matches_ignoring_case(features, classes, codes):
+        return True
+
+    numbered_classes = _number(classes)
+    has_same_codes = digest_codes(codes) == shape.codes
+    if has_same_codes and shape.names in (digest_names(features, classes), digest_names(features, numbered_classes)):
+        return True
+    return shape.names in (digest_names(_number(features), names) for names in (classes, numbered_classes))
+
+
+def _number(names: Sequence[str]) -> list[str]:
+    return [str(index) for index in range(len(names))]
+
+
+def _make_mismatch(difference: str) -> ConfigError:
+    return ConfigError(
+        f"the test set that this machine binds does not match the parties' data: {difference}. Give it the parties'"
+        " columns and options, and list all categories and classes in the plan's codebook"
+    )
+
+
+def align_extra(setting: str, dataset: Dataset, data: FederatedData) -> Examples:
+    """Return all rows of a binding's ``train`` or ``public`` source, with the features and classes of its own ``data``.
+
+    Raises:
+        DataError: the source has other columns, or a category or class that ``data`` lacks.
+    """
+    has_names = all(features and not has_index_names(features) for features in (dataset.features, data.features))
+    if not has_names or not _has_feature_arrays(data):
+        return dataset.all_rows
+
+    # A public dataset may belong to another task, and then keeps its own labels.
+    classes = data.classes
+    if setting == "public" and not set(dataset.classes) <= set(classes):
+        classes = dataset.classes
+    if dataset.features == data.features and dataset.classes == classes:
+        return dataset.all_rows
+
+    # As in a simulation, these sources are not standardized.
+    recipe = {key: value for key, value in data.recipe.items() if key not in _MOMENTS}
+    whole = replace(dataset, standardize="none", split_by="random").partition(IID(), parties=1, test=0.0)
+    try:
+        aligned = align(whole, Signature(list(classes), [], list(data.features), recipe))
+    except DataError as error:
+        raise DataError(f"the binding's {setting} source does not fit the model of its own source: {error}") from None
+
+    x, y = aligned.example.base
+    weights = None if dataset.weights is None else np.resize(dataset.weights, len(x))
+    return Examples(x, y, np.arange(len(dataset)), weights=weights)
