@@ -87,11 +87,10 @@ def test_nodes_must_agree_only_on_the_queried_columns(tmp_path):
         compare("ill")
 
 
-def test_node_refuses_without_quoting_its_table(tmp_path):
+def test_owner_learns_why_a_column_cannot_be_queried(tmp_path):
     FRAME.to_csv(file := tmp_path / "a.csv", index=False)
-    public, private = measure(file, Statistics(("tim",))).refusal
-    assert "'time'" in private and "'time'" not in public
-    assert "no query may read" in measure(file, HeavyHitters("id"), "&split_by=group:id").refusal[0]
+    assert "'time'" in measure(file, Statistics(("tim",))).reason
+    assert "no query may read" in measure(file, HeavyHitters("id"), "&split_by=group:id").reason
     assert _resolve_columns(["ill=yes"], "ill") == _resolve_columns(["target"], "ill")
 
 

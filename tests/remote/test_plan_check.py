@@ -69,11 +69,10 @@ def test_query_check_agrees_with_the_node(tmp_path: Path, options: dict[str, str
                 continue
             plan = hs.Plan(an.Analysis(query=make(name)), aggregation=hs.clip(1.0) | hs.secure_sum())
             measured = measure_binding(binding.plain() | {PLAN: [plan.to_toml(), []]})
-            assert isinstance(measured, Measured), measured
             errors = check(plan, nodes).errors
             # Which category is the event depends on the values, which only the node has.
-            is_refused = isinstance(measured.refusal, tuple) and "is the event" not in measured.refusal[0]
-            assert bool(errors) == is_refused, (kind, name, errors, measured.refusal)
+            is_refused = not isinstance(measured, Measured) and "is the event" not in measured.reason
+            assert bool(errors) == is_refused, (kind, name, errors, measured)
             rejected += is_refused
     assert rejected > 30
 

@@ -119,7 +119,7 @@ async def review_and_run(fed: Federation, text: str, **fields):
     """Return the request and its sections, after checking them against the node's audit log of the approved run."""
     node, home = fed.nodes["node-0"], fed.folder / "node-0"
     run = await fed.submit(text, **{"data": "hearts", **fields})
-    await fed.until(lambda: node.runs.state(run) == "pending")
+    await fed.until(lambda: node.runs.review(run) is not None)
     (request,) = (await asyncio.to_thread(owner_socket.list_pending, home)).runs
     sections = {section.key: section for section in review_run(request)}
     assert [*sections] == ["who", "data", "leaves", "audience", "guarantee", "cost"]

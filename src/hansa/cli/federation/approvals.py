@@ -6,9 +6,11 @@ a ``text``, which each of them must sign with an SSH key. Otherwise that text is
 
 from __future__ import annotations
 
+import math
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -21,13 +23,16 @@ from hansa.cli.federation.run_review import (
 )
 from hansa.cli.home import Home, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, emit, show
-from hansa.core.escaping import unmistakable
+from hansa.core.escaping import printable, unmistakable
 from hansa.errors import ConfigError, Unreachable
 
 if TYPE_CHECKING:
     from hansa.deployment.node.owner_messages import PendingRun
 
 _MAX_REASON_CHARS: Final = 500
+LOADING_PATIENCE = 20.0
+"""Seconds that ``hansa pending`` waits for the node to read the data, before it shows what is known without it."""
+_POLL_INTERVAL: Final = 0.2
 
 Run = Annotated[str, typer.Argument(metavar="RUN", help="A run ID, or a unique prefix of it.")]
 
@@ -47,7 +52,7 @@ def pending(
 ) -> None:
     """List the runs awaiting your approval."""
     home_dir = home_of(home, "hansa pending")
-    waiting = _list_pending(home_dir)
+    waiting = _list_loaded(home_dir, run, LOADING_PATIENCE)
     if text:
         request = _select_by_prefix(waiting, run)
         if not request.text:
@@ -77,18 +82,35 @@ def _print_table(waiting: list[PendingRun], home: Path | None) -> None:
     headers: tuple[str, ...] = ("run", "name", "submitter", "data")
     if needs_signatures:
         headers += ("approved by", "waits for")
+    findings = [_summarize_findings(request) for request in waiting]
+    if any(findings):
+        headers += ("findings",)
 
     rows = []
-    for request in waiting:
+    for request, finding in zip(waiting, findings, strict=True):
         row = [request.run, unmistakable(request.name), unmistakable(request.submitter), unmistakable(request.data)]
         if needs_signatures:
             row.append(", ".join(approval.name for approval in request.approvals))
             row.append(", ".join(request.missing))
+        if any(findings):
+            row.append(finding)
         rows.append(tuple(row))
 
     show(table(rows, headers))
     approve_command = "hansa approve RUN --key FILE" if needs_signatures else "hansa approve RUN"
     show(f"see its plan: hansa pending RUN{same_home(home)}; then {approve_command}, or hansa reject RUN")
+
+
+def _summarize_findings(request: PendingRun) -> str:
+    """Return a few words on what the node found in a run's data; empty if it found nothing."""
+    data = request.facts.data if request.facts else None
+    if data is None:
+        return ""
+    if data.is_loading:
+        return "still reading the data"
+    if data.problem:
+        return "cannot use the data"
+    return "warnings" if data.warnings else ""
 
 
 def approve(
@@ -109,7 +131,7 @@ def approve(
     """Approve your node's participation in a pending run."""
     home_dir = home_of(home, "hansa approve")
     if run:
-        request = _select_by_prefix(_list_pending(home_dir), run)
+        request = _wait_for_review(home_dir, run)
         _approve(home_dir, request, key, signature, json)
         return
 
@@ -127,7 +149,7 @@ def _decide_interactively(home_dir: Path, key: Path | None) -> None:
         if not unseen:
             break
 
-        request = unseen[0]
+        request = _wait_for_review(home_dir, unseen[0].run)
         shown.add(request.run)
         print_run_review(home_dir, request, details=False, save_code=None)
         hint(f"approve run {request.run}? Type yes, no to reject it, or nothing to decide later")
@@ -172,6 +194,8 @@ def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: P
     show(f"approved {request.run} ('{unmistakable(request.name)}' of {unmistakable(request.submitter)})")
     if missing:
         show(f"it waits for {' and '.join(missing)}")
+    if request.problem:
+        hint(f"the node will refuse the run, whose plan cannot use the data: {printable(request.problem, 2000)}")
 
 
 def _sign_with_ssh(text: str, key: Path) -> str:
@@ -212,6 +236,28 @@ def reject(
         emit({"refused": request.run})
     else:
         show(f"rejected {request.run} ('{unmistakable(request.name)}' of {unmistakable(request.submitter)})")
+
+
+def _wait_for_review(home_dir: Path, prefix: str) -> PendingRun:
+    """Return a pending run once the node has read its data, so that the approval is for data that the node has seen."""
+    run = _select_by_prefix(_list_pending(home_dir), prefix).run
+    return _select_by_prefix(_list_loaded(home_dir, run, patience=math.inf), run)
+
+
+def _list_loaded(home_dir: Path, prefix: str, patience: float) -> list[PendingRun]:
+    """Return the pending runs, after waiting up to ``patience`` seconds for the data of those with this ID prefix."""
+    deadline = time.monotonic() + patience
+    has_explained = False
+    while True:
+        waiting = _list_pending(home_dir)
+        is_loading = any(request.is_loading for request in waiting if request.run.startswith(prefix))
+        if not is_loading or time.monotonic() >= deadline:
+            return waiting
+
+        if not has_explained and sys.stderr.isatty():
+            hint("waiting for the node to read the data")
+            has_explained = True
+        time.sleep(_POLL_INTERVAL)
 
 
 def _list_pending(home_dir: Path) -> list[PendingRun]:

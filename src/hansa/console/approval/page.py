@@ -200,7 +200,7 @@ def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_toke
     recap = "".join(
         paragraph(section.lead, f"notice {section.tone}".strip())
         for section in sections
-        if section.key in ("guarantee", "cost")
+        if section.key in ("findings", "guarantee", "cost")
     )
     digest = f"<p><small>Plan digest</small><code>{text(request.facts.digest)}</code></p>" if request.facts else ""
     if read_only:
@@ -208,7 +208,9 @@ def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_toke
         return pages.panel("Decision", recap, digest, note, kind="decision", level=3)
 
     requires_signature = bool(request.text)  # It is the text that an approver signs.
-    if requires_signature:
+    if request.is_loading:
+        approve = '<p><a href="/requests">Reload this page</a> to approve, once the data has been read.</p>'
+    elif requires_signature:
         approve = (
             f"<p>This node requires signed approvals: <code>hansa approve {text(request.run)} --key FILE</code></p>"
         )

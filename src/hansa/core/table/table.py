@@ -18,7 +18,7 @@ class ColumnError(DataError):
     """A query names a column that a party lacks, or that has the wrong type.
 
     Args:
-        public: the fault. It quotes only the plan, so the hub may see it.
+        public: the fault. It quotes only the plan.
         hint: the remedy, which may name the party's other columns.
     """
 

@@ -83,7 +83,9 @@ class DataReviewer:
         shape = await self._adapt_to_hub(measured.shape)
         self._runs.keep_shape(offer.run, shape)
         self._runs.keep_described(offer.run, replace(described, data_use=measured.use))
-        self._record(offer, DataReview(problem=_find_problem(policy, offer, described, measured)), shape)
+
+        problem = _find_problem(policy, offer, described, measured)
+        self._record(offer, DataReview(problem=problem, warnings=measured.warnings), shape)
 
     def _build_binding(
         self, offer: Offer, described: Described, settings: NodeSettings, policy: Policy
@@ -127,6 +129,8 @@ class DataReviewer:
 
         if review.problem:
             self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=review.problem)
+        for warning in review.warnings:
+            self._log.warning("warning about the data", run=offer.run, data=offer.data, reason=warning)
 
         # The problem may quote a cell, and the audit log is meant to be handed to auditors.
         self._audit.append(
@@ -140,10 +144,6 @@ class DataReviewer:
 
 def _find_problem(policy: Policy, offer: Offer, described: Described, measured: Measured) -> str:
     """Return why the plan cannot use the data that was loaded; empty if it can."""
-    if measured.refusal is not UNSET:
-        _, full_reason = measured.refusal
-        return full_reason
-
     try:
         _require_data_allowed(policy, offer, described, measured)
     except HansaError as error:

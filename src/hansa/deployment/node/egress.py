@@ -219,7 +219,7 @@ class NodeEgress:
         Under DP a data owner withholds the message of every error outside :data:`_DATA_FREE_ERRORS` too.
         """
         described = self._runs.described(spec.run)
-        is_data_owner_under_dp = described is not None and described.dp_unit and party == self._name
+        is_data_owner_under_dp = described is not None and described.dp_unit and described.owns_data(party)
         if is_data_owner_under_dp and failed.kind not in _DATA_FREE_ERRORS:
             failed = replace(failed, what="details are withheld under DP; see the node's log", remedy="", detail=b"")
         elif failed.private:

@@ -53,6 +53,16 @@ class PendingRun(Waiting, frozen=True):
 
     facts: RunFacts | None = None
 
+    @property
+    def is_loading(self) -> bool:
+        """Whether the node is still reading the run's data."""
+        return self.facts is not None and self.facts.data is not None and self.facts.data.is_loading
+
+    @property
+    def problem(self) -> str:
+        """Why the run's plan cannot use the node's data; empty if it can, or if that is not known yet."""
+        return "" if self.facts is None or self.facts.data is None else self.facts.data.problem
+
 
 class Spent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A dataset's privacy budget: the epsilon composed over its budgeted runs, the limit, and what the epsilon covers."""
@@ -76,7 +86,7 @@ class AskedList(Message, frozen=True):
 class PendingList(Message, frozen=True):
     """The pending runs, oldest first, and the privacy budgets of the node's datasets."""
 
-    tag = "hansa.control.asked-list/2"
+    tag = "hansa.control.asked-list/3"
     discloses = AskedList.discloses
 
     runs: tuple[PendingRun, ...]

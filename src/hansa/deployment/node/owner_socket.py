@@ -26,6 +26,7 @@ from msgspec.structs import asdict
 
 from hansa.core.message import Message, decode, encode
 from hansa.deployment.bundles.review import PendingBundle, ShowBundle
+from hansa.deployment.node.former_messages import PendingListV2
 from hansa.deployment.node.node import Node
 from hansa.deployment.node.owner_handlers import handle_owner_request
 from hansa.deployment.node.owner_messages import (
@@ -172,11 +173,14 @@ def ask(home: Path, request: Message, answer: type[M]) -> M:
 
 def list_pending(home: Path) -> PendingList:
     """Return the pending runs and the privacy budgets of the node running in ``home``. Raises as :func:`ask` does."""
-    try:
+    # A node that has not been restarted since an upgrade answers in the form of its own release.
+    with contextlib.suppress(VersionMismatch):
         return ask(home, ListAsked(details=True), PendingList)
-    except VersionMismatch:  # a node of 0.2.0 that has not been restarted since the upgrade
-        old = ask(home, ListAsked(), AskedList)
-        return PendingList(tuple(PendingRun(**asdict(run)) for run in old.runs), old.spent)
+    with contextlib.suppress(VersionMismatch):
+        return ask(home, ListAsked(details=True), PendingListV2).upgrade()
+
+    old = ask(home, ListAsked(), AskedList)
+    return PendingList(tuple(PendingRun(**asdict(run)) for run in old.runs), old.spent)
 
 
 def read_pending_bundle(home: Path, run: str) -> PendingBundle:

@@ -12,7 +12,7 @@ from hansa.config.source_strings import redact, split_source
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.store import NodeRunTable
-from hansa.deployment.store.tables.node_runs import NodeRun
+from hansa.deployment.store.tables.node_runs import DataReview, NodeRun
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.deployment.wire.worker_messages import DataUse, Described
@@ -51,6 +51,9 @@ class DataFacts(msgspec.Struct, frozen=True):
         columns: the feature columns, or those that a query reads.
         unnamed: the number of further columns.
         options: the columns that the binding names, by option: ``target``, ``ids`` and so on.
+        is_loading: whether the node has yet to read the data, so that the rows, columns and findings are still unknown.
+        problem: why the plan cannot use the data; empty if it can.
+        warnings: the values that the plan would clip, blank or leave out, and other doubts about the data.
     """
 
     source: str
@@ -59,6 +62,9 @@ class DataFacts(msgspec.Struct, frozen=True):
     columns: tuple[str, ...]
     unnamed: int
     options: dict[str, str]
+    is_loading: bool = False
+    problem: str = ""
+    warnings: tuple[str, ...] = ()
 
 
 class BudgetFacts(msgspec.Struct, frozen=True):
@@ -141,7 +147,7 @@ def collect_facts(
     budget = None
     owns_data = any(facts.here and plan.roles[role].owns for role, facts in roles.items())
     if owns_data and offer.data in settings.data:
-        data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse())
+        data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse(), runs.review(run.run))
         budget = _describe_budget(budgets, offer, summary, settings.policy.limit_of(offer.data))
 
     reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
@@ -213,7 +219,7 @@ def _locate_role(node: str, role: str, offer: Offer, plan: Described) -> RoleFac
     )
 
 
-def _describe_binding(binding: Binding, use: DataUse) -> DataFacts:
+def _describe_binding(binding: Binding, use: DataUse, review: DataReview | None) -> DataFacts:
     """Describe a dataset from its settings in ``node.toml``, and from what a worker found that the run reads of it."""
     _, _, query = split_source(binding.source)
     options: dict[str, Any] = dict(parse_qsl(query))
@@ -234,4 +240,7 @@ def _describe_binding(binding: Binding, use: DataUse) -> DataFacts:
         columns=use.columns[:MAX_NAMES],
         unnamed=len(use.columns[MAX_NAMES:]),
         options=column_options,
+        is_loading=review is None,
+        problem="" if review is None else review.problem,
+        warnings=() if review is None else review.warnings,
     )

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 from msgspec import UNSET, UnsetType, structs
 
 from hansa.core.examples import LocalData, Shard
-from hansa.core.table import ColumnError, Reading
+from hansa.core.table import Reading
 from hansa.data import FederatedData
 from hansa.data.forms import Form, convert_form, require_form
 from hansa.data.neighbours import find_dependence, format_declarations
@@ -30,7 +30,7 @@ from hansa.deployment.worker.binding import (
 from hansa.deployment.worker.bound_data import read_bound_data
 from hansa.deployment.worker.fingerprints import read_check
 from hansa.deployment.worker.source_reading import get_own_shard, get_party_index
-from hansa.errors import ConfigError, DataError
+from hansa.errors import DataError
 
 _Check: TypeAlias = Callable[[Shard, bool], Reading]
 """The argument ``check`` of :func:`measure`."""
@@ -136,18 +136,11 @@ def _require_declarations(data: FederatedData) -> None:
 
 
 def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, declared_only: bool) -> Measured:
-    """Measure the columns that a query reads. If it cannot be answered, the result holds the refusal."""
+    """Measure the columns that a query reads, after ``check`` has found that it can be answered."""
     shard = get_own_shard(binding, data)
-    try:
-        reading = check(shard, declared_only)
-        units = {name: unit for name, unit in get_units(data.recipe).items() if name in reading.columns}
-        shape = add_units(shape_of_reading(reading), units)
-    except ConfigError as error:
-        if isinstance(error, DataError) and not isinstance(error, ColumnError):
-            raise  # it may quote a cell
-        # A refusal has two texts: one that may leave this machine, and the full one for its owner.
-        public = f"{error.public}; see the node's log" if isinstance(error, ColumnError) else str(error)
-        return Measured(shape_of_reading(Reading()), refusal=(public, str(error)))
+    reading = check(shard, declared_only)
+    units = {name: unit for name, unit in get_units(data.recipe).items() if name in reading.columns}
+    shape = add_units(shape_of_reading(reading), units)
 
     if shard.table is None:
         rows = len(shard.train)

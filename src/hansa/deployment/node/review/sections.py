@@ -16,7 +16,7 @@ from hansa.config.respell import to_standard
 from hansa.config.toml import inline, respell_text
 from hansa.core.escaping import unmistakable
 from hansa.deployment.node.owner_messages import PendingRun
-from hansa.deployment.node.review import flows, guarantee
+from hansa.deployment.node.review import findings, flows, guarantee
 from hansa.deployment.node.review.model import Item, Section, as_sentence
 from hansa.deployment.node.run_facts import RunFacts
 from hansa.privacy.statement import Statement
@@ -48,6 +48,7 @@ def review_run(request: PendingRun) -> list[Section]:
 
     sections += [
         _describe_data(request, statement, facts),
+        *findings.describe_findings(facts.data),
         flows.describe_outflow(statement, facts),
         flows.describe_audience(statement, facts, unmistakable(request.submitter)),
         guarantee.describe_guarantee(statement, facts),
@@ -126,7 +127,7 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
         more = f"and {data.unnamed:,} more" if data.unnamed else ""
         label = "Columns of the query" if facts.is_query else "Feature columns"
         items.append(Item(label, more, names=tuple(map(_escape, data.columns))))
-    elif not (facts.is_query or facts.is_vertical):
+    elif not (facts.is_query or facts.is_vertical or data.is_loading or data.problem):
         items.append(Item("Columns", "Not listed: the run can read everything in this source.", tone="open"))
 
     for option, columns in data.options.items():
