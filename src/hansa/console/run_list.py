@@ -26,6 +26,7 @@ from hansa.console.runs.selection import (
     list_varying_settings,
     select_rows,
 )
+from hansa.core.privacy.strength import describe_weakness
 from hansa.errors import ConfigError
 from hansa.learners.metric_distribution import smaller_is_better
 from hansa.reporting.facts import STATUS_CLASSES
@@ -306,7 +307,9 @@ def _render_cell(row: RunRow, key: str) -> str:
     if key == "epsilon":
         # Until the run reports what it has spent, the row has only the epsilon of its plan.
         is_upper_bound = "epsilon" not in row.final and row.status != "completed"
-        return f"≤ {value:.3g}" if is_upper_bound else f"{value:.3g}"
+        epsilon = f"≤ {value:.3g}" if is_upper_bound else f"{value:.3g}"
+        weakness = describe_weakness(value, delta=0.0)  # a row has no delta; the run's page rates that too
+        return f'<span title="{text(weakness)}">{epsilon} (weak)</span>' if weakness else epsilon
     if key == "seconds":
         return duration(value)
     if key == "began":

@@ -12,6 +12,7 @@ pytest.importorskip("grpc")
 
 from hansa import clip, mean, secure_sum
 from hansa import plan as plans
+from hansa.deployment.audit_log.activity import LogIndex
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node import owner_socket
@@ -122,7 +123,7 @@ async def review_and_run(fed: Federation, text: str, **fields):
     await fed.until(lambda: node.runs.review(run) is not None)
     (request,) = (await asyncio.to_thread(owner_socket.list_pending, home)).runs
     sections = {section.key: section for section in review_run(request)}
-    assert [*sections] == ["who", "data", "leaves", "audience", "guarantee", "cost"]
+    assert [*sections] == ["who", "data", "leaves", "audience", "guarantee", "cost", "policy"]
     node.offers.approve(run)
     view = await fed.end(run)
     assert view.status == "completed", view.cause
@@ -135,6 +136,17 @@ async def review_and_run(fed: Federation, text: str, **fields):
     for fields in sent:
         assert hosts[fields["receiver"]] in sections["audience"].lead
         assert fields["receiver"] == "observer" or fields["discloses"] in flatten(sections["leaves"], details=True)
+
+    # The nodes have the defaults of release 0.3.0, and the log repeats what the owner was shown.
+    assert "trust_hub = true" in flatten(sections["policy"])
+    index = LogIndex()
+    for record in records(home / "audit.log"):
+        index.add(record.kind, record.time, record.fields)
+    (terms,) = index.get_label(run).terms
+    assert (terms.columns, terms.rows) == (request.facts.data.columns, request.facts.data.rows)
+    assert (terms.question or request.statement.method) in flatten(sections["who"])
+    assert terms.approvers == ("owner",)
+    assert terms.epsilon == next((claim.epsilon for claim in request.statement.dp), None)
     return request, {key: flatten(section) for key, section in sections.items()}
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import textwrap
 from collections.abc import Sequence
 from pathlib import Path
@@ -121,11 +122,13 @@ def _to_json(transfer: Transfer, label: RunLabel) -> dict[str, object]:
         "submitter": label.submitter,
         "time": label.time,
         "machine": label.locate(transfer.receiver),
+        "data": label.data,
+        "terms": [dataclasses.asdict(terms) for terms in label.terms],
     }
 
 
 def _format_run(run: str, label: RunLabel, transfers: Sequence[Transfer]) -> str:
-    """Return a run's title and one table per receiver, with the largest transfer first."""
+    """Return a run's title, its terms, and one table per receiver, with the largest transfer first."""
     # All tables of a run share their column widths.
     all_rows = [_HEADERS, *map(_format_cells, transfers)]
     kind_width, count_width, size_width = (max(map(len, column)) for column in zip(*all_rows, strict=True))
@@ -136,6 +139,7 @@ def _format_run(run: str, label: RunLabel, transfers: Sequence[Transfer]) -> str
         return _wrap(printable(prefix), printable(text, len(text)))  # The limit is the text's length, so it is not cut.
 
     lines = [_wrap("", printable(_format_title(run, label), _MAX_TITLE_LENGTH))]
+    lines += [_wrap(f"  {name}: ", text) for name, text in label.describe_terms()]
     for receiver in dict.fromkeys(transfer.receiver for transfer in transfers):
         lines.append(printable(f"  to {label.name_receiver(receiver)}"))
         lines.append(format_row(_HEADERS, "what it learns"))

@@ -12,7 +12,7 @@ from hansa.console.audit.filters import make_url, read_filter, render_filter, re
 from hansa.console.routing import Context, Route
 from hansa.core.escaping import printable
 from hansa.errors import ConfigError
-from hansa.reporting.html import count, figures, paragraph, size
+from hansa.reporting.html import count, figures, key_value_table, paragraph, size
 from hansa.reporting.svg_charts import text
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def _render_page_links(n_runs: int, page: int, log_filter: Filter) -> str:
 
 
 def _render_run(run: str, label: RunLabel, transfers: Sequence[Transfer], log_filter: Filter) -> str:
-    """Render a run's panel, with a row for each receiver and kind of message that links to those entries of the log."""
+    """Render a run's panel: its terms, and a row for each receiver and kind of message that links to those entries of the log."""
     from hansa.deployment.audit_log.activity import name_kind
 
     rows = []
@@ -124,6 +124,7 @@ def _render_run(run: str, label: RunLabel, transfers: Sequence[Transfer], log_fi
     return pages.panel(
         printable(label.name or run),
         paragraph(_describe_run(run, label, transfers), "faint"),
+        key_value_table(label.describe_terms()),
         pages.table(("receiver", "kind", "what the receiver learns", "messages", "size"), rows, "transfers"),
     )
 

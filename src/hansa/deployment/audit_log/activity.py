@@ -7,9 +7,9 @@ per record. It does not verify the log, and tolerates records with missing or mi
 from __future__ import annotations
 
 from array import array
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import date
 from typing import Any, NamedTuple, final
 
@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.protocol import OBSERVER
+from hansa.deployment.audit_log.run_terms import RunTerms, TermsTracker
 from hansa.deployment.identity.names import HUB
 from hansa.errors import ConfigError
 
@@ -61,6 +62,7 @@ class RunLabel:
         name, submitter, data: as offered or submitted.
         time: of its first record, in ISO 8601.
         hosts: the machine of each party that is not named after its machine.
+        terms: the terms under which a node sent the run's messages, in order; usually one.
     """
 
     name: str = ""
@@ -68,10 +70,22 @@ class RunLabel:
     data: str = ""
     time: str = ""
     hosts: Mapping[str, str] = field(default_factory=dict)
+    terms: tuple[RunTerms, ...] = field(default=(), kw_only=True)
 
     def locate(self, receiver: str) -> str:
         """Return a receiver's machine."""
         return HUB if receiver == OBSERVER else self.hosts.get(receiver, receiver)
+
+    def describe_terms(self) -> list[tuple[str, str]]:
+        """Return the first terms as labelled texts, followed by what changed in later ones."""
+        rows = []
+        previous: list[tuple[str, str]] = []
+        for terms in self.terms:
+            prefix = "later, " if previous else ""
+            current = terms.describe()
+            rows += [(prefix + name, text) for name, text in current if (name, text) not in previous]
+            previous = current
+        return rows
 
     def name_receiver(self, receiver: str) -> str:
         """Name a receiver with its machine.
@@ -144,6 +158,7 @@ class LogIndex:
 
     def __init__(self) -> None:
         self.runs: dict[str, RunLabel] = {}
+        self._terms: defaultdict[str, TermsTracker] = defaultdict(TermsTracker)  # by run ID
 
         # Groups are numbered in the order of their first records. Both totals are indexed by that number.
         self._groups: dict[_Group, int] = {}
@@ -179,6 +194,12 @@ class LogIndex:
             self.runs[run] = _read_label(fields, first_time)
         elif run and run not in self.runs:
             self.runs[run] = RunLabel(time=time)
+
+        if run:
+            tracker = self._terms[run]
+            tracker.add(kind, fields)
+            if self.runs[run].terms != tracker.used:
+                self.runs[run] = replace(self.runs[run], terms=tracker.used)
 
     def get_label(self, run: str) -> RunLabel:
         """Return a run's label; an empty one if the log does not mention the run."""

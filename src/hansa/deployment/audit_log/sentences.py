@@ -16,8 +16,15 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "unsigned": ("The records from {unsigned_from} on were not signed when they were written",),
     "torn": ("An incomplete record was set aside after a crash",),
     "asked": ("{submitter} asked to use the dataset {data}, with the plan {plan:.12}",),
-    "judged": ("The node's checks {verdict} the run",),
-    "data-reviewed": ("The node read the dataset {data}, which the plan {usability} use",),
+    "judged": (
+        "The node's checks {verdict} the query {question} (approval: {approval}; differential privacy: {privacy})",
+        "The node's checks {verdict} the run of {method} (approval: {approval}; differential privacy: {privacy})",
+        "The node's checks {verdict} the run",
+    ),
+    "data-reviewed": (
+        "The node read the dataset {data}, which the plan {usability} use: {rows:,} rows, with the columns {columns}",
+        "The node read the dataset {data}, which the plan {usability} use",
+    ),
     "code-judged": (
         "The code bundle {code:.12} needs approval: {needs_approval}",
         "The code bundle {code:.12} needs no approval",

@@ -723,6 +723,8 @@ class Hub:
                 self.cosigning.receive(peer, message)
             elif isinstance(message, Catalogue):
                 self.directory.receive(peer, message)
+            elif isinstance(message, packets.PlanRequirements):
+                self.runs.requirements[peer] = message
             else:
                 self.runs.receive(peer, message)  # type: ignore[arg-type]
         except (MessageError, AuditError) as error:

@@ -31,6 +31,7 @@ from hansa.core.message import encode
 from hansa.deployment.hub.lifecycle.slots import awaits_approval
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.placement import place, require_enough
+from hansa.deployment.hub.published_variants import find_published_variant
 from hansa.deployment.hub.round_records import RoundRecords
 from hansa.deployment.hub.run_admission import Joining
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of
@@ -82,6 +83,7 @@ class Runs:
         self.run_events = RunEvents(database, mailbox, log, clock)
         self.table = self.run_events.table
         self.peers: dict[str, versions.Peer] = {}  # from each node's last handshake with this process
+        self.requirements: dict[str, packets.PlanRequirements] = {}  # announced by each node since that handshake
         self.running = Running(
             self.run_events, mailbox, settings, connected, metrics, rounds, self._end, peers=self.peers
         )
@@ -144,8 +146,9 @@ class Runs:
             # Plans are parsed in a subprocess, one at a time per owner, so that no owner can delay the others.
             async with self._submit_locks.setdefault(owner, asyncio.Lock()):
                 plan = await self._workers.describe(request.plan, self._policy.allowlist)
+                request = replace(request, data=request.data or plan.name)
+                request, plan, selection = await self._meet_requirements(request, plan)
 
-            request = replace(request, data=request.data or plan.name)
             if plan.files or plan.bundle:
                 if files is None:
                     raise ConfigError(
@@ -165,10 +168,38 @@ class Runs:
 
             lineage = {} if files is None else files.read_lineage(uploads)
             event = events.Queued("submitted", by=f"{kind} {name}")
-            return self._add(owner, plan, request, event, uploads=uploads, lineage=lineage, bundle=bundle)
+            run = self._add(owner, plan, request, event, uploads=uploads, lineage=lineage, bundle=bundle)
+            if selection is not None:
+                self.run_events.record(run, selection)
+            return run
         finally:
             if files is not None:
                 files.release(uploads)
+
+    async def _meet_requirements(
+        self, request: Submit, plan: Described
+    ) -> tuple[Submit, Described, events.PublishedSelected | None]:
+        """Return a submission with published constructions if an invited node requires them, and the event that says so."""
+        requiring = {node for node, announced in self.requirements.items() if announced.published_only}
+        if not requiring:
+            return request, plan, None
+
+        hosts = place(plan, request, self._list_nodes()).hosts
+        requiring &= set(hosts.values())
+        if not requiring:
+            return request, plan, None
+
+        data_owners = sum(host != HUB for host in hosts.values())
+        variant = await find_published_variant(
+            request.plan, plan, data_owners, lambda text: self._workers.describe(text, self._policy.allowlist)
+        )
+        if variant is None:
+            return request, plan, None
+        return replace(request, plan=variant.text), variant.plan, events.PublishedSelected(tuple(sorted(requiring)))
+
+    def _list_nodes(self) -> list[str]:
+        """Return the nodes that a run may invite."""
+        return [member.name for member in self._members.all() if member.kind == "node" and member.revoked is None]
 
     def _place(
         self, owner: tuple[str, str], plan: Described, request: Submit, lineage: Mapping[str, str]
@@ -180,8 +211,7 @@ class Runs:
         Raises:
             ConfigError: the plan cannot run as requested.
         """
-        nodes = [member.name for member in self._members.all() if member.kind == "node" and member.revoked is None]
-        placed = place(plan, request, nodes)
+        placed = place(plan, request, self._list_nodes())
         plan = replace(plan, cast=placed.roles, inputs=self._resolve_inputs(owner, plan))
 
         parents = {}
@@ -469,6 +499,7 @@ class Runs:
         Call this before serving the node's stream: a node that was offline may have an offer waiting in the mailbox.
         """
         self.peers[node] = peer
+        self.requirements.pop(node, None)
         if peer.protocol >= packets.PROTOCOL:
             return
 

@@ -9,8 +9,7 @@ from typing import Any, Final
 
 from hansa.config.respell import to_standard
 from hansa.config.toml import inline
-from hansa.deployment.wire.worker_messages import DataUse
-from hansa.privacy.statement import Statement
+from hansa.deployment.wire.worker_messages import Described
 
 _MAX_COLUMN_BYTES: Final = 8000
 """The size of the column names in one record, well below the log's limit for a line. Further columns are counted."""
@@ -23,8 +22,9 @@ def format_query(query: Mapping[str, Any]) -> str:
     return f"{query.get('name', '')}: {settings}".removesuffix(": ")
 
 
-def describe_plan(statement: Statement | None) -> dict[str, object]:
+def describe_plan(described: Described | None) -> dict[str, object]:
     """Return the fields that say what a run computes, and under which DP guarantee."""
+    statement = described.statement if described else None
     if statement is None:
         return {}
 
@@ -47,8 +47,12 @@ def describe_plan(statement: Statement | None) -> dict[str, object]:
     return fields
 
 
-def describe_data_use(use: DataUse) -> dict[str, object]:
-    """Return the fields that say which columns and how many rows a run reads."""
+def describe_data_use(described: Described | None) -> dict[str, object]:
+    """Return the fields that say which columns and how many rows a run reads; none if its data was not loaded."""
+    if described is None or not described.data_use:
+        return {}
+
+    use = described.data_use
     columns: list[str] = []
     size = 0
     for name in use.columns:

@@ -20,6 +20,7 @@ from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.machine.policy import Policy, check_lazy_batches, check_local_data, importable
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
+from hansa.deployment.node.audit_fields import describe_data_use
 from hansa.deployment.node.offer_checks import select_policy
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
@@ -139,6 +140,7 @@ class DataReviewer:
             data=offer.data,
             usable=not review.problem,
             shape=None if review.problem else str(shape),
+            **describe_data_use(self._runs.described(offer.run)),
         )
 
 

@@ -118,7 +118,9 @@ class NodeEgress:
         # The entries that the audit log holds from before a restart, by run and party; None until it has been read.
         self._recovered_entries: dict[tuple[str, str], list[bytes]] | None = None
 
-    def send_to_hub(self, message: Answer | Report | Trouble | Finished | ReadHead | Cosignature) -> None:
+    def send_to_hub(
+        self, message: Answer | Report | Trouble | Finished | ReadHead | Cosignature | packets.PlanRequirements
+    ) -> None:
         """Send a control message to the hub, in the form that the hub's release decodes."""
         outgoing = translation.downgrade(message, self._runs.hub_protocol())
         self._mailbox.put_control(HUB, packets.control(outgoing))

@@ -369,6 +369,9 @@ class Node:
             self.active_runs.enforce_policy()
             self.offers.reconsider(previous)
 
+        if self.connected.is_set() and previous.policy.requires_published != self.settings.policy.requires_published:
+            self._announce_requirements()
+
         self.publisher.refresh()
 
     async def start(self) -> None:
@@ -548,10 +551,18 @@ class Node:
         if abs(skew) > MAX_CLOCK_SKEW:
             self.log.warning("clock skew", peer=HUB, seconds=round(skew, 1))
 
+        if self.settings.policy.requires_published:
+            self._announce_requirements()
+
         self.connected.set()
         self.publisher.refresh(resend=True)
         self.metrics.link_connected.set(1)
         self.log.info("connected", peer=HUB, software=self._hub.release)
+
+    def _announce_requirements(self) -> None:
+        """Tell the hub what the policy requires of every plan. It forgets this at each handshake."""
+        if not self._hub.predates_0_4:
+            self.egress.send_to_hub(packets.PlanRequirements(self.settings.policy.requires_published))
 
     async def _hub_version(self) -> versions.Peer:
         """Wait until the node is connected, and return the hub's version."""

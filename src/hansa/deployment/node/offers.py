@@ -40,6 +40,7 @@ from hansa.deployment.bundles import admission
 from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.approvals import Approval, Approvals
+from hansa.deployment.node.audit_fields import describe_plan
 from hansa.deployment.node.data_review import DataReviewer
 from hansa.deployment.node.egress import NodeEgress
 from hansa.deployment.node.examination import Examiner
@@ -410,7 +411,15 @@ class Offers:
             return
 
         needs_approval = self._needs_approval(offer, settings)
-        self._audit.append("judged", run=run, plan=offer.digest, refused=False, reason="")
+        if needs_approval:
+            approval = "manual"
+        else:
+            approval = "earlier" if self._runs.is_preapproved(offer) else "automatic"
+
+        plan_fields = describe_plan(self._runs.described(run))
+        self._audit.append(
+            "judged", run=run, plan=offer.digest, refused=False, reason="", approval=approval, **plan_fields
+        )
 
         if needs_approval:
             self._answer(offer, "pending", AwaitingApproval(run))

@@ -9,7 +9,9 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from hansa.config.source_strings import redact, split_source
+from hansa.deployment.machine.policy.comparison import WeakerSetting, list_weaker_settings
 from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.node.offer_checks import select_policy
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.node_runs import DataReview, NodeRun
@@ -76,6 +78,7 @@ class BudgetFacts(msgspec.Struct, frozen=True):
         limit: the policy's limit on that epsilon, if any.
         scope: the delta, unit, adjacency and assumptions of ``after``.
         unbudgeted: the number of runs that used the dataset without a budget.
+        weakness: why ``after`` protects little or nothing; empty if it is strong.
     """
 
     cost: float | None
@@ -84,6 +87,7 @@ class BudgetFacts(msgspec.Struct, frozen=True):
     limit: float | None
     scope: str
     unbudgeted: int
+    weakness: str = ""
 
 
 class RelatedRun(msgspec.Struct, frozen=True):
@@ -112,6 +116,7 @@ class RunFacts(msgspec.Struct, frozen=True):
         reports_metrics: whether this node evaluates models on its test rows, which it does not under DP unless asked.
         is_canonical: whether the offered text is the plan's canonical form, which has one line per setting.
         bundle: the digest of the code bundle that comes with the plan; empty for none.
+        weaker_settings: the settings of the policy for this run that protect less than the safe defaults.
     """
 
     node: str
@@ -130,6 +135,7 @@ class RunFacts(msgspec.Struct, frozen=True):
     reports_metrics: bool
     is_canonical: bool
     bundle: str = ""
+    weaker_settings: tuple[WeakerSetting, ...] = ()
 
 
 def collect_facts(
@@ -168,6 +174,7 @@ def collect_facts(
         reports_metrics=reports_metrics,
         is_canonical=offer.plan == plan.plan,
         bundle=plan.bundle,
+        weaker_settings=tuple(list_weaker_settings(select_policy(settings, offer, plan))),
     )
 
 
@@ -202,6 +209,7 @@ def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, l
         limit=_to_float(limit),
         scope=after.describe_scope(),
         unbudgeted=after.unbudgeted,
+        weakness=after.weakness,
     )
 
 

@@ -57,6 +57,19 @@ class Queued(EventCode, frozen=True, tag="queued"):
 
 
 @final
+class PublishedSelected(EventCode, frozen=True, tag="published-selected"):
+    """The hub set the plan's `published_constructions_only`, because these invited nodes require it."""
+
+    nodes: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return (
+            f"the policy of {join_names(self.nodes)} allows only published constructions, so the plan runs with "
+            "published_constructions_only = true; it may be slower, or add more noise"
+        )
+
+
+@final
 class Inviting(EventCode, frozen=True, tag="inviting"):
     """An attempt began, and the hub is sending its offers."""
 
@@ -287,6 +300,7 @@ class Ended(EventCode, frozen=True, tag="ended"):
 
 EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     Queued,
+    PublishedSelected,
     Inviting,
     AwaitingOffline,
     Waiting,

@@ -617,6 +617,21 @@ class Committed(Message, frozen=True):
     head: Sentence
 
 
+class PlanRequirements(Message, frozen=True):
+    """What a node's policy requires of every plan, so that the hub can adapt those that are submitted. Needs protocol 3.
+
+    It holds until the node's next handshake. A node that sends none requires nothing.
+
+    Args:
+        published_only: whether it refuses plans that can use an unpublished construction.
+    """
+
+    tag = "hansa.control.plan-requirements/1"
+    discloses = "whether this node's policy allows only published constructions"
+
+    published_only: bool
+
+
 TO_HUB: Final[tuple[type[Message], ...]] = (
     AnswerV1,
     Answer,
@@ -627,6 +642,7 @@ TO_HUB: Final[tuple[type[Message], ...]] = (
     ReadHead,
     Cosignature,
     Catalogue,
+    PlanRequirements,
 )
 """The control messages that a hub accepts from a node."""
 OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)

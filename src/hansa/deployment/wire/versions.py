@@ -79,6 +79,11 @@ class Peer:
         return self.protocol < _PROTOCOL_OF_0_3
 
     @property
+    def predates_0_4(self) -> bool:
+        """Whether it lacks protocol version 3, and with it the messages that release 0.4.0 added."""
+        return self.protocol < _PROTOCOL_OF_0_4
+
+    @property
     def release(self) -> str:
         """Its release, for display. An ambiguous peer counts as 0.2.0 until a probe shows otherwise."""
         return "0.2.0" if self.ambiguous else self.software[:40]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import replace
 from itertools import product
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, final
@@ -169,5 +170,13 @@ def _pair_terms(old: Policy, new: Policy) -> Iterator[tuple[Policy, Policy]]:
 
     for run in runs:
         new_terms = new.select(*run)
-        if new_terms.covers(*run):  # a run that is no longer allowed has no terms
-            yield old.select(*run), new_terms
+        if not new_terms.covers(*run):  # a run that is no longer allowed has no terms
+            continue
+
+        # If the run was allowed before, it does not matter which other runs share its terms now.
+        old_terms = old.select(*run)
+        if old_terms.covers(*run):
+            old_terms = replace(
+                old_terms, submitters=new_terms.submitters, data=new_terms.data, protocols=new_terms.protocols, rules=()
+            )
+        yield old_terms, new_terms

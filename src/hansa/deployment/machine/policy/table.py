@@ -260,6 +260,11 @@ class Policy:
         return variants
 
     @property
+    def requires_published(self) -> bool:
+        """Whether ``published_constructions_only`` holds for every run, whichever rule applies to it."""
+        return all(variant.published_constructions_only for variant in self.variants)
+
+    @property
     def allowlist(self) -> tuple[str, ...]:
         """Every import and model that a plan may refer to."""
         return (*self.allowed_imports, *self.allowed_models)

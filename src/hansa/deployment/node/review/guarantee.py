@@ -171,7 +171,7 @@ def describe_cost(budget: BudgetFacts, dataset: str) -> Section:
         text = f"{runs} used {name} without a privacy budget, so no epsilon holds for all runs on this dataset."
         items.append(Item("Not counted", text, tone="open"))
 
-    tone: Tone = "open" if budget.cost is None or budget.unbudgeted else ""
+    tone: Tone = "open" if budget.cost is None or budget.unbudgeted or budget.weakness else ""
     lead = _summarize_cost(budget, name)
     return Section(key="cost", title="Cost and remaining budget", lead=lead, items=tuple(items), tone=tone)
 
@@ -192,4 +192,6 @@ def _summarize_cost(budget: BudgetFacts, dataset: str) -> str:
         sentences.append(f"Of the limit of {budget.limit:g} for {dataset}, {remaining:.3g} then remains.")
     if budget.unbudgeted:
         sentences.append("Earlier runs without a budget are not counted.")
+    if budget.weakness:
+        sentences.append(f"For all runs on {dataset} together, {budget.weakness}.")
     return " ".join(sentences)

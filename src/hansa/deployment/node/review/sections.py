@@ -8,13 +8,13 @@ the ``RunFacts`` that the node adds. Names and plan text come from the submitter
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from difflib import unified_diff
-from typing import Any, Final
+from typing import Final
 
-from hansa.config.respell import to_standard
-from hansa.config.toml import inline, respell_text
+from hansa.config.toml import respell_text
 from hansa.core.escaping import unmistakable
+from hansa.deployment.node.audit_fields import format_query
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import findings, flows, guarantee
 from hansa.deployment.node.review.model import Item, Section, as_sentence
@@ -53,9 +53,24 @@ def review_run(request: PendingRun) -> list[Section]:
         flows.describe_audience(statement, facts, unmistakable(request.submitter)),
         guarantee.describe_guarantee(statement, facts),
     ]
-    if facts.budget is None:
-        return sections
-    return [*sections, guarantee.describe_cost(facts.budget, request.data)]
+    if facts.budget is not None:
+        sections.append(guarantee.describe_cost(facts.budget, request.data))
+    if facts.weaker_settings:
+        sections.append(_describe_weaker_settings(facts))
+    return sections
+
+
+def _describe_weaker_settings(facts: RunFacts) -> Section:
+    """Describe the settings of the run's policy that protect less than a new node's defaults."""
+    items = tuple(
+        Item(
+            f"{setting.name} = {setting.value}",
+            f"{as_sentence(setting.effect)} The safe default is {setting.safe_value}.",
+        )
+        for setting in facts.weaker_settings
+    )
+    lead = "This node's policy is weaker than the safe defaults. Its owner can see how to change that: hansa doctor"
+    return Section("policy", "Weaker settings", lead, items, tone="open")
 
 
 def _describe_submission(request: PendingRun, statement: Statement | None, facts: RunFacts | None) -> Section:
@@ -81,7 +96,7 @@ def _describe_method(statement: Statement) -> Iterator[Item]:
     """Yield what the run computes, and the earlier runs that it builds on."""
     query = statement.settings.get("protocol", {}).get("query")
     if query:
-        yield Item("Query", _escape(_format_query(query)))
+        yield Item("Query", _escape(format_query(query)))
     else:
         yield Item("Method", statement.method)
 
@@ -252,13 +267,6 @@ def list_plan_lines(request: PendingRun) -> list[tuple[str, bool]]:
         lines.append((_escape(line), is_unused))
 
     return lines
-
-
-def _format_query(query: Mapping[str, Any]) -> str:
-    """Return an analytics query as ``name: key = value, ...``, in the standard spelling."""
-    query = to_standard({"query": query})["query"]
-    settings = ", ".join(f"{key} = {inline(value)}" for key, value in query.items() if key != "name" and value != [])
-    return f"{query.get('name', '')}: {settings}".removesuffix(": ")
 
 
 def _escape(text: str) -> str:

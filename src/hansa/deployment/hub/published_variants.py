@@ -1,0 +1,76 @@
+"""The hub's choice of published constructions for a plan that a node would otherwise refuse.
+
+A new node allows only published constructions, but a plan's defaults prefer Hansa's own, which are faster or need less
+noise. A submitter cannot read the nodes' policies, so the hub sets the plan's ``published_constructions_only`` when an
+invited node has announced that it needs this. The nodes check and approve the resulting plan like any other.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple
+
+from hansa.config.maturity import describe_unpublished
+from hansa.config.respell import to_canonical
+from hansa.deployment.wire.worker_messages import Described
+from hansa.errors import ConfigError
+from hansa.plan import to_toml
+
+_SETTING: Final = "published_only"
+"""The canonical spelling of ``published_constructions_only``."""
+
+
+class Variant(NamedTuple):
+    """A plan with published constructions only: its text, and its description."""
+
+    text: str
+    plan: Described
+
+
+async def find_published_variant(
+    text: str, plan: Described, parties: int, describe: Callable[[str], Awaitable[Described]]
+) -> Variant | None:
+    """Return the published variant of a plan; None if it needs none, has none, or its submitter has made the choice.
+
+    Args:
+        text, plan: the plan as it was submitted, and its description.
+        parties: the number of invited parties.
+        describe: parses a plan in a worker.
+    """
+    constructions = plan.summary.safeguards.constructions if plan.summary.safeguards else ()
+    if not describe_unpublished(constructions, parties):
+        return None
+
+    table = dict(to_canonical(tomllib.loads(text)))
+    if _SETTING in table:
+        return None
+
+    try:
+        table = await _remove_calibrated_noise(table, plan, describe)
+        variant_text = to_toml({_SETTING: True, **table})
+        return Variant(variant_text, await describe(variant_text))
+    except ConfigError:  # The plan asks for an unpublished construction, and the node's refusal names the alternative.
+        return None
+
+
+async def _remove_calibrated_noise(
+    table: dict[str, Any], plan: Described, describe: Callable[[str], Awaitable[Described]]
+) -> dict[str, Any]:
+    """Return a plan's tables without the Skellam noise that its privacy budget added, if there is any.
+
+    A plan that was built in Python spells that stage out. The published accounting needs more noise for the same
+    epsilon, so the budget must calibrate it again, or it would end the run early.
+    """
+    stages = table.get("aggregation")
+    if "privacy" not in table or not isinstance(stages, list):
+        return table
+
+    other_stages = [stage for stage in stages if not (isinstance(stage, dict) and stage.get("name") == "skellam")]
+    if other_stages == stages:
+        return table
+
+    # The stage was the budget's choice, and not the submitter's, if the budget adds the very same one again.
+    reduced = {**table, "aggregation": other_stages}
+    recalibrated = await describe(to_toml(reduced))
+    return reduced if recalibrated.summary.digest == plan.summary.digest else table
