@@ -17,7 +17,7 @@ from tests.releases.harness import ROOT, Table, ask_json, run_command, scratch_f
 MARKERS: Final = {
     "runs/fedavg/status.json": b"hansa.run/1",
     "runs/fedavg/metrics.jsonl": b"hansa.metrics/1",
-    "runs/fedavg/states.bin": b"hansa.states/1",
+    "runs/fedavg/states.bin": b"hansa.states/2",
     "runs/fedavg-interrupted/checkpoint.bin": b"hansa.checkpoint/3",
     "runs/quarantine/metrics.jsonl": b"in quarantine",
     "files/preprocessor.safetensors": b"hansa.model/2",

@@ -71,7 +71,9 @@ def load(folder: Path) -> Checkpoint:
     checksum = raw[:_CHECKSUM_BYTES]
     content = raw[_CHECKSUM_BYTES:]
     if len(content) < _LENGTH_BYTES + _CHECKSUM_BYTES or checksum != start_checksum(content).digest():
-        raise ResumeError(f"the checkpoint in {folder} is damaged; restart the run from scratch")
+        raise ResumeError(
+            f"the checkpoint in {folder} is damaged: {FILE} does not match its checksum; restart the run from scratch"
+        )
 
     if is_version_1(raw):
         return _upgrade(_parse(content, _VERSION_1_LENGTH_BYTES), folder)

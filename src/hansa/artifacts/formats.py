@@ -16,6 +16,7 @@ FEATURES: Final = FileFormat("hansa.features", 1)
 MODEL: Final = FileFormat("hansa.model", 2)
 """Version 1 has no layout."""
 PART: Final = FileFormat("hansa.part", 1)
-STATES: Final = FileFormat("hansa.states", 1)
+STATES: Final = FileFormat("hansa.states", 2)
+"""Version 1 has no digest."""
 CHECKPOINT: Final = FileFormat("hansa.checkpoint", 3, ResumeError)
 """Versions 1 and 2 have no header."""

@@ -8,7 +8,8 @@ The file holds all of the model's tensors under their ML library's names, so oth
 - the runs that the model derives from, so that its DP guarantee follows every copy.
 
 A safetensors file begins with the size of its JSON header, as 8 little-endian bytes. The tensors follow the header. The
-library can neither change a file's metadata nor write it in a fixed order, so this module edits the header itself.
+library can neither change a file's metadata nor write it in a fixed order, so this module edits the header itself. The
+header begins with a digest of the file, which every reader here verifies; see :mod:`hansa.artifacts.model_digest`.
 
 *Unshared* tensors are those of the model that training does not exchange, such as counters. The *lineage* is the record
 of the runs that the model derives from.
@@ -29,7 +30,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import load_file, save_file
 
 from hansa._compat.run_folder import assemble
-from hansa.artifacts import formats
+from hansa.artifacts import formats, model_digest
 from hansa.core.file_format import TENSORS_KEY
 from hansa.core.initial_model import LAYOUT_KEY, InitialModel, serialize_layout
 from hansa.core.learner import Learner, SupportsUnsharedTensors
@@ -114,7 +115,7 @@ def read_metadata(path: Path) -> dict[str, str]:
     """
     try:
         with safe_open(path, framework="np") as file:
-            return dict(file.metadata() or {})
+            return {key: value for key, value in (file.metadata() or {}).items() if key != model_digest.KEY}
     except (OSError, SafetensorError) as error:
         raise ConfigError(f"{path} is not a valid Hansa model file: {error}") from None
 
@@ -164,28 +165,29 @@ def _read_header_size(file: IO[bytes] | mmap) -> int:
     return int.from_bytes(file.read(_SIZE_BYTES), "little")
 
 
-def _encode_header(header: Mapping[str, Any], metadata: Mapping[str, str]) -> bytes:
-    """Return the JSON of a safetensors header with the given metadata, which is sorted by key."""
-    header = {**header, "__metadata__": dict(sorted(metadata.items()))}
-    return json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
-
-
 def replace_lineage(path: Path, lineage: str) -> None:
     """Replace the lineage of a model file."""
     update_metadata(path, {_LINEAGE: lineage})
 
 
 def update_metadata(path: Path, entries: Mapping[str, str]) -> None:
-    """Set entries of a model file's metadata atomically, without loading its tensors."""
+    """Set entries of a model file's metadata atomically, without loading its tensors.
+
+    Raises:
+        ConfigError: the file is damaged, which its new digest would hide.
+    """
+    model_digest.verify(path)
+
     temporary = path.with_name(f"{path.name}.new")
     with path.open("rb") as source, temporary.open("wb") as target:
         header = json.loads(source.read(_read_header_size(source)))
-        text = _encode_header(header, {**header.get("__metadata__", {}), **entries})
+        text = model_digest.encode_header(header, {**header.get("__metadata__", {}), **entries})
         text += b" " * (-len(text) % 8)  # keeps the tensors aligned
 
         target.write(len(text).to_bytes(_SIZE_BYTES, "little") + text)
         shutil.copyfileobj(source, target)
 
+    model_digest.fill_in(temporary)
     replace_file(temporary, path)
 
 
@@ -217,8 +219,9 @@ def copy(source: Path, target: Path, params: Params) -> None:
     """Copy a model file with new parameter values, keeping its non-federated tensors.
 
     Raises:
-        ConfigError: the copy cannot be written.
+        ConfigError: the source is damaged, or the copy cannot be written.
     """
+    model_digest.verify(source)
     with safe_open(source, framework="np") as file:
         metadata = {**(file.metadata() or {}), **_serialize_format(params.layout)}
     try:
@@ -230,20 +233,26 @@ def copy(source: Path, target: Path, params: Params) -> None:
 def save(path: Path, tensors: Mapping[str, Array], metadata: Mapping[str, str]) -> None:
     """Write tensors and metadata deterministically, replacing any existing file atomically."""
     temporary = path.with_name(f"{path.name}.new")
-    save_file({name: np.asarray(tensor, order="C") for name, tensor in tensors.items()}, temporary, dict(metadata))
-    _sort_metadata(temporary)
+    arrays = {name: np.asarray(tensor, order="C") for name, tensor in tensors.items()}
+
+    # The header is rewritten in place, so it needs room for the digest, and for the space that marks it.
+    placeholder = {model_digest.KEY: "0" * (model_digest.DIGEST_LENGTH + 1)}
+    save_file(arrays, temporary, {**metadata, **placeholder})
+    _rewrite_header(temporary)
+    model_digest.fill_in(temporary)
     replace_file(temporary, path)
 
 
-def _sort_metadata(path: Path) -> None:
-    """Sort the header's metadata, which safetensors writes in arbitrary order, so that equal models give identical files."""
+def _rewrite_header(path: Path) -> None:
+    """Put the digest's entry first and sort the other metadata, so that equal models give identical files."""
     with path.open("r+b") as file:
         size = _read_header_size(file)
         header = json.loads(file.read(size))
-        text = _encode_header(header, header["__metadata__"])
-        if len(text) <= size:  # spaces may follow the header
-            file.seek(_SIZE_BYTES)
-            file.write(text.ljust(size))
+        text = model_digest.encode_header(header, header["__metadata__"])
+        assert len(text) <= size, "safetensors writes the same compact JSON"
+
+        file.seek(_SIZE_BYTES)
+        file.write(text.ljust(size))  # spaces may follow the header
 
 
 def load_tensors(path: Path) -> dict[str, Array]:
@@ -288,9 +297,10 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
             " save a PyTorch state_dict with safetensors.torch.save_file"
         ) from None
 
+    model_digest.verify(path)
     if has_recorded_layout:
         try:
-            return InitialModel(read(path))
+            return InitialModel(_read_unverified(path))
         except ConfigError:
             raise ConfigError(f"{source} has tensors that do not match its recorded layout") from None
 
@@ -334,6 +344,14 @@ def read(path: Path) -> Params:
     """
     if not path.is_file():
         raise ConfigError(f"{path.parent} holds no model: the run has not finished, or produced none")
+
+    params = _read_unverified(path)
+    model_digest.verify(path)
+    return params
+
+
+def _read_unverified(path: Path) -> Params:
+    """Do the work of :func:`read`, except for checking the digest."""
     try:
         with safe_open(path, framework="np") as file:
             metadata = file.metadata()

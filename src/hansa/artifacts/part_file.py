@@ -24,6 +24,7 @@ import numpy as np
 from safetensors import SafetensorError, safe_open
 
 from hansa.artifacts import formats, model_file
+from hansa.artifacts.model_digest import verify as verify_digest
 from hansa.core.file_format import TENSORS_KEY
 from hansa.core.initial_model import serialize_layout
 from hansa.core.message import Message
@@ -111,6 +112,7 @@ def read(file: Path, kinds: Iterable[type[Message]]) -> tuple[str, Message]:
             f"{file} is damaged or is not a part of this run's model ({error}); restore the run's original file"
         ) from None
 
+    verify_digest(file)
     if file != path(file.parent, party):
         raise ConfigError(f"{file} is the part of '{party}'; rename it to {path(file.parent, party).name}")
     return party, part

@@ -1,21 +1,24 @@
 """Store each party's final state in the run folder, as input for later runs.
 
 Model parts get their own files; see :mod:`hansa.artifacts.part_file`. All other states go in ``states.bin``: a format
-header followed by one entry per party. An entry holds the name length (u16) and frame length (u64), both little-endian,
+header, the SHA-256 of the rest in hex, and one entry per party. An entry holds the name length (u16) and frame length (u64), both little-endian,
 then the name and the frame. Entries and frames are 64-byte aligned, so tensors can be read without copying.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
 import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, final
 
 from hansa.artifacts import formats, part_file
 from hansa.artifacts.run_files import is_complete
+from hansa.core.file_format import HEADER_SIZE
 from hansa.core.message import Message, decode, parts
 from hansa.core.platforms import map_file, replace_file
 from hansa.errors import ConfigError, MessageError
@@ -23,6 +26,9 @@ from hansa.errors import ConfigError, MessageError
 FILE: Final = "states.bin"
 _ENTRY: Final = struct.Struct("<HQ")
 """The start of an entry: the lengths of the party's name and of its frame, which is its state as an encoded message."""
+_DIGEST_LENGTH: Final = 64
+_MIN_CACHED_BYTES: Final = 1 << 24
+"""The size from which an unchanged file is hashed only once. Each party's personalized model is a separate read of it."""
 
 
 @final
@@ -46,16 +52,20 @@ def write(folder: Path, states: Mapping[str, Message]) -> None:
 
     temporary = folder / f"{FILE}.new"
     with temporary.open("wb") as file:
-        file.write(formats.STATES.header())
+        file.write(formats.STATES.header() + bytes(_DIGEST_LENGTH))
+        digest = hashlib.sha256()
         for party, state in other_states.items():
             pieces = parts(state)
             name = party.encode()
             frame_size = sum(map(len, pieces))
             head = _ENTRY.pack(len(name), frame_size) + name
 
-            file.write(head + bytes(_padding(len(head))))
-            file.writelines(pieces)
-            file.write(bytes(_padding(frame_size)))
+            for chunk in (head + bytes(_padding(len(head))), *pieces, bytes(_padding(frame_size))):
+                file.write(chunk)
+                digest.update(chunk)
+
+        file.seek(HEADER_SIZE)
+        file.write(digest.hexdigest().encode())
 
     replace_file(temporary, folder / FILE)
 
@@ -82,7 +92,12 @@ def read(folder: Path, kinds: Iterable[type[Message]]) -> SavedStates:
             f"{folder} holds no party states: the run has not finished, or no party saved a state"
         ) from None
 
+    has_digest = view[:HEADER_SIZE] == formats.STATES.header()
     view = formats.STATES.strip_header(view, folder / FILE)
+    if has_digest:
+        _verify(folder / FILE)
+        view = view[_DIGEST_LENGTH:]
+
     offset = 0
     try:
         while offset < len(view):
@@ -99,6 +114,35 @@ def read(folder: Path, kinds: Iterable[type[Message]]) -> SavedStates:
         raise ConfigError(f"{folder / FILE} is damaged: {error}") from None
 
     return SavedStates(states, folder)
+
+
+def _verify(file: Path) -> None:
+    """Check a file of the current format against its digest.
+
+    Raises:
+        ConfigError: it does not match.
+    """
+    status = file.stat()
+    if status.st_size < _MIN_CACHED_BYTES:
+        is_intact = _matches_digest(file)
+    else:
+        is_intact = _matches_digest_once(file, (status.st_ino, status.st_size, status.st_ctime_ns))
+
+    if not is_intact:
+        raise ConfigError(f"{file} is damaged: it does not match its digest; restore the file, or repeat the run")
+
+
+def _matches_digest(file: Path) -> bool:
+    with file.open("rb") as stream:
+        stream.seek(HEADER_SIZE)
+        recorded = stream.read(_DIGEST_LENGTH)
+        return recorded == hashlib.file_digest(stream, "sha256").hexdigest().encode()
+
+
+@lru_cache(maxsize=16)
+def _matches_digest_once(file: Path, _version: tuple[int, int, int]) -> bool:
+    """Return :func:`_matches_digest`, which is computed anew only for another ``_version`` of the file."""
+    return _matches_digest(file)
 
 
 def _padding(size: int) -> int:

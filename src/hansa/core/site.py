@@ -2,7 +2,8 @@
 
 The runtime attaches a :class:`Site` to a party's examples, so it reaches the learner in every protocol. State is a
 folder per round, committed by an atomic rename. A round that is replayed after a crash therefore starts from the same
-state as its first attempt, and the state may be larger than a message.
+state as its first attempt, and the state may be larger than a message. The digests of a state's files are stored beside
+its folder, and verified whenever the state is looked up.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from pathlib import Path
 from typing import Any, Final, Protocol, final, runtime_checkable
 from urllib.parse import quote
 
+from hansa.core import folder_digests
 from hansa.core.platforms import fsync
+from hansa.errors import ResumeError
 
 SIGNATURE_FOLDER: Final = "signatures"
 STATE_FOLDER: Final = "state"
@@ -100,9 +103,33 @@ class Site:
         return self.run.logs / f"{self.folder.name}.log"
 
     def find_state(self, before: int | None = None) -> Path | None:
-        """Return the latest state that was committed before a round, or the latest of all; None if there is none."""
+        """Return the latest state that was committed before a round, or the latest of all; None if there is none.
+
+        Raises:
+            ResumeError: one of its files is missing or damaged.
+        """
         rounds = [round for round in self._list_rounds() if before is None or round < before]
-        return self._get_path(rounds[-1]) if rounds else None
+        if not rounds:
+            return None
+
+        damage = self._find_damage(rounds[-1])
+        if damage:
+            raise ResumeError(damage)
+        return self._get_path(rounds[-1])
+
+    def list_damage(self) -> list[str]:
+        """Verify every committed state, and return what is wrong with each damaged one."""
+        damage_by_round = {round: self._find_damage(round) for round in self._list_rounds()}
+
+        # A running party may have deleted a state meanwhile.
+        return [damage for round, damage in damage_by_round.items() if damage and self._get_path(round).is_dir()]
+
+    def _find_damage(self, round: int) -> str:
+        """Return what is wrong with the state after a round, and the remedy; empty if it is intact."""
+        problem = folder_digests.find_damage(self._get_path(round), self._get_listing(round))
+        if not problem:
+            return ""
+        return f"the learner's state after round {round} is damaged: {problem}; restart the run from scratch"
 
     @contextmanager
     def write_state(self, round: int) -> Iterator[Path]:
@@ -132,7 +159,9 @@ class Site:
         needed = self._select_needed_states(earlier=[other for other in rounds if other < round], round=round)
         for other in set(rounds) - needed:
             shutil.rmtree(self._get_path(other))
+            self._get_listing(other).unlink(missing_ok=True)
 
+        folder_digests.write_listing(pending, self._get_listing(round))
         os.rename(pending, self._get_path(round))
 
     def _select_needed_states(self, earlier: Sequence[int], round: int) -> set[int]:
@@ -172,6 +201,9 @@ class Site:
 
     def _get_path(self, round: int) -> Path:
         return self.folder / f"{_COMMITTED}{round}"
+
+    def _get_listing(self, round: int) -> Path:
+        return self.folder / f"digests-{round}.json"
 
 
 def get_site_folder(root: Path, party: str) -> Path:

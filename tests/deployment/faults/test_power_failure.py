@@ -302,7 +302,7 @@ def test_durable_frame_is_synced_before_rename(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(os, "fsync", spy_sync)
     monkeypatch.setattr(Path, "rename", spy_rename)
     name = spool.write([b"frame"], durable=True)
-    assert calls == [str(tmp_path / f"{name}.part"), "rename", str(tmp_path)]
+    assert calls == [str(tmp_path / f"{name[:32]}.part"), "rename", str(tmp_path)]
     calls.clear()
     spool.write([b"frame"])
     assert calls == ["rename"]
@@ -413,7 +413,7 @@ def test_unrecoverable_run_fails_and_hub_starts(tmp_path: Path, boots: list[str]
             view = await fed.view(run)
             assert (view.status, view.cause) == (
                 "failed",
-                "a power failure on the hub's machine lost in-flight messages",
+                "a power failure or a damaged file on the hub's machine lost in-flight messages",
             )
             assert "automatic resume failed" in view.remedy and "node-1" in view.remedy
 

@@ -326,7 +326,7 @@ CORRUPTIONS: dict[str, tuple[Callable[[Archive], object], str]] = {
     ),
     "a view": (lambda it: it.execute_sql("CREATE VIEW v AS SELECT * FROM members"), "does not match Hansa's database schema"),
     "a table less": (lambda it: it.execute_sql("DROP TABLE invitations"), "does not match Hansa's database schema"),
-    "a result that is not there": (_add_missing_result, "a result of 9 bytes is missing from the spool"),
+    "a result that is not there": (_add_missing_result, "the result in run .* is damaged: the spool has no frame"),
 }  # fmt: skip
 
 
@@ -411,7 +411,7 @@ def test_failed_backup_overwrites_and_leaves_nothing(tmp_path: Path, hub: Path) 
 def test_backup_fails_if_result_is_missing(tmp_path: Path, hub: Path) -> None:
     with contextlib.closing(sqlite3.connect(hub / "hub.db")) as database:
         database.execute(
-            "INSERT INTO results VALUES ('00000000000000aa', 'server', 't', 9, NULL, ?)", ("ab" * 16,)
+            "INSERT INTO results VALUES ('00000000000000aa', 'server', 't', 9, NULL, ?, NULL)", ("ab" * 16,)
         )  # fmt: skip
         database.commit()
     with pytest.raises(StoreError, match="the home is damaged"):

@@ -17,8 +17,11 @@ from hansa.artifacts import model_file
 from hansa.core.message import Message, encode
 from hansa.core.params import Params
 from hansa.core.tensor import Tensor
+from hansa.deployment.audit_log.result_digests import record_result
 from hansa.deployment.machine.settings import HubPolicy, HubSettings
 from hansa.deployment.node import local_models, owner_socket
+from hansa.deployment.node.node import Node
+from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.wire.worker_messages import Body, Result
 from hansa.errors import ConfigError, MessageError, StoreError, Unreachable
 from hansa.vertical.inference.batch import Predictions
@@ -31,6 +34,11 @@ async def fetch_models(fed: Federation, node: str, run: str) -> dict[str, Params
     home = fed.folder / node
     async with owner_socket.listening(home, fed.nodes[node], fed.nodes[node].log):
         return await asyncio.to_thread(local_models.models, home, run)
+
+
+def replace_result(node: Node, run: str, body: Body) -> None:
+    node.runs.keep_result(run, "server", body)
+    record_result(node.audit, run, "server", compute_digest(body), body.size)
 
 
 def params_equal(left: Params, right: Params) -> bool:
@@ -49,7 +57,7 @@ def test_only_server_node_holds_global_model(tmp_path: Path) -> None:
             # A missing or corrupt file raises an error.
             body = node.runs.results(run)["server"]
             for corrupt_body, error in (((body.size, None, "0" * 32), StoreError), ((5, b"spoil"), MessageError)):
-                node.runs.keep_result(run, "server", Body(body.tag, *corrupt_body))
+                replace_result(node, run, Body(body.tag, *corrupt_body))
                 with pytest.raises(error):
                     await fetch_models(fed, "node-1", run)
 
@@ -132,7 +140,7 @@ def test_table_result_is_decoded_with_accepted_plan(tmp_path: Path) -> None:
             predictions = Predictions(Tensor(np.array([2, 0])), Tensor(np.array([0.25, 0.5])))
             frame, described = encode(Result(None, encode(predictions))), node.runs.described(run)
             assert described is not None
-            node.runs.keep_result(run, "server", Body(Result.tag, len(frame), frame))
+            replace_result(node, run, Body(Result.tag, len(frame), frame))
             with pytest.raises(MessageError):  # FedAvg has no such result
                 await fetch_tables(fed, "node-1", run)
             accepted = '[protocol]\nname = "joint_prediction"\n'

@@ -40,7 +40,7 @@ def test_mapping_is_read_only(tmp_path: Path) -> None:
 def test_rejects_invalid_frame_name(name: str, tmp_path: Path) -> None:
     spool = Spool(tmp_path)
     for use in (spool.path, spool.map, spool.remove):
-        with pytest.raises(StoreError, match="40 hexadecimal"):
+        with pytest.raises(StoreError, match="96 hexadecimal"):
             use(name)
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from hansa.cli.home import Home, date, home_of, same_home
+from hansa.cli.home import Home, date, hint, home_of, same_home
 from hansa.cli.output import Json, emit, show
 
 if TYPE_CHECKING:
@@ -34,6 +34,9 @@ def backup(
         record_backup(home_dir)
 
     result = archive.take(home_dir, file, time.time())
+    for warning in result.warnings:
+        hint(f"warning: {warning}")
+
     if json:
         emit({"file": str(file), "bytes": result.size, **_manifest_to_json(result.manifest), "results": result.results})
         return

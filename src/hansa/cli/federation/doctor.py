@@ -20,11 +20,18 @@ def doctor(
     ] = "",
     home: Home = None,
     json: Json = False,
+    *,
+    deep: Annotated[
+        bool, typer.Option("--deep", help="Also verify every stored result and checkpoint, and the audit log.")
+    ] = False,
 ) -> None:
     """Diagnose a home, a failed run, or a plan's code.
 
     Exits with 1 if it finds a problem.
     """
+    if deep and run:
+        raise typer.BadParameter("it checks a whole home, so it takes no run or plan", param_hint="--deep")
+
     home_dir = home_of(home, "hansa doctor")
     from hansa.deployment import client, doctor
     from hansa.deployment.wire import api
@@ -38,7 +45,7 @@ def doctor(
         client.watch(credentials, view.run, events.append, follow=False)
         findings = doctor.post_mortem(view, events)
     else:
-        findings = doctor.diagnose(home_dir)
+        findings = doctor.diagnose(home_dir, deep=deep)
 
     # Each finding is shown as soon as it is made, since later checks may take time.
     reported: list[doctor.Diagnostic] = []

@@ -44,6 +44,8 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
         "Answer {answers} was charged to the budget of {data}; its budgeted runs now have epsilon {epsilon:g}",
     ),
     "failed": ("The program of {party} failed with {error}",),
+    "result": ("The result of {party} was stored, with the digest {sha256:.12}",),
+    "database-lost": ("The node started with a new database, because the previous one was lost",),
     "ended": ("The run ended with the status {status}",),
     "set-back": ("The run was set back",),
     "recalled": ("The hub announced that {name} was revoked",),

@@ -10,10 +10,11 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from hansa.deployment.audit_log.reader import LOG_FILE
 from hansa.deployment.client import credentials_at
 from hansa.deployment.doctor.budgets import check_budgets
 from hansa.deployment.doctor.diagnostic import Diagnostic
-from hansa.deployment.doctor.identity import check_certificate, check_hub_certificate, check_oidc
+from hansa.deployment.doctor.identity import check_authority, check_certificate, check_hub_certificate, check_oidc
 from hansa.deployment.doctor.loading import check_code, check_data
 from hansa.deployment.doctor.machine import (
     MIN_FREE_BYTES,
@@ -26,6 +27,7 @@ from hansa.deployment.doctor.machine import (
 )
 from hansa.deployment.doctor.network import check_clock_via_hub, check_port, check_remote_hub
 from hansa.deployment.doctor.policy import check_policy
+from hansa.deployment.doctor.storage import check_storage
 from hansa.deployment.doctor.witness import check_witnessed_log
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.machine.settings import HubLimits, NodeLimits, load_hub, load_node
@@ -33,8 +35,8 @@ from hansa.deployment.machine.upgrade import needs_upgrade
 from hansa.errors import ConfigError, HansaError
 
 
-def diagnose(home: Path) -> Iterator[Diagnostic]:
-    """Check a home, and its connection to the hub."""
+def diagnose(home: Path, *, deep: bool = False) -> Iterator[Diagnostic]:
+    """Check a home, and its connection to the hub. ``deep`` also verifies all that a hub or a node stores."""
     yield from check_software()
     yield from check_home(home)
     if not home.is_dir():
@@ -47,7 +49,9 @@ def diagnose(home: Path) -> Iterator[Diagnostic]:
 
     is_hub = has_identity(home / "operator") or (home / "authority").exists()
     if is_hub:
-        yield from check_local_hub(home)
+        yield from check_local_hub(home, deep=deep)
+    elif (home / "node.db").exists() or (home / LOG_FILE).exists():
+        yield from check_storage(home, "node", deep=deep)
 
     try:
         credentials = credentials_at(home)
@@ -92,8 +96,8 @@ def check_node(home: Path) -> Iterator[Diagnostic]:
     yield from check_budgets(home, settings)
 
 
-def check_local_hub(home: Path) -> Iterator[Diagnostic]:
-    """Check the hub whose home this is: its settings, certificate, addresses and data."""
+def check_local_hub(home: Path, *, deep: bool) -> Iterator[Diagnostic]:
+    """Check the hub whose home this is: its settings, database, certificates, addresses and data."""
     try:
         settings = load_hub(home / "hub.toml")
         credentials = Credentials.load(home, time.time(), even_expired=True)
@@ -103,10 +107,12 @@ def check_local_hub(home: Path) -> Iterator[Diagnostic]:
         return
 
     yield Diagnostic("ok", "settings", f"{home / 'hub.toml'}")
+    yield from check_storage(home, "hub", settings.store, deep=deep)
     yield from check_spool(home, settings.limits.spool, HubLimits().spool)
     yield from check_memory_limit(home, settings.limits.memory)
     yield from check_oidc(settings.oidc, home, console=settings.console)
 
+    yield from check_authority(home)
     yield check_hub_certificate(credentials)
 
     advertised = settings.address or settings.listen

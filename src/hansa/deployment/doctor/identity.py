@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from hansa.deployment.doctor.diagnostic import Diagnostic
+from hansa.deployment.identity.authority import Authority
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.oidc.settings import CALLBACK_PATH, OidcSettings
@@ -39,6 +40,14 @@ def check_hub_certificate(credentials: Credentials) -> Diagnostic:
         return Diagnostic("warning", "hub certificate", text)
 
     return Diagnostic("ok", "hub certificate", f"until {date(certificate.not_after)}; the hub renews it automatically")
+
+
+def check_authority(home: Path) -> Iterator[Diagnostic]:
+    """Yield a problem if the hub cannot open its certificate authority."""
+    try:
+        Authority.open(home / "authority")
+    except HansaError as error:
+        yield Diagnostic("problem", "certificate authority", str(error))
 
 
 def check_oidc(

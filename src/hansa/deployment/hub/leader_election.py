@@ -11,12 +11,14 @@ import hashlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from hansa.deployment.identity.credentials import has_identity
 from hansa.deployment.identity.keys import SealingKeys
 from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database
 from hansa.deployment.store.backends.blob_replicas import open_replicas
+from hansa.deployment.store.loss import explain_hub_loss
 from hansa.errors import MissingExtra, StoreError, Unavailable
 
 if TYPE_CHECKING:
@@ -41,7 +43,7 @@ def open_database(home: Path, settings: HubSettings, authority_pem: bytes) -> Da
         Unavailable: another process is the leader, or the database is unreachable.
     """
     if not settings.store.url:
-        return Database(home / DATABASE)
+        return _open_sqlite(home)
 
     lease = _create_lease(settings, authority_pem)
     try:
@@ -61,7 +63,7 @@ async def lead(home: Path, settings: HubSettings, authority_pem: bytes, log: Log
         StoreError: the database is unusable.
     """
     if not settings.store.url:
-        return Database(home / DATABASE)
+        return _open_sqlite(home)
 
     last_logged = ""  # each reason for waiting is logged once, not at every poll
     while True:
@@ -129,8 +131,23 @@ def _create_lease(settings: HubSettings, authority_pem: bytes) -> Lease:
     return Lease(server, hashlib.sha256(authority_pem).hexdigest() if authority_pem else "")
 
 
+def _open_sqlite(home: Path) -> Database:
+    """Open the database in the home. Only a hub that is being created, and so has no identity yet, may lack it."""
+    loss = explain_hub_loss(home / DATABASE) if has_identity(home) else ""
+    if loss:
+        raise StoreError(loss)
+    return Database(home / DATABASE)
+
+
 def _open_postgresql(lease: Lease, home: Path) -> Database:
     """Open the database under a lease that this process has taken."""
     from hansa.deployment.store.backends.postgresql import PostgreSQL
 
-    return Database(PostgreSQL(lease, before=home / DATABASE))
+    database = Database(PostgreSQL(lease, before=home / DATABASE))
+    if has_identity(home) and not database.read("SELECT 1 FROM members LIMIT 1"):
+        database.close()
+        raise StoreError(
+            f"{lease.server} has none of this federation's members and runs; check [store] url in hub.toml, or restore "
+            "a backup into a new home (hansa restore)"
+        )
+    return database

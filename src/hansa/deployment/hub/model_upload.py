@@ -118,7 +118,7 @@ class ModelUpload:
         incoming = self.mailbox.incoming
         try:
             await self._write(name, expected_digest, draft)
-            await asyncio.to_thread(draft.finish, True)
+            await asyncio.to_thread(draft.finish, True, get_digest=lambda: expected_digest.removeprefix(SCHEME))
         except BaseException:
             draft.abandon()
             raise

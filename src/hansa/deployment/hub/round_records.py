@@ -18,8 +18,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from hansa.core.message import decode
 from hansa.core.protocol import Progress
 from hansa.crypto.transparency.update_log import Commitment, hash_checkpoint
+from hansa.deployment.audit_log.result_digests import record_result
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.store import CommitmentTable, Mailbox, Record
+from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.wire.packets import MAX_PACKET, Committed
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import AuditError
@@ -74,6 +76,10 @@ class RoundRecords:
         commitment = Commitment(committed.salt, tuple(committed.path), committed.head)
         commitment.verify(self._mailbox.scan(body), run, party, Ed25519PublicKey.from_public_bytes(key))
         self._table.keep(run, party, committed.head)
+
+    def write_result(self, run: str, party: str, result: Body) -> None:
+        """Append the record of a result that the hub stores."""
+        record_result(self._audit, run, party, compute_digest(result), result.size)
 
     def write(self, record: Record, parties: Sequence[str], progress: Progress, by: str) -> None:
         """Append the records of a finished round.

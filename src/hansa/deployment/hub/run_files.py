@@ -198,12 +198,14 @@ def _traffic_by_class(plan: Described, traffic: Mapping[str, tuple[int, int]]) -
 
 
 def _load_result(record: Record, spool: Spool) -> Result:
-    """Return a run's stored result, which is in its record if it is small, and otherwise in the spool."""
+    """Return a run's stored result, which is in its record if it is small, and otherwise in the spool.
+
+    :class:`~hansa.deployment.hub.run_folders.RunFolders` has verified it.
+    """
     if record.result is None:
         return Result(None)
 
     if record.result.inline is not None:
         return decode(record.result.inline, Result)
 
-    spool.verify(record.result.blob)
     return decode(memoryview(spool.map(record.result.blob)), Result)

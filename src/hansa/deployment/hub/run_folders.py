@@ -4,17 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import final
+from typing import NamedTuple, final
 
 from hansa.config.bundles.format import FILE as BUNDLE_FILE
+from hansa.core.folder_digests import hash_file, hash_files
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.run_events import shape_of
 from hansa.deployment.hub.run_files import write_run
 from hansa.deployment.store import TERMINAL, Record
+from hansa.deployment.store.digests import Stored, list_bundles, list_results, require_intact
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError, StoreError
+
+
+class _FinalFolder(NamedTuple):
+    """A folder that was written after its run ended: the time of that end, and the digests of the files."""
+
+    ended: float
+    digests: dict[str, str]
+
+    def is_intact(self, folder: Path, *, with_models: bool) -> bool:
+        """Return whether the folder's files are unchanged. The models may be large, so they are read only if asked."""
+        names = [name for name in self.digests if with_models or not name.endswith(".safetensors")]
+        try:
+            return all(hash_file(folder / name) == self.digests[name] for name in names)
+        except OSError:
+            return False
 
 
 @final
@@ -28,17 +45,29 @@ class RunFolders:
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
         self.lock = asyncio.Lock()
-        self._final_folders: dict[str, float] = {}  # the end time of each run whose folder was written after its end
+        self._final_folders: dict[str, _FinalFolder] = {}  # by run
 
-    async def write(self, record: Record) -> Path:
-        """Write a run's folder and return it, reusing one that was written after the run ended.
+    async def write(self, record: Record, *, with_models: bool = True) -> Path:
+        """Write a run's folder and return it, reusing one that was written after the run ended and is still intact.
 
         If the caller is cancelled, this still waits for the write to finish, so that two writes never overlap.
+        ``with_models`` says whether the caller reads the folder's model files.
+
+        Raises:
+            StoreError: the run's stored result or bundle is damaged.
         """
         folder = self._hub.home / "runs" / record.run
-        is_final = record.status in TERMINAL and self._final_folders.get(record.run) == record.ended
-        if is_final and folder.is_dir():
-            return folder
+        written = self._final_folders.pop(record.run, None)
+        if written is not None and record.status in TERMINAL and written.ended == record.ended:
+            is_intact = await asyncio.to_thread(written.is_intact, folder, with_models=with_models)
+            if is_intact:
+                self._final_folders[record.run] = written
+                return folder
+
+        stored = [
+            *list_results(self._hub.database.read, record.run),
+            *list_bundles(self._hub.database.read, record.run),
+        ]
 
         # The files are written on a thread. The database is read only on the event loop.
         rounds = self._stream_events(record.run, asyncio.get_running_loop())
@@ -46,20 +75,30 @@ class RunFolders:
         traffic = self._hub.runs.table.traffic(record.run)
         accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
         shape = shape_of(record.described, accepted)
-        writing = asyncio.ensure_future(
-            asyncio.to_thread(write_run, folder, record, view, rounds, traffic, self._hub.spool, shape)
-        )
+        bundle = self._hub.runs.run_events.bundles.read(record.run)
+
+        def write_files() -> dict[str, str]:
+            self._verify(stored)
+            write_run(folder, record, view, rounds, traffic, self._hub.spool, shape)
+            if bundle:
+                (folder / BUNDLE_FILE).write_bytes(bundle)
+            return hash_files(folder)
+
+        writing = asyncio.ensure_future(asyncio.to_thread(write_files))
         await self._await_folder(writing, record.run, folder)
 
-        bundle = self._hub.runs.run_events.bundles.read(record.run)
-        if bundle:
-            (folder / BUNDLE_FILE).write_bytes(bundle)
         if record.status in TERMINAL and record.ended is not None:
-            self._final_folders[record.run] = record.ended
+            self._final_folders[record.run] = _FinalFolder(record.ended, writing.result())
 
         return folder
 
-    async def _await_folder(self, writing: asyncio.Future[Path], run: str, folder: Path) -> None:
+    def _verify(self, stored: Sequence[Stored]) -> None:
+        """Check a run's result and bundle against their digests, and the result against the audit log."""
+        for item in stored:
+            require_intact(item.check(self._hub.database.engine.name, self._hub.spool))
+            require_intact(item.check_audit_log(self._hub.audit.path))
+
+    async def _await_folder(self, writing: asyncio.Future[dict[str, str]], run: str, folder: Path) -> None:
         """Wait until a run's folder is written, even if the caller is cancelled.
 
         Raises:

@@ -553,6 +553,7 @@ class Running:
         record = self._table.get(spec.run)
         if record is not None and record.status == "running":
             self._table.keep_result(spec.run, result)
+            self._rounds.write_result(spec.run, party, result)
             self._finish(spec.run, party, SUCCEEDED)
 
     def trouble(self, spec: RunSpec, party: str, failed: Failed, fatal: bool) -> None:

@@ -682,7 +682,9 @@ def _find_forced_ending(record: Record, doubtful: Sequence[str]) -> Ending | Non
     """Return the end of an attempt that cannot continue after the hub's restart, or None."""
     remedy = "it resumes automatically from its last checkpoint"
     if record.run in doubtful:
-        return failed("power-lost", "a power failure on the hub's machine lost in-flight messages", "", remedy)
+        return failed(
+            "power-lost", "a power failure or a damaged file on the hub's machine lost in-flight messages", "", remedy
+        )
     if versions.began_under_old_rules(record.described):
         # A new attempt asks every node again, which checks their versions.
         return Ending("stopped", versions.explain_upgraded(record.described, "the hub"), "", remedy)

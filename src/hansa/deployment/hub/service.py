@@ -196,7 +196,7 @@ class Service:
             with contextlib.ExitStack() as stack:
                 # Every fetch of an active run rewrites its folder; files that are already open are unaffected.
                 async with self._folders.lock:
-                    folder = await self._folders.write(record)
+                    folder = await self._folders.write(record, with_models=with_model)
                     files = [
                         (path.name, stack.enter_context(path.open("rb")))
                         for path in select_files(folder, record, access, with_model)

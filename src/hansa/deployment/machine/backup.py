@@ -5,7 +5,8 @@ SHA-256 digests: the identity, a hub's CA and operator identity, the settings, t
 the results of finished runs. It contains private keys and is as sensitive as the home itself.
 
 :func:`take` first *stages* a copy of every file that may change, in an order that keeps the copies consistent with each
-other. It then hashes the files for the manifest, and writes the archive under a temporary name.
+other. It verifies the copies and the results, because rotating backups of a damaged home would in time replace the last
+good one. It then hashes the files for the manifest, and writes the archive under a temporary name.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import secrets
 import shutil
 import tarfile
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, BinaryIO, Final, cast, final
 
@@ -28,16 +29,20 @@ import msgspec
 
 from hansa.core.platforms import fsync
 from hansa.deployment.audit_log.reader import COSIGNED, HEAD_FILE, LOG_FILE
+from hansa.deployment.audit_log.reader import verify as verify_log
+from hansa.deployment.identity.authority import Authority
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.files import write_private
 from hansa.deployment.machine.settings import Store, load_hub
 from hansa.deployment.machine.upgrade import recover_upgrade
 from hansa.deployment.process.disk import sync
-from hansa.deployment.process.spool import Spool
+from hansa.deployment.process.spool import NAME_PATTERN, Spool
 from hansa.deployment.store.backends.blob_replicas import open_replicas
-from hansa.deployment.store.snapshot import epoch_of, list_referenced_blobs, snapshot
+from hansa.deployment.store.inspection import Inspection
+from hansa.deployment.store.loss import explain_hub_loss, explain_node_loss
+from hansa.deployment.store.snapshot import epoch_of, find_damage, list_referenced_blobs, snapshot
 from hansa.deployment.wire.packets import SOFTWARE
-from hansa.errors import ConfigError, MissingExtra, StoreError
+from hansa.errors import ConfigError, HansaError, MissingExtra, StoreError
 
 FORMAT: Final = 1
 """The archive format version that is written, and the newest that can be read."""
@@ -45,9 +50,11 @@ MAGIC: Final = "hansa-backup"
 """The owner name of each member, at byte 265 of the file. Older releases ignore it, but reject a new manifest field."""
 MANIFEST: Final = "manifest.json"
 _CHUNK_BYTES: Final = 1 << 20
+_ANY_TIME: Final = 0.0
+"""The time at which credentials are loaded only for their keys, so that it does not matter whether they have expired."""
 
 _IDENTITY: Final = r"identity/(authority\.pem|tls\.pem|sealing\.pem|hub\.json|pins\.json)"
-_STATE: Final = r"audit\.head|audit\.v1\.log|audit\.log(\.torn-[0-9]{1,18})?|spool/[0-9a-f]{32}([0-9a-f]{8})?"
+_STATE: Final = rf"audit\.head|audit\.v1\.log|audit\.log(\.torn-[0-9]{{1,18}})?|spool/{NAME_PATTERN}"
 """The files that hubs and nodes both have: the audit log with its companions, and the results in the spool."""
 _HUB_FILES: Final = r"authority/authority\.key|hub\.toml|hub\.db|address|cosigned/[a-z0-9-]{1,63}(\.pem)?"
 _NODE_FILES: Final = r"node\.toml|node\.db|hub\.head(s|\.other|\.before)?"
@@ -93,11 +100,15 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 @final
 @dataclass(frozen=True)
 class BackupResult:
-    """A completed backup, with its ``size`` in bytes and the number of run ``results`` in it."""
+    """A completed backup, with its ``size`` in bytes and the number of run ``results`` in it.
+
+    ``warnings`` describe damaged checkpoints and uploaded models. A restore discards those anyway, so the backup is sound.
+    """
 
     manifest: Manifest
     size: int
     results: int
+    warnings: tuple[str, ...] = field(default=(), kw_only=True)
 
 
 def take(home: Path, file: Path, now: float) -> BackupResult:
@@ -112,21 +123,23 @@ def take(home: Path, file: Path, now: float) -> BackupResult:
 
     Raises:
         ConfigError: the home does not exist, or the file already exists.
-        IdentityError, StoreError: the home cannot be read, or the file cannot be written.
+        IdentityError, StoreError: the home cannot be read or is damaged, or the file cannot be written.
     """
     if not has_identity(home):
         raise ConfigError(f"{home} is not a Hansa home: it has no hub or member identity")
     if os.path.lexists(file):
         raise ConfigError(f"{file} already exists; refusing to overwrite it")
 
-    identity = Credentials.load(home, now, even_expired=True).identity
+    credentials = Credentials.load(home, now, even_expired=True)
+    identity = credentials.identity
     recover_upgrade(home, identity.kind)
 
     temp_path = file.with_name(f".{file.name}.{secrets.token_hex(8)}")
     staged = file.with_name(f"{temp_path.name}.d")
     try:
         staged.mkdir(0o700)
-        sources = _stage_files(home, staged, identity.kind)
+        sources, warnings = _stage_files(home, staged, identity.kind)
+        _verify_keys_and_log(home, staged, credentials)
         parts = tuple(Part(name, *_size_and_digest(path)) for name, path in sources.items())
         manifest = Manifest(
             format=FORMAT,
@@ -150,11 +163,11 @@ def take(home: Path, file: Path, now: float) -> BackupResult:
         shutil.rmtree(staged, ignore_errors=True)
 
     num_results = sum(part.name.startswith("spool/") for part in parts)
-    return BackupResult(manifest, size, num_results)
+    return BackupResult(manifest, size, num_results, warnings=tuple(warnings))
 
 
-def _stage_files(home: Path, staged: Path, kind: str) -> dict[str, Path]:
-    """Return the source path of each archive member, first copying any file that may change into ``staged``."""
+def _stage_files(home: Path, staged: Path, kind: str) -> tuple[dict[str, Path], list[str]]:
+    """Return the source path of each archive member, and the warnings. Files that may change are copied into ``staged``."""
     store = Store()
     if kind == "hub" and (home / "hub.toml").exists():
         store = load_hub(home / "hub.toml").store
@@ -162,10 +175,17 @@ def _stage_files(home: Path, staged: Path, kind: str) -> dict[str, Path]:
     # The database is copied first, because the files on which it relies must be newer.
     sources: dict[str, Path] = {}
     blob_sizes: dict[str, int] = {}
+    warnings: list[str] = []
     database = DATABASES.get(kind)
+    if database is not None and not store.url:
+        loss = explain_hub_loss(home / database) if kind == "hub" else explain_node_loss(home / database)
+        if loss:
+            raise StoreError(loss)
+
     if database is not None and (store.url or (home / database).exists()):
         sources[database] = staged / database
-        blob_sizes = _stage_database(home, store, sources[database])
+        warnings = _stage_database(home, store, sources[database])
+        blob_sizes = list_referenced_blobs(sources[database])
 
     for name in sorted(_list_files(home, kind), key=_get_copy_order):
         if name.startswith("spool/") or name in DATABASES.values():
@@ -180,7 +200,30 @@ def _stage_files(home: Path, staged: Path, kind: str) -> dict[str, Path]:
             raise StoreError(f"run result {path} is missing or truncated; the home is damaged")
         sources[f"spool/{blob}"] = path
 
-    return sources
+    return sources, warnings
+
+
+def _verify_keys_and_log(home: Path, staged: Path, credentials: Credentials) -> None:
+    """Check a hub's further keys and the staged audit log, since a restore refuses a backup in which they are damaged.
+
+    Raises:
+        HansaError: one of them is damaged.
+    """
+    if credentials.identity.kind == "hub":
+        Authority.open(home / "authority")
+        if (home / "operator").exists():
+            Credentials.load(home / "operator", _ANY_TIME, even_expired=True)
+
+    if not (staged / LOG_FILE).exists() and not (staged / HEAD_FILE).exists():
+        return  # a user's home, or a machine that never ran
+
+    try:
+        verify_log(staged / LOG_FILE, signer=credentials.sealing.sign.public_key())
+    except HansaError as error:
+        problem = str(error).replace(str(staged), str(home))
+        raise StoreError(
+            f"the home is damaged, so no backup was written: {problem}; see: hansa doctor --deep"
+        ) from None
 
 
 def _get_copy_order(name: str) -> tuple[int, str]:
@@ -192,26 +235,41 @@ def _get_copy_order(name: str) -> tuple[int, str]:
     return rank, name
 
 
-def _stage_database(home: Path, store: Store, target: Path) -> dict[str, int]:
-    """Write a snapshot of the database to ``target``, and return the size of each spool file that it refers to.
+def _stage_database(home: Path, store: Store, target: Path) -> list[str]:
+    """Write a snapshot of the database to ``target``, verify what it stores for runs, and return the warnings.
 
-    Files that only the object store has are downloaded to the spool.
+    Files that are intact only in the object store are downloaded to the spool.
+
+    Raises:
+        StoreError: the database, a result or a bundle is damaged.
     """
     if store.url:
-        _snapshot_postgresql(store.url, target)
+        name = snapshot_postgresql(store.url, target)
     else:
+        name = str(home / target.name)
         snapshot(home / target.name, target)
 
-    blob_sizes = list_referenced_blobs(target)
+    replicas = None
     if store.object_store_url:
-        any_time = 0.0  # expired credentials are accepted, and only their keys are needed
-        keys = Credentials.load(home, any_time, even_expired=True).sealing
+        keys = Credentials.load(home, _ANY_TIME, even_expired=True).sealing
         replicas = open_replicas(store.object_store_url, epoch_of(target), keys)
-        Spool(home / "spool", copies=replicas).fetch(blob_sizes)
-    return blob_sizes
+
+    with contextlib.closing(Inspection(target, name)) as database:
+        database.require_sound(with_indexes=True)
+        essential, discarded = find_damage(database, Spool(home / "spool", copies=replicas), home / LOG_FILE)
+
+    if essential:
+        others = f" ({len(essential) - 1} more are damaged; see: hansa doctor --deep)" if essential[1:] else ""
+        raise StoreError(f"the home is damaged, so no backup was written: {essential[0]}{others}")
+    return [str(damage) for damage in discarded]
 
 
-def _snapshot_postgresql(url: str, target: Path) -> None:
+def snapshot_postgresql(url: str, target: Path) -> str:
+    """Write a snapshot of a hub's PostgreSQL database to an SQLite file, and return the name of the server.
+
+    Raises:
+        HansaError: the server is unreachable, or its client library is not installed.
+    """
     try:
         from hansa.deployment.store.backends import postgresql
         from hansa.deployment.store.backends.pg_connection import Server
@@ -219,7 +277,9 @@ def _snapshot_postgresql(url: str, target: Path) -> None:
         raise MissingExtra("a backup of PostgreSQL", "postgresql") from None
 
     write_private(target, b"")
-    postgresql.snapshot(Server(url), target)
+    server = Server(url)
+    postgresql.snapshot(server, target)
+    return str(server)
 
 
 def _list_files(home: Path, kind: str) -> Iterator[str]:

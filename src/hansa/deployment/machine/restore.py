@@ -32,7 +32,8 @@ from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.process.disk import sync
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database
-from hansa.deployment.store.snapshot import RestoreSummary, require_ours, reset_after_restore
+from hansa.deployment.store.inspection import Inspection
+from hansa.deployment.store.snapshot import RestoreSummary, find_damage, require_ours, reset_after_restore
 from hansa.errors import ConfigError, HansaError, StoreError
 
 _MAX_MANIFEST_BYTES: Final = 1 << 26
@@ -125,6 +126,12 @@ def _reset_machine(home: Path, credentials: Credentials, manifest: Manifest, now
     """Upgrade the database of a hub or a node, end what was in progress, and record the restore in the audit log."""
     path = home / DATABASES[credentials.identity.kind]
     require_ours(path)
+    with contextlib.closing(Inspection(path, path.name)) as copy:
+        damaged, _ = find_damage(copy, Spool(home / "spool"), home / "audit.log")
+    if damaged:
+        cause = damaged[0].cause.replace(f"{home}{os.sep}", "")  # the staging folder means nothing to the user
+        raise StoreError(f"{cause}; use an earlier backup")
+
     upgrade_home(home, now, restoring=True)
 
     with contextlib.closing(Database(path)) as database, database.transaction():

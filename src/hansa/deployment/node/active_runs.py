@@ -326,7 +326,7 @@ class ActiveRuns:
         self._drop(run)
         self._journal.rewind(run)
 
-        cause = "in-flight messages were lost in a power failure on the node"
+        cause = "in-flight messages were lost in a power failure or a damaged file on the node"
         has_peers = any(machine != HUB for machine in offer.certificates)
         local_roles = [role for role, names in offer.roles.items() if self._hosts_any(offer, names)]
         sends_first = described is not None and any(described.roles[role].starts for role in local_roles)

@@ -17,6 +17,7 @@ from hansa.core.patterns.progress import REPORTS
 from hansa.core.protocol import Progress
 from hansa.crypto.transparency.update_log import UpdateLog
 from hansa.deployment.audit_log.reader import entries
+from hansa.deployment.audit_log.result_digests import record_result
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.supervisor import RunSpec
@@ -25,6 +26,7 @@ from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import Mailbox, NodeRunTable
+from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.wire import packets, translation
 from hansa.deployment.wire.packets import (
     MAX_PROGRESS,
@@ -42,6 +44,7 @@ from hansa.errors import SealError, StoreError
 _DATA_FREE_ERRORS: Final = frozenset(
     (
         "ConfigError",
+        "Damaged",
         "PlanError",
         "MissingExtra",
         "MessageRefused",
@@ -213,6 +216,7 @@ class NodeEgress:
         if previous is not None:  # from an earlier attempt
             self._mailbox.release(previous.blob)
 
+        record_result(self._audit, spec.run, party, compute_digest(result), result.size)
         self.send_to_hub(Finished(spec.run, spec.attempt, party))
 
     def trouble(self, spec: RunSpec, party: str, failed: Failed, fatal: bool) -> None:

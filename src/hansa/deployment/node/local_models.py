@@ -25,6 +25,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.data.signature.signature import Signature
 from hansa.deployment.node import owner_messages, owner_socket
 from hansa.deployment.process.spool import Spool
+from hansa.deployment.store.digests import Kind, Stored, require_intact
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.worker_messages import Result
 from hansa.deployment.worker import loading, signatures
@@ -45,7 +46,7 @@ def models(home: Path, run: str) -> dict[str, Params]:
         StoreError: the stored models are missing or corrupt.
     """
     by_party: dict[str, Params] = {}
-    for party, result in _results(home, _query_node(home, run)):
+    for party, result in _results(home, run, _query_node(home, run)):
         if result.params is not None:
             by_party[party] = result.params
         if result.best is not None:
@@ -57,7 +58,7 @@ def models(home: Path, run: str) -> dict[str, Params]:
 def read_unshared(home: Path, run: str) -> dict[str, dict[str, Array]]:
     """Return the further tensors of each model's file; the keys, arguments and errors are those of :func:`models`."""
     by_model = {}
-    for party, result in _results(home, _query_node(home, run)):
+    for party, result in _results(home, run, _query_node(home, run)):
         by_model[party] = result.get_unshared(best=False)
         by_model[f"{party}{_BEST}"] = result.get_unshared(best=True)
     return by_model
@@ -66,7 +67,7 @@ def read_unshared(home: Path, run: str) -> dict[str, dict[str, Array]]:
 def tables(home: Path, run: str) -> dict[str, Message]:
     """Return a run's non-model results (protocol messages), by party. Raises the same errors as :func:`models`."""
     stored = _query_node(home, run)
-    frames = {party: result.frame for party, result in _results(home, stored) if result.frame}
+    frames = {party: result.frame for party, result in _results(home, run, stored) if result.frame}
     if not frames:
         return {}
 
@@ -82,13 +83,22 @@ def _query_node(home: Path, run: str) -> owner_messages.KeptList:
     return owner_socket.ask(home, owner_messages.ShowKept(run), owner_messages.KeptList)
 
 
-def _results(home: Path, stored: owner_messages.KeptList) -> Iterator[tuple[str, Result]]:
+def _results(home: Path, run: str, stored: owner_messages.KeptList) -> Iterator[tuple[str, Result]]:
     """Yield each party with its decoded result."""
     spool = Spool(home / "spool")
     for entry in stored.results:
-        result, _ = read(entry.body, (Result,), spool)
+        result = _read_verified(run, "result", entry, Result, spool)
         assert isinstance(result, Result)
         yield entry.party, result
+
+
+def _read_verified(
+    run: str, kind: Kind, entry: owner_messages.Kept, message_class: type[Message], spool: Spool
+) -> Message:
+    """Decode a result or a checkpoint. The node has checked its row, and the file of a large one is checked here."""
+    require_intact(Stored(run, kind, entry.party, entry.body, digest="").check_file(spool))
+    message, _ = read(entry.body, (message_class,), spool, verify=False)
+    return message
 
 
 def _load_accepted_plan(stored: owner_messages.KeptList) -> tuple[Plan, Mapping[str, Role]]:
@@ -132,7 +142,7 @@ def write_personal(home: Path, run: str, folder: Path) -> Path | None:
         return None
 
     with registry.importing_only(stored.code):
-        personal_model = _build_personal_model(stored, folder, Spool(home / "spool"))
+        personal_model = _build_personal_model(run, stored, folder, Spool(home / "spool"))
 
     if personal_model is None:
         return None
@@ -185,7 +195,7 @@ def _read_signature(stored: owner_messages.KeptList) -> Signature | None:
     return None
 
 
-def _build_personal_model(stored: owner_messages.KeptList, folder: Path, spool: Spool) -> Params | None:
+def _build_personal_model(run: str, stored: owner_messages.KeptList, folder: Path, spool: Spool) -> Params | None:
     """Build the party's personalized model from the node's state and the run's folder, or return None."""
     plan, roles = _load_accepted_plan(stored)
     protocol_name = type(plan.protocol).__name__
@@ -200,7 +210,7 @@ def _build_personal_model(stored: owner_messages.KeptList, folder: Path, spool: 
     # Most protocols combine the global model with the party's saved state.
     personal_model = None
     if role.personal is not None and role.saves is not None and stored.state is not None:
-        state, _ = read(stored.state.body, (role.saves,), spool)
+        state = _read_verified(run, "checkpoint", stored.state, role.saves, spool)
         try:
             personal_model = role.personal(global_model, state)
         except (KeyError, ValueError):  # server state that was not fetched with the model, or frozen parameters

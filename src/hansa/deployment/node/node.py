@@ -57,6 +57,7 @@ from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.process.rate_limit import Rates
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import UNDER_WAY, Database, Journal, Mailbox, NodeRunTable, Parcel, PowerLoss
+from hansa.deployment.store.loss import explain_node_loss
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import open_stream
 from hansa.deployment.transport.hub_client import Caller
@@ -175,6 +176,7 @@ class Node:
 
     def _open_storage(self, home: Path) -> None:
         """Open the database with its tables, the spool and the audit log."""
+        loss = explain_node_loss(home / "node.db")
         self.database = Database(home / "node.db")
         self.spool = Spool(home / "spool")
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=self.metrics.duplicates.add)
@@ -182,6 +184,9 @@ class Node:
         self.journal = Journal(self.database, self.mailbox)
         self.runs = NodeRunTable(self.database)
         self.audit = AuditLog(home / "audit.log", self.clock, key=self.credentials.sealing.sign)
+        if loss:
+            self.log.error("starting with a new database", reason=loss)
+            self.audit.append("database-lost")
 
     def _create_execution(self, workers: Workers, add_span: AddSpan | None) -> None:
         """Create the supervisor of the programs, and the parts that meter, seal and send their messages."""

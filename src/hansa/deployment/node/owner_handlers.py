@@ -26,6 +26,7 @@ from hansa.deployment.node.owner_messages import (
     Spent,
     Waiting,
 )
+from hansa.deployment.store.digests import list_results, list_states, require_intact
 from hansa.deployment.wire.api import Done, RecordBackup
 from hansa.privacy.statement import Statement
 
@@ -79,7 +80,15 @@ def _apply_change(node: Node, request: Message) -> Message:
 
 
 def _list_local_results(node: Node, run: str) -> KeptList:
-    """Return what the node stores for a run."""
+    """Return what the node stores for a run. The caller verifies the files of large frames as it reads them.
+
+    Raises:
+        StoreError: a result or a checkpoint in the database is damaged.
+    """
+    for stored in (*list_results(node.database.read, run), *list_states(node.database.read, run)):
+        require_intact(stored.check_row(node.database.engine.name))
+        require_intact(stored.check_audit_log(node.audit.path))
+
     results = tuple(Kept(party, body) for party, body in node.runs.results(run).items())
     start_message = node.runs.start(run)
     described = node.runs.described(run)

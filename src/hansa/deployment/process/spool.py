@@ -7,8 +7,9 @@ A frame's writer and reader are different processes on one machine. The reader m
 views of the page cache. Creating a file costs far more than overwriting one, so removed files are recycled. A reader
 holds a shared lock for the lifetime of its mapping, which keeps its file from being recycled.
 
-Machines that share a folder do not share a page cache, so after one crashes the others may see truncated or stale
-frames. In a shared folder, frame names therefore end with a checksum.
+A *durable* frame, such as a checkpoint or a result, may be kept for months, so its name ends with its SHA-256. Other
+frames are not hashed, with one exception. Machines that share a folder do not share a page cache, so after one crashes the
+others may see truncated or stale frames. In a shared folder, their names therefore end with a CRC-32.
 
 Machines without a shared folder can replicate frames to :class:`Copies`; each local folder then caches the frames that
 its machine uses. The store may stall, so an event loop calls :meth:`Spool.match`, :meth:`Spool.fetch`,
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import hashlib
 import mmap
 import os
 import re
@@ -26,7 +28,7 @@ import secrets
 import threading
 import zlib
 from collections import Counter
-from collections.abc import Collection, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, final
 
@@ -34,12 +36,14 @@ from hansa.core.platforms import fsync
 from hansa.deployment.process.disk import reason, sync
 from hansa.errors import StoreError, Unavailable
 
-_NAME: Final = re.compile(r"[0-9a-f]{32}([0-9a-f]{8})?")
-"""A random part, and in a folder that machines share the CRC-32 of the frame."""
+NAME_PATTERN: Final = r"[0-9a-f]{32}([0-9a-f]{8}|[0-9a-f]{64})?"
+"""A frame's name: a random part, followed by the frame's CRC-32, its SHA-256, or nothing."""
+_NAME: Final = re.compile(NAME_PATTERN)
 _SHARED: Final = ".shared"
 """The file that marks a folder as shared, for all processes that write there."""
 _PLAIN_NAME_LENGTH: Final = 32
 """Characters of a name without a checksum."""
+_SHA256_LENGTH: Final = 64
 _FREE = ".free"
 """The suffix of a removed frame's file that is kept for recycling."""
 _PART = ".part"
@@ -50,6 +54,24 @@ _MAX_WRITE_BYTES: Final = 1 << 24
 """Maximum bytes per write call, which bounds the latency of signal handling."""
 _SCAN_BYTES: Final = 1 << 22
 """Bytes of a frame that are resident at a time during a sequential read; a multiple of every page size."""
+
+
+def has_checksum(name: str) -> bool:
+    """Return whether a frame's name ends with a CRC-32 or a SHA-256."""
+    return len(name) > _PLAIN_NAME_LENGTH
+
+
+def get_sha256(name: str) -> str:
+    """Return the SHA-256 with which the name of a durable frame ends; empty for any other name."""
+    suffix = name[_PLAIN_NAME_LENGTH:]
+    return suffix if len(suffix) == _SHA256_LENGTH else ""
+
+
+def _compute_sha256(parts: Iterable[bytes | memoryview]) -> str:
+    digest = hashlib.sha256()
+    for part in parts:
+        digest.update(part)
+    return digest.hexdigest()
 
 
 class Copies(Protocol):
@@ -176,7 +198,7 @@ class Spool:
             StoreError: the name is invalid.
         """
         if not _NAME.fullmatch(name):
-            raise StoreError(f"invalid spool frame name {name[:80]!r}: expected 32 or 40 hexadecimal digits")
+            raise StoreError(f"invalid spool frame name {name[:80]!r}: expected 32, 40 or 96 hexadecimal digits")
         return self.folder / name
 
     @staticmethod
@@ -202,16 +224,21 @@ class Spool:
         return Draft(self.folder, name, descriptor, self.shared)
 
     def write(self, parts: Iterable[bytes | memoryview], size: int = 0, durable: bool = False) -> str:
-        """Store a frame from its parts and return its name. A ``durable`` frame survives a power failure.
+        """Store a frame from its parts and return its name.
+
+        A ``durable`` frame survives a power failure, and :meth:`verify` detects any later change to it.
 
         Raises:
             StoreError: the disk is full, or the folder cannot be written; nothing is left behind.
         """
         draft = self.draft(size)
         try:
+            if durable:
+                return _write_durably(draft, list(parts))
+
             for part in parts:
                 draft.write(part)
-            return draft.finish(durable)
+            return draft.finish()
         except BaseException:
             draft.abandon()
             raise
@@ -304,7 +331,8 @@ class Spool:
             finally:
                 os.close(descriptor)
         except (OSError, ValueError) as error:
-            raise StoreError(f"the spool {self.folder} has no frame {name}: {error}") from None
+            detail = error.strerror if isinstance(error, OSError) else "the file is empty"
+            raise StoreError(f"the spool has no frame {path}: {detail}") from None
 
     def scan(self, name: str) -> Iterator[memoryview]:
         """Yield a frame in consecutive zero-copy chunks, of which only the current one is valid and resident.
@@ -324,7 +352,7 @@ class Spool:
         Raises:
             StoreError: the frame is corrupt or missing.
         """
-        if len(name) == _PLAIN_NAME_LENGTH or self._checksum_matches(name):
+        if not has_checksum(name) or self._checksum_matches(name):
             return
 
         # Only this machine's file may be damaged. Without it, the next check downloads the replica.
@@ -333,7 +361,7 @@ class Spool:
             if self._checksum_matches(name):
                 return
 
-        raise StoreError(f"checksum mismatch: frame {name} in the spool {self.folder} is corrupt or truncated")
+        raise StoreError(f"checksum mismatch: {self.path(name)} is corrupt or truncated")
 
     def sync(self, name: str) -> None:
         """Wait until a frame is on the disk.
@@ -411,9 +439,12 @@ class Spool:
         return len(unwanted)
 
     def _checksum_matches(self, name: str) -> bool:
-        """Return whether a frame has the CRC-32 with which its name ends. A missing file is downloaded first, if possible."""
+        """Return whether a frame has the checksum with which its name ends. A missing file is downloaded first, if possible."""
         if self.path(name).is_file() and not self.path(name).stat().st_size:  # an empty file cannot be mapped
             return False
+
+        if get_sha256(name):
+            return _compute_sha256(self.scan(name)) == get_sha256(name)
 
         checksum = 0
         for chunk in self.scan(name):
@@ -457,6 +488,21 @@ class Spool:
         return None
 
 
+def _write_durably(draft: Draft, parts: list[bytes | memoryview]) -> str:
+    """Write and sync a frame, and return its name. A second thread hashes it meanwhile, so that a round waits no longer."""
+    digests: list[str] = []
+    hashing = threading.Thread(target=lambda: digests.append(_compute_sha256(parts)), name="digest", daemon=True)
+    hashing.start()
+
+    def wait_for_digest() -> str:
+        hashing.join()
+        return digests[0]
+
+    for part in parts:
+        draft.write(part)
+    return draft.finish(durable=True, get_digest=wait_for_digest)
+
+
 @final
 class Draft:
     """A frame that is being written; see :meth:`Spool.draft`. If it is ``checked``, its final name ends with its CRC-32."""
@@ -488,8 +534,10 @@ class Draft:
         except OSError as error:
             raise StoreError(f"the spool {self._folder} cannot be written: {error.strerror}") from None
 
-    def finish(self, durable: bool = False) -> str:
+    def finish(self, durable: bool = False, *, get_digest: Callable[[], str] | None = None) -> str:
         """Complete the frame and return its name; a ``durable`` one is on the disk by then.
+
+        ``get_digest`` returns the frame's SHA-256 in hex, for its name. It is called after the wait for the disk.
 
         Raises:
             StoreError: it cannot be kept.
@@ -501,7 +549,9 @@ class Draft:
 
             self._close()
             part = self._folder / (self.name + _PART)
-            if self._checksum is not None:
+            if get_digest is not None:
+                self.name += get_digest()
+            elif self._checksum is not None:
                 self.name += f"{self._checksum:08x}"
 
             part.rename(self._folder / self.name)

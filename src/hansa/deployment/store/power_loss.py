@@ -17,6 +17,7 @@ from typing import Final, final
 from hansa.core.platforms import MACOS
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store.database import Database
+from hansa.deployment.store.in_flight import find_damaged_in_flight, record_in_flight
 from hansa.errors import StoreError
 
 _BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -50,11 +51,17 @@ class PowerLoss:
         self._spool = spool
 
     def doubtful(self) -> list[str]:
-        """Return the runs whose in-flight frames may be corrupt. Call once, at start-up.
+        """Return the runs whose in-flight frames are corrupt, or may be. Call once, at start-up.
 
         The boot ID is written in the same transaction that rolls these runs back, so a process that crashes in between finds
         the same runs again.
         """
+        damaged_at_rest = find_damaged_in_flight(self._db.read, self._spool)
+        self._db.write("DELETE FROM in_flight")
+        return sorted({*damaged_at_rest, *self._find_unsynced()})
+
+    def _find_unsynced(self) -> list[str]:
+        """Return the runs whose in-flight frames a power failure may have corrupted, and record this boot."""
         recorded = [boot for (boot,) in self._db.read("SELECT boot FROM boots")]
         boot = this_boot()
         self._db.write("DELETE FROM boots")
@@ -91,9 +98,11 @@ class PowerLoss:
         return sorted(damaged)
 
     def settle(self) -> None:
-        """Sync all frames to disk, so that a later shutdown loses nothing."""
+        """Sync all frames to disk, so that a later shutdown loses nothing, and record the digests of those in flight."""
         with contextlib.suppress(StoreError):  # unsynced frames stay untrusted after a power failure
             for (name,) in self._db.read("SELECT name FROM blobs"):
                 self._spool.sync(name)
+            self._db.commit()  # this writes the journal's steps that are still in memory
+            record_in_flight(self._db, self._spool)
             self._db.write("UPDATE boots SET boot = ?", _SETTLED)
             self._db.commit()

@@ -19,7 +19,10 @@ from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.files import write_private
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store.backends.migrations import MIGRATIONS
+from hansa.deployment.store.backends.sqlite import explain_error
 from hansa.deployment.store.database import Database
+from hansa.deployment.store.digests import Damage
+from hansa.deployment.store.inspection import Inspection
 from hansa.deployment.store.tables.mailbox import Mailbox
 from hansa.deployment.store.tables.members import MemberTable
 from hansa.deployment.store.tables.node_runs import UNDER_WAY
@@ -39,6 +42,7 @@ _CLEARED_TABLES: Final = (
     "steps",
     "recalls",
     "blob_sources",
+    "in_flight",
 )
 _OWN_EPOCH: Final = "peer = ''"
 """Selects the database's own row in ``epochs``; the other rows hold the epochs of its peers."""
@@ -84,7 +88,7 @@ def snapshot(source: Path, target: Path) -> None:
             _read_version(connection, source)
             connection.execute("VACUUM INTO ?", (str(target),))
     except sqlite3.Error as error:
-        raise StoreError(f"{source} cannot be copied: {error}") from None
+        raise StoreError(f"{source} cannot be copied: {explain_error(source, error)}") from None
 
 
 def list_referenced_blobs(copy: Path) -> dict[str, int]:
@@ -94,6 +98,32 @@ def list_referenced_blobs(copy: Path) -> dict[str, int]:
         if has_legacy_schema(connection):
             query = query.replace("node_runs", RENAMED_TABLES["node_runs"])
         return {str(blob): int(size) for blob, size in connection.execute(query)}
+
+
+def find_damage(copy: Inspection, spool: Spool, log: Path) -> tuple[list[Damage], list[Damage]]:
+    """Verify what a snapshot stores for runs, and return the damage to what a restore keeps, and to what it discards.
+
+    Of a run in progress only the bundle is checked, because its checkpoints are replaced while the backup is taken.
+
+    Raises:
+        StoreError: the snapshot or the audit log cannot be read, or the replica store is unreachable.
+    """
+    node_runs = "node_runs" if copy.has_column("node_runs", "state") else RENAMED_TABLES["node_runs"]
+    rows = copy.read(f"SELECT run FROM runs WHERE status IN ({_HUB_ACTIVE_STATES})")  # noqa: S608 - constant SQL
+    rows += copy.read(f"SELECT run FROM {node_runs} WHERE state IN ({_NODE_ACTIVE_STATES})")  # noqa: S608
+    in_progress = {run for (run,) in rows}
+
+    kept: list[Damage] = []
+    discarded: list[Damage] = []
+    for stored in copy.list_stored():
+        if stored.run in in_progress and stored.kind != "bundle":
+            continue
+
+        damage = stored.check(copy.name, spool) or stored.check_audit_log(log)
+        if damage is not None:
+            (kept if stored.kind in ("result", "bundle") else discarded).append(damage)
+
+    return kept, discarded
 
 
 def epoch_of(copy: Path) -> str:
@@ -193,7 +223,7 @@ def _fail_hub_runs(database: Database, spool: Spool, cause: str, now: float) -> 
     for record in failed:
         remedy = f"restart it with: hansa resume {record.run}"
         table.set(record.run, status="failed", cause=cause, party="", remedy=remedy, ended=now)
-        table.set(record.run, tag="", size=0, inline=None, blob="")  # discard the result, if there is one
+        table.set(record.run, tag="", size=0, inline=None, blob="", digest=None)  # discard the result, if there is one
         ended = Ended("failed", cause)
         table.add_event(now, record.run, ended.kind, str(ended), code=ended)
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from hansa.artifacts import prediction
+from hansa.core import folder_digests
 from hansa.core.examples import has_index_names
 from hansa.core.platforms import replace_file
 from hansa.core.site import SIGNATURE_FOLDER
@@ -33,6 +34,7 @@ RECORD: Final = "@signature"
 """The entry of a serialized binding with the folder that records the run's signature."""
 EARLIER: Final = "@earlier_signature"
 """The entry with that folder of the run whose model this one starts from."""
+_LISTING: Final = "digests.json"
 _MAX_LISTED: Final = 20
 
 
@@ -46,7 +48,17 @@ def make_entries(home: Path, run: str, inputs: Mapping[str, str]) -> dict[str, s
 
 
 def read(folder: Path) -> Signature | None:
-    """Return the signature that a folder records, if any."""
+    """Return the signature that a folder records, if any.
+
+    Raises:
+        ConfigError: its file is missing or damaged.
+    """
+    damage = folder_digests.find_damage(folder, folder / _LISTING)
+    if damage:
+        raise ConfigError(
+            f"the record of how run {folder.name} encoded its data is damaged: {damage}; train its model again"
+        )
+
     content = prediction.read_schema(folder)
     return parse_signature(content) if content else None
 
@@ -91,7 +103,9 @@ def record(data: FederatedData, party: str, table: Mapping[str, Any]) -> None:
     folder.mkdir(mode=0o700, exist_ok=True)
     temporary = folder / f"{prediction.FILE}.new"
     temporary.write_bytes(prediction.serialize_schema(signature))
+    (folder / _LISTING).unlink(missing_ok=True)  # so that a crash leaves no digest of the previous file
     replace_file(temporary, folder / prediction.FILE)
+    folder_digests.write_listing(folder, folder / _LISTING)
 
 
 def _has_features(data: FederatedData) -> bool:

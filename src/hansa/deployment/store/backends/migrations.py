@@ -160,6 +160,13 @@ MIGRATIONS: Final[Sequence[str]] = (
     CREATE TABLE data_versions (run TEXT PRIMARY KEY, bound BLOB NOT NULL);
     ALTER TABLE seats ADD COLUMN data BLOB;
     """,
+    # The SHA-256 of stored frames. NULL marks a row of an older release, which cannot be verified.
+    """
+    ALTER TABLE runs ADD COLUMN digest TEXT;
+    ALTER TABLE states ADD COLUMN digest TEXT;
+    ALTER TABLE results ADD COLUMN digest TEXT;
+    CREATE TABLE in_flight (run TEXT PRIMARY KEY, digest TEXT NOT NULL);
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

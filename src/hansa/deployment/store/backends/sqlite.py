@@ -17,6 +17,10 @@ from hansa.errors import StoreError
 
 APPLICATION_ID: Final = int.from_bytes(b"HNSD")
 """The magic number at byte 68 of the file. Releases before 0.3.0 left it 0."""
+DAMAGE_REMEDY: Final = (
+    "restore a backup into a new home (hansa restore), and keep the damaged file; "
+    'without a backup, see "Damaged files" in the troubleshooting guide'
+)
 _BUSY_TIMEOUT_MS: Final = 5000
 """Busy timeout in milliseconds, for writes that contend with a backup in another process."""
 
@@ -39,17 +43,16 @@ class SQLite:
 
         try:
             self._connection = _connect(path)
-        except (sqlite3.Error, OSError, StoreError) as error:
+        except (sqlite3.Error, OSError, StoreError, UnicodeDecodeError) as error:
             os.close(self._lock)
-            detail = f"the disk is full ({error}); {DISK_FULL_HINT}" if _is_full(path, error) else str(error)
-            raise StoreError(f"{path} cannot be used: {detail}") from None
+            raise StoreError(f"{path} cannot be used: {explain_error(path, error)}") from None
 
     def read(self, statement: str, values: Sequence[Any]) -> list[tuple[Any, ...]]:
         """Return the rows of a query."""
         try:
             return self._connection.execute(statement, values).fetchall()
         except sqlite3.Error as error:
-            raise StoreError(f"{self.name} cannot be read: {error}") from None
+            raise StoreError(f"{self.name} cannot be read: {explain_error(Path(self.name), error)}") from None
 
     def begin(self) -> None:
         """Open a transaction."""
@@ -60,8 +63,9 @@ class SQLite:
         try:
             return self._connection.execute(statement, values).lastrowid or 0
         except sqlite3.Error as error:
-            remedy = f"; {DISK_FULL_HINT}: no committed data is lost" if _is_full(Path(self.name), error) else ""
-            raise StoreError(f"{self.name}: {error}{remedy}") from None
+            if _is_full(Path(self.name), error):
+                raise StoreError(f"{self.name}: {error}; {DISK_FULL_HINT}: no committed data is lost") from None
+            raise StoreError(f"{self.name}: {explain_error(Path(self.name), error)}") from None
 
     def commit(self) -> None:
         """Make the transaction durable."""
@@ -163,14 +167,33 @@ def migrate(connection: sqlite3.Connection) -> None:
         connection.executescript(f"BEGIN IMMEDIATE; {';'.join(steps)}; {header}; COMMIT;")
 
 
+def explain_error(path: Path, error: Exception) -> str:
+    """Return the message of an error with a database, and the remedy if its cause is known."""
+    if _is_full(path, error):
+        return f"the disk is full ({error}); {DISK_FULL_HINT}"
+
+    code = _get_primary_code(error)
+    is_undecodable = isinstance(error, UnicodeDecodeError)  # SQLite's message quotes the damaged text of the schema
+    if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or is_undecodable:
+        return f"it is damaged ({error}); {DAMAGE_REMEDY}"
+    if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY) or isinstance(error, PermissionError):
+        return f"{error}; check that this user may read and write the file and its folder"
+    if code == sqlite3.SQLITE_IOERR:
+        return f"{error}; check the disk, and then run: hansa doctor --deep"
+    return str(error)
+
+
+def _get_primary_code(error: Exception) -> int:
+    """Return the primary result code within an error's extended one; 0 if SQLite did not raise it."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+
+
 def _is_full(path: Path, error: Exception) -> bool:
     """Return whether an error means a full disk, which SQLite sometimes reports as an I/O error."""
     if isinstance(error, OSError):
         return is_full(error)
-    if not isinstance(error, sqlite3.Error):
-        return False
 
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the primary code within an extended one
+    code = _get_primary_code(error)
     if code == sqlite3.SQLITE_FULL:
         return True
     return code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN) and nearly_full(path.parent)

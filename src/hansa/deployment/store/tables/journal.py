@@ -29,6 +29,7 @@ from msgspec.structs import astuple
 
 from hansa.core.message import Message
 from hansa.deployment.store.database import Database
+from hansa.deployment.store.digests import INPUT_PREFIX, compute_digest
 from hansa.deployment.store.tables.mailbox import Mailbox
 from hansa.deployment.wire.worker_messages import (
     Began,
@@ -44,8 +45,6 @@ from hansa.deployment.wire.worker_messages import (
     Stepped,
 )
 
-_INPUT_PREFIX: Final = "[inputs] "
-"""Key prefix for input model files in ``states``. It is not valid in a party name, so the keys cannot collide."""
 _NO_VALUE: Final = (None, None, None, "")
 """The columns ``tag``, ``size``, ``inline`` and ``blob`` of a step without a value."""
 
@@ -168,11 +167,11 @@ class Journal:
 
     def give(self, run: str, name: str, file: Body) -> None:
         """Store an input model file under the plan's name for it, until the run completes or is deleted."""
-        self._store_state(run, _INPUT_PREFIX + name, file)
+        self._store_state(run, INPUT_PREFIX + name, file)
 
     def given(self, run: str, name: str) -> tuple[str, Body] | None:
         """Return an input model file like :meth:`last_state` does, with an empty role; None if it is not stored."""
-        file = self._state(run, _INPUT_PREFIX + name)
+        file = self._state(run, INPUT_PREFIX + name)
         return None if file is None else ("", file)
 
     def progress(self, run: str, party: str) -> tuple[float, int]:
@@ -195,7 +194,7 @@ class Journal:
         """Delete a completed run's journal except for the saved states, which later runs may use as inputs."""
         self.rewind(run)
         # Delete the input model files, and then the parties that saved no state.
-        self._delete_rows("states", "run = ? AND substr(party, 1, ?) = ?", run, len(_INPUT_PREFIX), _INPUT_PREFIX)
+        self._delete_rows("states", "run = ? AND substr(party, 1, ?) = ?", run, len(INPUT_PREFIX), INPUT_PREFIX)
         self._db.write(
             "DELETE FROM programs WHERE run = ? AND party NOT IN (SELECT party FROM states WHERE run = ?)", run, run
         )
@@ -311,14 +310,16 @@ class Journal:
         previous = self._state(run, party)
         self._mailbox.hold(body)
         self._db.write(
-            "INSERT INTO states VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (run, party) DO UPDATE SET"
-            " tag = excluded.tag, size = excluded.size, inline = excluded.inline, blob = excluded.blob",
+            "INSERT INTO states VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (run, party) DO UPDATE SET"
+            " tag = excluded.tag, size = excluded.size, inline = excluded.inline, blob = excluded.blob,"
+            " digest = excluded.digest",
             run,
             party,
             body.tag,
             body.size,
             body.inline,
             body.blob,
+            compute_digest(body),
         )
         if previous is not None:
             self._mailbox.release(previous.blob)

@@ -12,6 +12,7 @@ import msgspec
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
+from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.store.tables.bundles import BundleTable
 from hansa.deployment.wire import translation
 from hansa.deployment.wire.data_shape import DataShape
@@ -290,14 +291,16 @@ class NodeRunTable:
     def keep_result(self, run: str, party: str, body: Body) -> None:
         """Store the result of a local program. The caller must already hold a reference to its blob."""
         self._db.write(
-            "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (run, party) DO UPDATE SET"
-            " tag = excluded.tag, size = excluded.size, inline = excluded.inline, blob = excluded.blob",
+            "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (run, party) DO UPDATE SET"
+            " tag = excluded.tag, size = excluded.size, inline = excluded.inline, blob = excluded.blob,"
+            " digest = excluded.digest",
             run,
             party,
             body.tag,
             body.size,
             body.inline,
             body.blob,
+            compute_digest(body),
         )
 
     def results(self, run: str) -> dict[str, Body]:

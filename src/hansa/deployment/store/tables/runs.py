@@ -18,6 +18,7 @@ import msgspec
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
+from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.store.tables.mailbox import Mailbox
 from hansa.deployment.wire import translation
 from hansa.deployment.wire.api import Event, EventV1
@@ -184,7 +185,7 @@ class RunTable:
         self._mailbox.hold(body)
         if previous is not None and previous.result is not None:  # of an earlier attempt
             self._mailbox.release(previous.result.blob)
-        self.set(run, tag=body.tag, size=body.size, inline=body.inline, blob=body.blob)
+        self.set(run, tag=body.tag, size=body.size, inline=body.inline, blob=body.blob, digest=compute_digest(body))
 
     def ended_before(self, until: float, most: int) -> list[Record]:
         """Return up to ``most`` runs that had ended by ``until``, in order of end time."""

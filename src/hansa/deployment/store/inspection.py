@@ -1,0 +1,88 @@
+"""Read-only inspection of an SQLite database, which a hub or a node may have open, and of what it stores for runs."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, final
+
+from hansa._compat.home.schema import has_legacy_schema
+from hansa.deployment.store.backends.sqlite import DAMAGE_REMEDY, explain_error, require_supported
+from hansa.deployment.store.digests import Stored, list_bundles, list_results, list_states
+from hansa.errors import StoreError
+
+
+@final
+class Inspection:
+    """A connection that only reads. The database may be of any release, and is not migrated.
+
+    Args:
+        file: the database, or a snapshot of it.
+        name: what errors call the database; by default, the file.
+
+    Raises:
+        StoreError: the file cannot be opened.
+    """
+
+    def __init__(self, file: Path, name: str = "") -> None:
+        self.name = name or str(file)
+
+        # A connection in the mode "ro" would leave the write-ahead log's files behind when it closes.
+        try:
+            self._connection = sqlite3.connect(f"{file.resolve().as_uri()}?mode=rw", uri=True, timeout=60)
+        except sqlite3.Error as error:
+            raise StoreError(f"{self.name} cannot be opened: {explain_error(file, error)}") from None
+
+        self._file = file
+        self.read("PRAGMA query_only = ON")
+
+    def read(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
+        """Return the rows of a query.
+
+        Raises:
+            StoreError: the database cannot be read.
+        """
+        try:
+            return self._connection.execute(statement, values).fetchall()
+        except (sqlite3.Error, UnicodeDecodeError) as error:
+            raise StoreError(f"{self.name} cannot be read: {explain_error(self._file, error)}") from None
+
+    def has_column(self, table: str, column: str) -> bool:
+        """Return whether the schema has a column; that of an earlier release may lack it, or its table."""
+        return bool(self.read("SELECT 1 FROM pragma_table_info(?) WHERE name = ?", table, column))
+
+    def require_sound(self, *, with_indexes: bool) -> None:
+        """Check the structure of all pages and, if asked, that the indexes agree with their tables.
+
+        Raises:
+            StoreError: the database is damaged, belongs to another application, or is newer than this release.
+        """
+        ((verdict,),) = self.read("PRAGMA integrity_check(1)" if with_indexes else "PRAGMA quick_check(1)")
+        if verdict != "ok":
+            raise StoreError(f"{self.name} is damaged ({' '.join(verdict.split())}); {DAMAGE_REMEDY}")
+
+        if not has_legacy_schema(self._connection):  # the next start upgrades that
+            try:
+                require_supported(self._connection)
+            except StoreError as error:
+                raise StoreError(f"{self.name} cannot be used: {error}") from None
+
+    def list_stored(self) -> Iterator[Stored]:
+        """Yield every run's results, checkpoints, input models and bundle, holding one run's in memory at a time."""
+        rows = self.read("SELECT run FROM runs UNION SELECT run FROM results UNION SELECT run FROM states ORDER BY run")
+        for (run,) in rows:
+            yield from self.list_stored_of(run)
+
+    def list_stored_of(self, run: str) -> list[Stored]:
+        """Return what is stored for one run."""
+        has_digests = self.has_column("states", "digest")
+        stored = list_results(self.read, run, has_digests=has_digests)
+        stored += list_states(self.read, run, has_digests=has_digests)
+        if self.has_column("run_bundles", "digest"):
+            stored += list_bundles(self.read, run)
+        return stored
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._connection.close()
