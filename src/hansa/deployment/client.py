@@ -20,6 +20,7 @@ from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.process.address import Address, Route
 from hansa.deployment.process.listeners import require_free
 from hansa.deployment.transport import hub_client
+from hansa.deployment.transport.late_renewal import renew_expired
 from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import ListNodes, NodeEntry, NodeList
@@ -46,8 +47,10 @@ _RUN_ID_LENGTH: Final = 16
 """Length of a run ID, in characters."""
 
 
-def credentials_at(home: Path) -> Credentials:
+def credentials_at(home: Path, *, renew: bool = True) -> Credentials:
     """Load the credentials in ``home``: the operator's in a hub's home, otherwise those of the member that joined there.
+
+    With ``renew``, a user's certificate that has expired is renewed first, if the hub allows it.
 
     Raises:
         IdentityError: the home has no valid identity.
@@ -62,7 +65,37 @@ def credentials_at(home: Path) -> Credentials:
             f"no federation was joined in {home}; join with: hansa join -, or pass the home that you joined with "
             "as --home"
         )
-    return apply_node_network(Credentials.load(home, now))
+
+    credentials = apply_node_network(Credentials.load(home, now, even_expired=True))
+    certificate = credentials.certificate
+    if not certificate.has_expired(now):
+        certificate.require_valid(now)
+        return credentials
+
+    expiry = (
+        f"the certificate of {credentials.identity} expired on {date(certificate.not_after)}, and the local time is"
+        f" {date(now)}"
+    )
+    if credentials.identity.kind == "node":  # a running node would not notice that a command has replaced its files
+        raise IdentityError(f"{expiry}; correct the clock, or start the node to renew it: hansa node --home {home}")
+
+    expiry += "; correct the clock, or ask the operator for a new invitation"
+    if not renew:
+        raise IdentityError(expiry)
+    try:
+        return run_blocking(_renew_expired(credentials))
+    except LinkError as error:
+        raise IdentityError(f"{expiry}. A renewal failed: {error}") from None
+
+
+async def _renew_expired(credentials: Credentials) -> Credentials:
+    """Have the hub renew a user's expired certificate, if its ``[certificates] user_grace_period`` allows that."""
+    renewed = await renew_expired(credentials, time.time)
+    if renewed.identity.kind != "operator":  # other users may not renew a valid certificate, so they keep their key
+        return renewed
+
+    async with hub_client.calling(renewed) as hub:
+        return await _replace_key(renewed, hub)
 
 
 def _load_operator(home: Path, now: float) -> Credentials:
@@ -129,10 +162,15 @@ async def _renew_if_due(credentials: Credentials, hub: hub_client.Caller) -> Non
         return
 
     with contextlib.suppress(HansaError):  # the next command tries again
-        key = make_tls_key()
-        request = make_request(credentials.identity.name, key, credentials.sealing)
-        certified = await hub.ask(api.Renew(request), api.Certified)
-        credentials.replace_certificate(certified.certificate, key, now)
+        await _replace_key(credentials, hub)
+
+
+async def _replace_key(credentials: Credentials, hub: hub_client.Caller) -> Credentials:
+    """Obtain and store a certificate for a new TLS key."""
+    key = make_tls_key()
+    request = make_request(credentials.identity.name, key, credentials.sealing)
+    certified = await hub.ask(api.Renew(request), api.Certified)
+    return credentials.replace_certificate(certified.certificate, key, time.time())
 
 
 def submit(credentials: Credentials, request: api.Submit, files: Mapping[str, Path]) -> str:

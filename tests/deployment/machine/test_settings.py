@@ -109,10 +109,11 @@ def test_timeouts_are_finite() -> None:
             if field.type == "Seconds":
                 # keep = 0 means forever, but it is not a timeout.
                 is_retention = field.name == "keep"
-                assert (
-                    getattr(kind(), field.name) == 0 if is_retention else 0 < getattr(kind(), field.name) < float("inf")
-                )
-                for text in ("inf", "-1", "nan", *(() if is_retention else ("0",))):
+                may_be_zero = is_retention or field.name.endswith("_grace_period")  # 0 allows no late renewal
+                default = getattr(kind(), field.name)
+                assert default == 0 if is_retention else default < float("inf")
+                assert default > 0 or may_be_zero
+                for text in ("inf", "-1", "nan", *(() if may_be_zero else ("0",))):
                     assert any(
                         renames_of(kind).standard(field.name) in line
                         for line in parse_errors(settings_type, f"[{table}]\n{field.name} = {text}\n")

@@ -78,7 +78,7 @@ def test_node_retries_renewal(monkeypatch: pytest.MonkeyPatch, error: Exception)
 
     async def scenario() -> None:
         renewal = FlakyRenewal(error, 2)
-        certificate = SimpleNamespace(not_after=1.0)
+        certificate = SimpleNamespace(not_after=1.0, has_expired=lambda _: False)
         fake_node: Any = SimpleNamespace(
             metrics=Metrics(), clock=lambda: 0.0, log=Log("node"), renew=renewal.attempt_async,
             credentials=SimpleNamespace(renew_at=lambda: 0.0, renew_due=lambda _: True, certificate=certificate),

@@ -94,7 +94,8 @@ def _print_next_steps(restored: Restored, home_option: str) -> None:
         show(f"      hansa revoke NAME{home_option}")
         show("members that joined since the backup need a new invitation, and can keep their homes")
     elif restored.expires < time.time():
-        show("its certificate has expired: ask the operator for a new invitation, then run in this home: hansa join -")
+        show("its certificate has expired, and the hub renews only a member's newest one, within its grace period")
+        show("if it refuses, ask the operator for a new invitation, then run in this home: hansa join -")
 
     if restored.manifest.kind in ("hub", "node"):
         show("the old home must never run again: machines that have connected to the restored one will reject it")

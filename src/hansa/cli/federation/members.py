@@ -127,7 +127,7 @@ def _join_as_node(home: Path, file: Path, quiet: bool) -> None:
         raise ConfigError(f"this invitation is for the {invitation.kind} '{invitation.name}'; use it with: hansa join")
 
     credentials = None  # stays None if the home has already joined with this invitation
-    if not joined(home, invitation, time.time()):
+    if not joined(home, invitation, time.time(), even_expired=True):  # the node renews an expired certificate
         credentials = client.join(home, text)
 
     settings_file = daemon.write_node_file(home)

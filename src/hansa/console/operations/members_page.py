@@ -113,6 +113,8 @@ def _render_last_seen(member: MemberView) -> str:
 
 def _render_expiry_warning(member: MemberView, renew_at: float | None, now: float) -> str:
     """Warn only where someone must act: a renewal is overdue, or a certificate that nothing renews nears its end."""
+    if now > member.expires and member.kind == "node":
+        return '<small class="wrong">expired: start the node, or after the grace period invite it again</small>'
     if now > member.expires:
         return '<small class="wrong">expired: invite this member again</small>'
 

@@ -69,6 +69,7 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "forgot": ("{by} deleted the run {run}", "The run {run} was deleted"),
     "invited": ("{by} invited the {member} {name}",),
     "certified": ("The {member} {name} received a certificate",),
+    "readmitted": ("The {member} {name} renewed its certificate, which had expired on {expired}",),
     "adopted": ("A certificate of the {member} {name} from after the backup was accepted",),
     "revoked": ("{by} revoked {name}",),
 }

@@ -54,14 +54,14 @@ def diagnose(home: Path, *, deep: bool = False) -> Iterator[Diagnostic]:
         yield from check_storage(home, "node", deep=deep)
 
     try:
-        credentials = credentials_at(home)
+        credentials = credentials_at(home, renew=False)
     except ConfigError:  # node.toml is invalid, so the route to the hub is unknown
         yield from check_node(home)
         return
     except HansaError as error:
         yield Diagnostic("problem", "identity", str(error))
         if not is_hub:
-            yield from check_clock_via_hub(home, str(error))
+            yield from check_clock_via_hub(home)
         return
 
     yield check_certificate(credentials)

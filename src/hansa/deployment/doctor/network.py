@@ -21,7 +21,7 @@ from hansa.deployment.transport.reachability import diagnose_member
 from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.versions import FEATURES, Peer
-from hansa.errors import HansaError, Unreachable, VersionMismatch
+from hansa.errors import HansaError, IdentityError, Unreachable, VersionMismatch
 
 MAX_CLOCK_SKEW: Final = 60.0
 """Clock skew, in seconds, above which a warning is reported."""
@@ -98,18 +98,16 @@ def check_remote_hub(credentials: Credentials) -> Iterator[Diagnostic]:
         yield _check_versions(greeting)
 
 
-def check_clock_via_hub(home: Path, reported: str) -> Iterator[Diagnostic]:
-    """Contact the hub to determine whether the certificate has expired or the local clock is wrong.
-
-    ``reported`` is the error that an earlier finding has shown, and that is not repeated.
-    """
+def check_clock_via_hub(home: Path) -> Iterator[Diagnostic]:
+    """Contact the hub to determine whether the certificate has expired or the local clock is wrong."""
     try:
         credentials = apply_node_network(Credentials.load(home, time.time(), even_expired=True))
     except HansaError:
         return
     for address in credentials.addresses:
         error = asyncio.run(diagnose_member(credentials, address))
-        if str(error) != reported:
+        # The hub's rejection of the certificate only confirms the finding that led here.
+        if not isinstance(error, IdentityError):
             yield Diagnostic("problem", f"hub {address}", str(error))
 
 

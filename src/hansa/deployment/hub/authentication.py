@@ -19,6 +19,7 @@ from hansa.deployment.hub import membership
 from hansa.deployment.hub.authorization import Resource, allow
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.identity.certificates import Certificate
+from hansa.deployment.identity.key_proof import read_proof
 from hansa.deployment.identity.oidc_users import Actor
 from hansa.deployment.process.rate_limit import Rates
 from hansa.deployment.transport import rpc
@@ -83,6 +84,26 @@ class Authenticator:
 
         certificate.require_valid(self._hub.clock())
         return certificate
+
+    def find_expired_caller(self, context: Context) -> Certificate | None:
+        """Return the expired certificate of a caller who has connected with a proof of its key; None for any other caller.
+
+        Only a renewal may use the result. :meth:`authenticate` rejects such a caller, because the CA did not sign its proof.
+
+        Raises:
+            IdentityError: the certificate cannot be renewed.
+        """
+        pems = list(context.auth_context().get("x509_pem_cert", ()))
+        if len(pems) != 1 or pems[0] in self._certificate_cache:
+            return None
+
+        proof = read_proof(pems[0])
+        if proof is None:
+            return None
+
+        self._connections.count(context)
+        name, tls = proof
+        return self._hub.grace_period.admit(name, tls)
 
     def find_actor(self, caller: Certificate, context: Context) -> Actor:
         """Return the member or single sign-on user on whose behalf an operator's console acts, or else the caller.

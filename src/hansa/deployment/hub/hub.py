@@ -27,12 +27,13 @@ from hansa.deployment.audit_log.writer import AuditLog, detach
 from hansa.deployment.catalogue.directory import Directory
 from hansa.deployment.hub import membership
 from hansa.deployment.hub.cosigning import Cosigning
+from hansa.deployment.hub.grace_period import GracePeriod
 from hansa.deployment.hub.leader_election import open_database, open_spool
 from hansa.deployment.hub.operator_renewal import OperatorRenewal
 from hansa.deployment.hub.round_records import RoundRecords
 from hansa.deployment.hub.runs import Runs
 from hansa.deployment.identity.authority import Authority
-from hansa.deployment.identity.certificates import Certificate, read, read_undated
+from hansa.deployment.identity.certificates import Certificate, date, read, read_undated
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.csr import read_request, require_renewable
 from hansa.deployment.identity.invitation import make_invitation
@@ -174,7 +175,9 @@ class Hub:
         )
 
     def _create_member_services(self) -> None:
-        """Create the renewal of the operator's certificate, and the directory of the members' datasets."""
+        """Create the services that renew expired certificates, and the directory of the members' datasets."""
+        lifetimes = self.settings.certificates
+        self.grace_period = GracePeriod(self.members, lifetimes, self.authority.certificate_pem, self.clock)
         self.operator_renewal = OperatorRenewal(
             self.home / "operator", self.database, self.members, self._certify, self.log, self.clock
         )
@@ -486,8 +489,19 @@ class Hub:
         require_renewable(current, read_request(asked.request))
         return api.Certified(self._certify(asked.request, current.identity.kind, current.identity.name))
 
+    def renew_expired(self, expired: Certificate, asked: api.Renew, address: str) -> api.Certified:
+        """Renew a certificate that :attr:`grace_period` has admitted, and audit it with the caller's ``address``."""
+        certified = self.renew_member(expired, asked)
+        identity = expired.identity
+        with self._recording():
+            self.audit.append(
+                "readmitted", name=identity.name, member=identity.kind, expired=date(expired.not_after), address=address
+            )
+        self.log.warning("expired certificate renewed", peer=identity.name, address=address)
+        return certified
+
     def _is_current(self, member: Member) -> bool:
-        """Return whether a member's certificate is currently valid. A member whose certificate expired must re-enrol."""
+        """Return whether a member's certificate is currently valid. One whose certificate expired may be invited again."""
         not_after = read_undated(member.certificate, self.authority.certificate_pem).not_after
         return member.revoked is None and self.clock() <= not_after
 

@@ -47,7 +47,7 @@ from hansa.deployment.wire import api, packets, translation, versions
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
-from hansa.errors import ConfigError, HansaError, LinkError, MalformedMessage
+from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage
 
 MAX_ATTESTATIONS_PER_MINUTE: Final = 30
 """Rate limit on attestation requests per node and minute; each spawns a process."""
@@ -93,15 +93,12 @@ class Service:
         """Handle a unary request. Errors are returned as ``Problem`` responses."""
         caller = None
         try:
-            caller = self._auth.authenticate(context)
-            with _explaining_first_release(frame):
-                request = decode(frame, api.REQUESTS, packets.MAX_PACKET)
-
-            who = self._auth.find_actor(caller, context)
-            if who is not caller and not isinstance(request, api.DELEGABLE):
-                refuse(caller.identity.kind, caller.identity.name, "represent", "member")
-
-            answer = await self._answer(caller, who, request, self._connections.address_of(context))
+            caller = self._auth.find_expired_caller(context)
+            if caller is not None:
+                answer: Message = self._renew_expired(caller, frame, context)
+            else:
+                caller = self._auth.authenticate(context)
+                answer = await self._answer_member(caller, frame, context)
 
             # Make the effect durable before acknowledging it.
             self._hub.database.commit()
@@ -115,6 +112,26 @@ class Service:
             answer = api.ProblemWithCode("LinkError", INTERNAL_ERROR)
 
         return encode(translation.downgrade(answer, _read_protocol(context)))
+
+    async def _answer_member(self, caller: Certificate, frame: bytes, context: Context) -> Message:
+        """Decode the request of an authenticated caller, find out for whom it acts, and answer it."""
+        with _explaining_first_release(frame):
+            request = decode(frame, api.REQUESTS, packets.MAX_PACKET)
+
+        who = self._auth.find_actor(caller, context)
+        if who is not caller and not isinstance(request, api.DELEGABLE):
+            refuse(caller.identity.kind, caller.identity.name, "represent", "member")
+
+        return await self._answer(caller, who, request, self._connections.address_of(context))
+
+    def _renew_expired(self, expired: Certificate, frame: bytes, context: Context) -> api.Certified:
+        """Answer a caller whose certificate is in its grace period, and who may ask for nothing but a renewal."""
+        request = decode(frame, api.REQUESTS, packets.MAX_PACKET)
+        if not isinstance(request, api.Renew):
+            raise IdentityError(f"the certificate of {expired.identity} has expired, and must be renewed first")
+
+        self._renewals.count(expired.identity.name, "renewals")
+        return self._hub.renew_expired(expired, request, self._connections.address_of(context))
 
     async def submit(self, _: object, context: Context) -> bytes:
         """Handle the submission of a plan whose input model files follow in chunks."""
@@ -438,9 +455,11 @@ async def serving(hub: Hub, address: Address) -> AsyncIterator[Address]:
     connections = IdleConnections(max_connections)
     server.add_generic_rpc_handlers((Service(hub, connections).handlers(),))
 
+    hub.grace_period.refresh()
     port = await _bind(server, address, hub)
     await server.start()
     watcher = asyncio.ensure_future(connections.watch(port))
+    refresher = asyncio.ensure_future(hub.grace_period.keep_current())
     hub.address = Address(address.host, port)
 
     async with contextlib.AsyncExitStack() as stack:  # tunnels close last, so that they carry the goodbyes
@@ -451,14 +470,16 @@ async def serving(hub: Hub, address: Address) -> AsyncIterator[Address]:
             yield hub.address
         finally:
             watcher.cancel()
+            refresher.cancel()
             await hub.drain()
             await server.stop(1.0)
 
 
 async def _bind(server: grpc.aio.Server, address: Address, hub: Hub) -> int:
     """Bind the server's address, and return its port."""
+    credentials = rpc.server_credentials(lambda: hub.credentials, get_anchors=lambda: hub.grace_period.anchors)
     with contextlib.suppress(RuntimeError):
-        port = server.add_secure_port(str(address), rpc.server_credentials(lambda: hub.credentials))
+        port = server.add_secure_port(str(address), credentials)
         if port != 0:
             return port
 

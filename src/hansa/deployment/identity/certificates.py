@@ -86,6 +86,10 @@ class Certificate:
     tls: bytes
     pem: bytes
 
+    def has_expired(self, now: float) -> bool:
+        """Return whether the validity period is over at ``now``."""
+        return now > self.not_after
+
     def require_valid(self, now: float) -> None:
         """Check that the certificate is valid at ``now``.
 

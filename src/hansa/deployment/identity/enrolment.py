@@ -110,8 +110,10 @@ class Enrolment:
             _path(self.home, self.invitation).unlink()
 
 
-def joined(home: Path, invitation: Invitation, now: float) -> Credentials | None:
+def joined(home: Path, invitation: Invitation, now: float, *, even_expired: bool = False) -> Credentials | None:
     """Return the credentials in ``home`` if they were obtained with this invitation, else None.
+
+    With ``even_expired``, their certificate need not be valid at ``now``.
 
     Raises:
         IdentityError: their certificate is not valid at ``now``, or the stored identity is unusable.
@@ -125,7 +127,8 @@ def joined(home: Path, invitation: Invitation, now: float) -> Credentials | None
         return None
 
     _path(home, invitation).unlink(missing_ok=True)  # left behind if finish() crashed before deleting it
-    credentials.certificate.require_valid(now)
+    if not even_expired:
+        credentials.certificate.require_valid(now)
     return credentials
 
 

@@ -226,8 +226,10 @@ class Lifetimes:
     Args:
         ca_lifetime: for the CA certificate.
         hub, node: for daemons, which renew their certificates after two thirds of the lifetime.
-        user_lifetime: for operators, submitters and observers, who need a new invitation after expiry.
+        user_lifetime: for operators, submitters and observers.
         invitation: for an unused token; capped at 30 days.
+        node_grace_period: how long after its expiry a node may still renew its certificate; 0 requires a new invitation.
+        user_grace_period: the same for operators, submitters and observers.
     """
 
     ca_lifetime: Seconds = 3650 * DAY
@@ -235,6 +237,8 @@ class Lifetimes:
     node: Seconds = 7 * DAY
     user_lifetime: Seconds = 90 * DAY
     invitation: Seconds = DAY
+    node_grace_period: Seconds = field(default=90 * DAY, kw_only=True)
+    user_grace_period: Seconds = field(default=0.0, kw_only=True)
 
     def __post_init__(self) -> None:
         lifetimes = {
@@ -246,6 +250,8 @@ class Lifetimes:
         errors = list(_at_least("ca_lifetime", self.ca_lifetime, _MIN_LIFETIME))
         for name, seconds in lifetimes.items():
             errors += _at_least(name, seconds, _MIN_LIFETIME)
+        errors += _at_least("node_grace_period", self.node_grace_period, 0)
+        errors += _at_least("user_grace_period", self.user_grace_period, 0)
         for name, seconds in lifetimes.items():
             if _MIN_LIFETIME <= self.ca_lifetime < seconds:
                 errors.append(f"{name} must not outlive the CA certificate (ca_lifetime), which signs it")

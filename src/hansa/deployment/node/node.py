@@ -27,6 +27,7 @@ from typing import Any, Final, final
 from hansa.core.message import decode
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.catalogue.publisher import Publisher
+from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.keys import make_tls_key
@@ -61,6 +62,7 @@ from hansa.deployment.store.loss import explain_node_loss
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import open_stream
 from hansa.deployment.transport.hub_client import Caller
+from hansa.deployment.transport.late_renewal import renew_expired
 from hansa.deployment.transport.leader_discovery import find_leader
 from hansa.deployment.transport.link import Link
 from hansa.deployment.transport.reachability import diagnose_member
@@ -430,12 +432,16 @@ class Node:
         for address in await self._choose_hubs():
             try:
                 await self._connect(address)
-            except (IdentityError, VersionMismatch):
+            except VersionMismatch:
                 raise
+            except IdentityError:
+                if not self.credentials.certificate.has_expired(self.clock()):
+                    raise
+                await self._renew_expired()
             except HansaError as error:
                 if self._failure.done():
                     raise self._failure.result() from None
-                await self._log_disconnect(address, error)
+                await self._handle_disconnect(address, error)
 
     async def _choose_hubs(self) -> Sequence[str]:
         """Return the addresses to dial: the leader's if one of several hubs answers, otherwise all."""
@@ -446,17 +452,23 @@ class Node:
                 return (leader,)
         return credentials.addresses
 
-    async def _log_disconnect(self, address: str, error: HansaError) -> None:
-        """Log why the stream to the hub ended.
+    async def _handle_disconnect(self, address: str, error: HansaError) -> None:
+        """Log why the stream to the hub ended, and renew the certificate if its expiry is the cause.
 
         Raises:
-            IdentityError: this node's certificate has expired, so no hub will accept it.
+            IdentityError: no hub will accept this node's certificate.
         """
         cause = error
         credentials = self.credentials
         # Only a failure at the last address is diagnosed, so that the next one, which may answer, is dialled at once.
         if isinstance(error, Unreachable) and address == credentials.addresses[-1]:
             cause = await diagnose_member(credentials, address)
+
+        # With several hubs, the one that was diagnosed may be a standby, while the leader has rejected the certificate.
+        may_be_rejected = isinstance(cause, IdentityError) or len(credentials.addresses) > 1
+        if may_be_rejected and credentials.certificate.has_expired(self.clock()):
+            await self._renew_expired()
+            return
 
         self.log.warning("no link", peer=HUB, address=address, reason=str(cause))
         if isinstance(cause, IdentityError):
@@ -601,11 +613,34 @@ class Node:
                 await self.renew()
                 continue
             except HansaError as error:
-                self.log.warning("certificate not renewed", reason=str(error))
+                if not self.credentials.certificate.has_expired(self.clock()):  # otherwise see `_renew_expired`
+                    self.log.warning("certificate not renewed", reason=str(error))
             except Exception as error:
                 self.log.failed("certificate not renewed", error)
 
             await asyncio.sleep(RENEWAL_RETRY_DELAY)
+
+    async def _renew_expired(self) -> None:
+        """Renew a certificate that expired while this node or the hub was off. If no hub answers, only log that.
+
+        Raises:
+            IdentityError: the hub refuses.
+        """
+        expiry = date(self.credentials.certificate.not_after)
+        try:
+            self.credentials = await renew_expired(self.credentials, self.clock)
+        except LinkError as error:
+            self.log.warning("expired certificate not renewed", expired=expiry, reason=str(error))
+            return
+
+        self.audit.append("renewed", serial=f"{self.credentials.certificate.serial:x}", expired=expiry)
+        self.log.info("expired certificate renewed", expired=expiry)
+
+        # That renewal has kept the TLS key. This one replaces it, so that a copy from before the outage becomes useless.
+        try:
+            await self.renew()
+        except (LinkError, TrustError) as error:  # the next regular renewal replaces it
+            self.log.warning("certificate not renewed", reason=str(error))
 
     async def _witness_periodically(self) -> None:
         """Periodically request the hub's audit log checkpoint for cosigning."""
@@ -788,7 +823,10 @@ def _draw_jitter(low: float, high: float) -> float:
 
 def _load_credentials(home: Path, settings: NodeSettings, now: float) -> Credentials:
     """Load the credentials in ``home``. Hub addresses in the settings override those from the invitation."""
-    credentials = replace(Credentials.load(home, now), route=settings.route)
+    credentials = replace(Credentials.load(home, now, even_expired=True), route=settings.route)
+    if not credentials.certificate.has_expired(now):  # the node has the hub renew an expired one
+        credentials.certificate.require_valid(now)
+
     if settings.hubs:
         return replace(credentials, addresses=tuple(str(address) for address in settings.hubs))
     return credentials

@@ -201,8 +201,12 @@ def channel_of(credentials: Credentials, address: str, *, node: str = "") -> Ope
     )
 
 
-def server_credentials(get_credentials: Callable[[], Credentials]) -> grpc.ServerCredentials:
+def server_credentials(
+    get_credentials: Callable[[], Credentials], *, get_anchors: Callable[[], bytes] = lambda: b""
+) -> grpc.ServerCredentials:
     """Create mutual-TLS server credentials that pick up a renewed certificate without a restart.
+
+    ``get_anchors`` returns the PEM certificates that the server trusts besides the CA.
 
     gRPC is given a new configuration only when the credentials have changed. Passing an equal one would build a TLS
     context for every handshake, and free the old one while handshakes still use it, which crashes the process.
@@ -212,24 +216,25 @@ def server_credentials(get_credentials: Callable[[], Credentials]) -> grpc.Serve
     """
     require_tls13()
     active = get_credentials()
+    active_anchors = get_anchors()
 
-    def configuration(latest: Credentials) -> Any:
+    def configuration() -> Any:
         return grpc.ssl_server_certificate_configuration(
-            [(latest.tls_key_pem, latest.certificate.pem)], root_certificates=latest.authority_pem
+            [(active.tls_key_pem, active.certificate.pem)], root_certificates=active.authority_pem + active_anchors
         )
 
     def fetch_if_renewed() -> Any:
-        nonlocal active
+        nonlocal active, active_anchors
         latest = get_credentials()
-        if latest is active:
+        latest_anchors = get_anchors()
+        if latest is active and latest_anchors == active_anchors:
             return None
 
         active = latest
-        return configuration(latest)
+        active_anchors = latest_anchors
+        return configuration()
 
-    return grpc.dynamic_ssl_server_credentials(
-        configuration(active), fetch_if_renewed, require_client_authentication=True
-    )
+    return grpc.dynamic_ssl_server_credentials(configuration(), fetch_if_renewed, require_client_authentication=True)
 
 
 LARGEST: Final = "hansa-largest-file"
