@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, TypeVar
@@ -192,6 +192,29 @@ def submit(credentials: Credentials, request: api.Submit, files: Mapping[str, Pa
         return run_blocking(upload())
     except OSError as error:
         raise ConfigError(f"[inputs] a model file cannot be read: {error}") from None
+
+
+def resume(credentials: Credentials, run: str, *, parties: Sequence[str] = (), min_parties: int | None = None) -> str:
+    """Resume a run, and return the ID of the run that continues; see :class:`~hansa.deployment.wire.api.ResumeWithParties`.
+
+    Raises:
+        VersionMismatch: the parties are to change, and the hub is too old for that.
+        HansaError: as for :func:`ask`.
+    """
+    if not parties and min_parties is None:
+        return ask(credentials, api.ResumeRun(run), api.Submitted).run
+
+    check_request(api.Submit("", parties=tuple(parties), least=min_parties or 0))
+    require_hub_of_0_4(credentials, "resuming with other parties")
+    return ask(credentials, api.ResumeWithParties(run, tuple(parties), min_parties), api.Submitted).run
+
+
+def require_hub_of_0_4(credentials: Credentials, feature: str) -> None:
+    """Raise ``VersionMismatch``, naming the ``feature``, unless the hub has the requests of release 0.4.0."""
+    greeting = ask(credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
+    hub = versions.Peer(greeting.software, greeting.protocol)
+    if hub.predates_0_4:
+        raise VersionMismatch(f"the hub runs Hansa {hub.release}, and {feature} needs 0.4.0; upgrade the hub")
 
 
 def find_run(credentials: Credentials, prefix: str) -> api.RunView:

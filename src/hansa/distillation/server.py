@@ -239,7 +239,7 @@ class _Server:
         parties = me.roster["client"]
         self.aggregation.admit(parties)
         unknown = [name for name in self.method.learners if name not in parties]
-        if unknown:
+        if unknown and me.saved is None:  # a run may resume without a client
             raise ConfigError(f"{type(self.protocol).__name__}.learners: no party is named {unknown[0]!r}")
 
         x = load_public_dataset(me, self.method.generated)

@@ -22,10 +22,12 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.results import describe_remainder, locate_results
 from hansa.deployment.wire import api
 from hansa.deployment.wire.waiting import describe_wait
+from hansa.errors import ConfigError
 from hansa.monitoring.display import progress_trackers
 from hansa.monitoring.run_folder import numbered
 from hansa.plan import Plan
 from hansa.remote.download import download
+from hansa.remote.plan_source import list_names
 from hansa.remote.run import RemoteRun, build_error
 from hansa.remote.tracking import ENDINGS, TrackerFeed
 
@@ -87,12 +89,24 @@ class Job:
         client.ask(self._credentials, api.StopRun(self.id), api.Done)
         self.refresh()
 
-    def resume(self) -> Job:
+    def resume(self, *, parties: str | Sequence[str] | None = None, min_parties: int | None = None) -> Job:
         """Resume a stopped or failed run from its last checkpoint, and return this job.
 
-        The nodes are asked again. If a machine was restored from a backup, the run restarts under a new :attr:`id`.
+        The nodes are asked again. If a machine was restored from a backup, or if the parties of a query change, the run
+        restarts under a new :attr:`id`.
+
+        Args:
+            parties: the nodes to invite; by default those invited last, without the revoked ones.
+            min_parties: the number that must accept, or 0 for all; by default as before.
+
+        Raises:
+            ConfigError: the run cannot continue with these parties.
         """
-        self.id = client.ask(self._credentials, api.ResumeRun(self.id), api.Submitted).run
+        names = [] if parties is None else list_names(parties)
+        if parties is not None and not names:
+            raise ConfigError("parties names no node; omit it to invite the run's nodes again")
+
+        self.id = client.resume(self._credentials, self.id, parties=names, min_parties=min_parties)
         self.refresh()
         return self
 

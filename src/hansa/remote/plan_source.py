@@ -76,7 +76,7 @@ class PlanSource:
 
         arguments = {
             "data": data,
-            "parties": None if parties is None else _list_names(parties),
+            "parties": None if parties is None else list_names(parties),
             "min_parties": min_parties,
             "server": server,
             "join_timeout": join_timeout,
@@ -97,7 +97,7 @@ def _override_roles(placements: Mapping[str, Placement], overrides: Roles) -> di
     for role, value in overrides.items():
         table = dict(value) if isinstance(value, Mapping) else {"nodes": value}
         if "nodes" in table:
-            table["nodes"] = _list_names(table["nodes"])
+            table["nodes"] = list_names(table["nodes"])
 
         parsed: Placement = schema.read(Placement, table, f"roles.{role}", _reject_setting)
         changes = {key: getattr(parsed, key) for key in table}
@@ -105,7 +105,7 @@ def _override_roles(placements: Mapping[str, Placement], overrides: Roles) -> di
     return result
 
 
-def _list_names(names: Any) -> Any:
+def list_names(names: Any) -> Any:
     """Return a sequence or a comma-separated string as a list. Any other value is left for the schema to reject."""
     if isinstance(names, str):
         return [name.strip() for name in names.split(",") if name.strip()]

@@ -33,6 +33,10 @@ def render_participants(run: SavedRun, recent: int | None) -> str:
         contributors = None  # The others may have contributed earlier.
 
     parts = [paragraph(_summarize(run, contributors))]
+    changes = run.table("deployment").get("changes")
+    if isinstance(changes, list):
+        parts += [paragraph(f"When the run was resumed, {change}.") for change in changes]
+
     failures = run.table("failures")
     if failures:
         parts.append(paragraph(f"{count(len(failures), 'party', 'parties')} raised an error; see Party errors below."))

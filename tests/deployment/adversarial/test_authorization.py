@@ -33,6 +33,7 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     api.StopRun: api.StopRun,
     api.ReleaseParty: lambda run: api.ReleaseParty(run, "node-0"),
     api.ResumeRun: api.ResumeRun,
+    api.ResumeWithParties: api.ResumeWithParties,
     api.ForgetRun: api.ForgetRun,
     api.ReadEvents: api.ReadEvents,
     api.Invite: lambda _: api.Invite("somebody-new"),

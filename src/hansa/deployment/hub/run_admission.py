@@ -34,6 +34,7 @@ from hansa.deployment.hub.lifecycle.slots import (
     needs_person,
 )
 from hansa.deployment.hub.placement import resolve_dataset
+from hansa.deployment.hub.resuming import history
 from hansa.deployment.hub.rosters import MachineRoster, RosterBuilder
 from hansa.deployment.hub.run_events import Ending, RunEvents, request_of, shape_of
 from hansa.deployment.identity.names import HUB
@@ -442,6 +443,7 @@ class Joining:
         now = self._run_events.clock()
         self._closed_windows.add(run)
         if not self._list_called_up(run):  # otherwise a further answer follows, and the comparison is costly
+            self._exclude_mismatched_newcomers(record)
             self._exclude_mismatched_shapes(record)
 
         # Fail if there would be too few parties even if every pending node accepted.
@@ -481,6 +483,12 @@ class Joining:
         if not has_slot:
             return
 
+        attempts = [*self._run_events.attempts.of(record.run), history.describe_attempt(record, seats)]
+        failure = history.find_outdated(record, attempts, (seat.host for seat in seats), self._peers)
+        if failure is not None:
+            self._end(record.run, failure)
+            return
+
         has_input_files = bool(record.described.files)
         if has_input_files and not self._ensure_dry_run(record, seats):
             return  # `_on_dry_run_done` decides again
@@ -503,6 +511,15 @@ class Joining:
                 self._table.set_answer(record.run, seat.host, "", "the run ended before it answered")
 
         self._end(run, explain_missing(record, seats, [seat for seat in seats if seat.answer == "refused"]))
+
+    def _exclude_mismatched_newcomers(self, record: Record) -> None:
+        """Exclude the parties that join a resumed run with other features or classes than its model has."""
+        previous = self._run_events.attempts.last(record.run)
+        for seat in self._table.seats(record.run):
+            reason = history.explain_mismatch(previous, seat) if seat.answer == "accepted" else ""
+            if reason:
+                self._table.set_answer(record.run, seat.host, "refused", reason)
+                self._run_events.record(record.run, events.Excluded(seat.host, reason), party=seat.party)
 
     def _exclude_mismatched_shapes(self, record: Record) -> None:
         """Exclude parties whose features or classes differ from the most common data shape, since they cannot share a model.
@@ -583,6 +600,8 @@ class Joining:
         if late:
             self._run_events.record(run, events.StartedWithout(run, tuple(seat.host for seat in late)))
 
+        self._record_attempt(record, seats)
+
         starts = self._build_starts(record, seats)
         for machine in dict.fromkeys(seat.host for seat in self._table.seats(run)):
             if machine in starts:
@@ -591,6 +610,14 @@ class Joining:
                 self._send_left_out(record, machine)
 
         self._begin(self._run_events.get(run))
+
+    def _record_attempt(self, record: Record, seats: list[Seat]) -> None:
+        """Store the parties of an attempt that starts, and add an event if the attempt before had others."""
+        attempt = history.describe_attempt(record, seats)
+        change = history.find_change(self._run_events.attempts.last(record.run), attempt)
+        self._run_events.attempts.add(record.run, attempt)
+        if change is not None:
+            self._run_events.record(record.run, change)
 
     def _build_starts(self, record: Record, seats: list[Seat]) -> dict[str, Start]:
         """Return the ``Start`` message for each node that takes part."""

@@ -12,6 +12,7 @@ from hansa.core.protocol import Progress
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import BundleTable, Database, Mailbox, Record, RunTable, Seat
 from hansa.deployment.wire import packets
+from hansa.deployment.store.tables.attempts import AttemptTable
 from hansa.deployment.wire.api import Event, Submit
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.events import EventCode
@@ -54,6 +55,7 @@ class RunEvents:
     def __init__(self, database: Database, mailbox: Mailbox, log: Log, clock: Callable[[], float]) -> None:
         self.table = RunTable(database, mailbox)
         self.bundles = BundleTable(database)
+        self.attempts = AttemptTable(database)
         self.log = log
         self.clock = clock
         self._db = database

@@ -11,6 +11,7 @@ from typing import NamedTuple, final
 from hansa.config.bundles.format import FILE as BUNDLE_FILE
 from hansa.core.folder_digests import hash_file, hash_files
 from hansa.deployment.hub.hub import Hub
+from hansa.deployment.hub.resuming.history import add_former_parties
 from hansa.deployment.hub.run_events import shape_of
 from hansa.deployment.hub.run_files import write_run
 from hansa.deployment.store import TERMINAL, Record
@@ -71,7 +72,7 @@ class RunFolders:
 
         # The files are written on a thread. The database is read only on the event loop.
         rounds = self._stream_events(record.run, asyncio.get_running_loop())
-        view = self._hub.runs.view(record)
+        view = add_former_parties(self._hub.runs.view(record), self._hub.runs.run_events.attempts.of(record.run))
         traffic = self._hub.runs.table.traffic(record.run)
         accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
         shape = shape_of(record.described, accepted)

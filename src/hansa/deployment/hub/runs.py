@@ -32,6 +32,8 @@ from hansa.deployment.hub.lifecycle.slots import awaits_approval
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.placement import place, require_enough
 from hansa.deployment.hub.published_variants import find_published_variant
+from hansa.deployment.hub.resuming.history import infer_attempt
+from hansa.deployment.hub.resuming.next_attempt import choose_parties
 from hansa.deployment.hub.round_records import RoundRecords
 from hansa.deployment.hub.run_admission import Joining
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of
@@ -42,6 +44,7 @@ from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import ACTIVE, TERMINAL, Database, Journal, Mailbox, MemberTable, Record, Seat
+from hansa.deployment.store.tables.attempts import Attempt
 from hansa.deployment.wire import events, packets, versions
 from hansa.deployment.wire.api import Participant, RunView, Submit
 from hansa.deployment.wire.packets import Answer, End, Finished, Report, Trouble
@@ -292,24 +295,32 @@ class Runs:
             raise ConfigError(f"run {run} has already {record.status}")
         self._end(run, Ending("stopped", f"stopped by {who}", "", f"resume it with: hansa resume {run}"))
 
-    def resume(self, run: str, who: str) -> str:
+    def resume(self, run: str, who: str, *, parties: Sequence[str] = (), min_parties: int | None = None) -> str:
         """Requeue a stopped or failed run, and return the ID of the run that continues.
 
         The run resumes from its programs' saved states. If a machine has lost its state, the run restarts from scratch under
-        a new ID, because other machines may hold later states and attempts than this hub knows of.
+        a new ID, because other machines may hold later states and attempts than this hub knows of. So does a query whose
+        parties change; see :func:`.resuming.next_attempt.choose_parties` for ``parties`` and ``min_parties``.
 
         Raises:
-            ConfigError: the run is in progress or completed, its owner has too many runs, or it must restart and its
-                request is no longer valid.
+            ConfigError: the run is in progress or completed, its owner has too many runs, it cannot continue with these
+                parties, or it must restart and its request is no longer valid.
         """
         record = self.run_events.get(run)
         if record.status not in ("stopped", "failed"):
             raise ConfigError(f"run {run} is {record.status}; only a run that was stopped or failed can be resumed")
 
         self._require_capacity(record.owner)
-        if record.anew:  # set by `node_lost_state`
-            return self._restart(record, who)
+        seats = self.table.seats(run)
+        previous = None if record.anew else self._find_last_attempt(record, seats)  # `node_lost_state` sets `anew`
+        request, restarts = choose_parties(
+            record, seats, previous, self._list_nodes(), parties=parties, min_parties=min_parties
+        )
+        if restarts or record.anew:
+            return self._restart(record, request, who)
 
+        if request != request_of(record):
+            self._change_parties(record, request)
         self.table.clear_answers(run)
         self.table.set(
             run,
@@ -326,7 +337,31 @@ class Runs:
 
         return run
 
-    def _restart(self, record: Record, who: str) -> str:
+    def _find_last_attempt(self, record: Record, seats: Sequence[Seat]) -> Attempt | None:
+        """Return the run's last attempt that started, and record it first if an earlier release did not."""
+        attempts = self.run_events.attempts
+        if record.round is not None and attempts.last(record.run) is None:
+            attempts.add(record.run, infer_attempt(record, seats))
+        return attempts.last(record.run)
+
+    def _change_parties(self, record: Record, request: Submit) -> None:
+        """Replace a run's request, and its seats by those of the request's parties.
+
+        Raises:
+            ConfigError: the parties cannot be placed. Nothing is changed.
+        """
+        run = record.run
+        placed = place(record.described, request, self._list_nodes())
+        plan = replace(record.described, cast=record.described.cast | placed.roles)  # the report names former parties
+        bundle = self.run_events.bundles.read(run)
+        self.joining.require_sendable(record.name, record.owner, plan, request, placed.hosts, bundle)
+
+        self.table.set(run, request=encode(request), described=encode(plan))
+        self.table.remove_seats(run)
+        for party, host in placed.hosts.items():
+            self.table.add_seat(run, party, host)
+
+    def _restart(self, record: Record, request: Submit, who: str) -> str:
         """Submit a run again under a new ID, with the same files, and return that ID."""
         uploads = {}
         for name in record.described.files:
@@ -337,7 +372,7 @@ class Runs:
         new_run = self._add(
             record.owner,
             record.described,
-            request_of(record),
+            request,
             events.Queued("restarted", by=who, earlier_run=record.run),
             uploads=uploads,
             lineage=record.described.file_lineage,

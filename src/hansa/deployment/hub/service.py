@@ -344,8 +344,18 @@ class Service:
                 return api.Done()
             case api.ResumeRun():
                 record = self._get_authorized_run(who, request.run, "resume")
-                resumed_run = hub.runs.resume(record.run, describe_actor(who))
-                hub.record("resumed", who, run=request.run, going=resumed_run, through=through)
+                parties = request.parties if isinstance(request, api.ResumeWithParties) else ()
+                min_parties = request.min_parties if isinstance(request, api.ResumeWithParties) else None
+                resumed_run = hub.runs.resume(record.run, describe_actor(who), parties=parties, min_parties=min_parties)
+                hub.record(
+                    "resumed",
+                    who,
+                    run=request.run,
+                    going=resumed_run,
+                    through=through,
+                    parties=list(parties) or None,
+                    min_parties=min_parties,
+                )
                 return api.Submitted(resumed_run)
             case api.ForgetRun():
                 record = self._get_authorized_run(who, request.run, "forget")

@@ -236,6 +236,21 @@ class ResumeRun(Message, frozen=True):
     run: str
 
 
+class ResumeWithParties(ResumeRun, frozen=True):
+    """Request to resume a run with other parties, or with another minimum of them; from protocol 3 on.
+
+    Args:
+        parties: the nodes to invite; empty for those invited last, without the revoked ones.
+        min_parties: the number that must accept, or 0 for all; nil keeps the run's.
+    """
+
+    tag = "hansa.api.resume-run/2"
+    discloses = "a run's invited parties"
+
+    parties: Annotated[tuple[Name, ...], msgspec.Meta(max_length=10_000)] = ()
+    min_parties: int | None = None
+
+
 class ForgetRun(Message, frozen=True):
     """Request to delete a finished run: its result, checkpoints, events and files.
 
@@ -631,6 +646,7 @@ REQUESTS: Final[tuple[type[Message], ...]] = (
     StopRun,
     ReleaseParty,
     ResumeRun,
+    ResumeWithParties,
     ForgetRun,
     ReadEvents,
     Invite,
@@ -655,6 +671,7 @@ DELEGABLE: Final = (
     ListCredentials,
     StopRun,
     ResumeRun,
+    ResumeWithParties,
     Invite,
     Revoke,
     SummarizeRuns,

@@ -156,6 +156,23 @@ class StartedWithout(EventCode, frozen=True, tag="started-without"):
         return f"started without {join_names(self.nodes)}; {explain_late_join(self.run)}"
 
 
+@final
+class PartiesChanged(EventCode, frozen=True, tag="parties-changed"):
+    """The attempt has other parties than the one before, whose last reported round was `after_round`."""
+
+    left: tuple[str, ...]
+    joined: tuple[str, ...]
+    after_round: int | None
+
+    def __str__(self) -> str:
+        changes = []
+        if self.left:
+            changes.append(f"{join_names(self.left)} left")
+        if self.joined:
+            changes.append(f"{join_names(self.joined)} joined")
+        return f"the parties changed after round {self.after_round or 0}: {', and '.join(changes)}"
+
+
 # While it runs.
 
 
@@ -308,6 +325,7 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     Excluded,
     Started,
     StartedWithout,
+    PartiesChanged,
     NodeOffline,
     NodeSkipped,
     NodeReconnected,

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final, final
 
 from hansa.core.codes import Code
+from hansa.deployment.wire.events import join_names
 
 
 def format_aside(reason: str) -> str:
@@ -154,7 +155,47 @@ class TooFewParties(Code, frozen=True, tag="too-few-parties"):
         return f"{requirement} needs {self.needed} parties, {shortfall}: {alternative}{remedy}"
 
 
-PROBLEM_CODES: Final[tuple[type[Code], ...]] = (TooFewParties,)
+@final
+class PartiesFixed(Code, frozen=True, tag="parties-fixed"):
+    """The run cannot resume without the nodes in `left`, or with those in `joined`, for this `reason`."""
+
+    run: str
+    left: tuple[str, ...]
+    joined: tuple[str, ...]
+    reason: str
+
+    def __str__(self) -> str:
+        changes = []
+        if self.left:
+            changes.append(f"without {join_names(self.left)}")
+        if self.joined:
+            changes.append(f"with {join_names(self.joined)}")
+
+        return (
+            f"run {self.run} cannot continue {' or '.join(changes)}: {self.reason}; submit the plan as a new run, or resume"
+            " it with its earlier parties (a revoked node must be invited again, and join in its earlier home)"
+        )
+
+
+@final
+class TooFewToResume(Code, frozen=True, tag="too-few-to-resume"):
+    """The run could resume with only `min_parties` of the `invited` parties, and more are `needed` for this `reason`."""
+
+    run: str
+    needed: int
+    invited: int
+    min_parties: int
+    reason: str
+
+    def __str__(self) -> str:
+        if self.needed <= self.invited:
+            remedy = f"resume it with: hansa resume {self.run} --min-parties {self.needed}"
+        else:
+            remedy = f"name {self.needed} nodes with --parties, or submit a plan for fewer parties as a new run"
+        return f"run {self.run} cannot continue with {self.min_parties} of the {self.needed} parties that it needs for {self.reason}; {remedy}"
+
+
+PROBLEM_CODES: Final[tuple[type[Code], ...]] = (PartiesFixed, TooFewToResume, TooFewParties,)
 
 
 # Why a program failed.

@@ -11,7 +11,7 @@ from hansa.artifacts.records import RoundRecord, build_round_record
 from hansa.artifacts.round_timing import decode_timing
 from hansa.core.patterns.progress import PooledProgress, decode_progress
 from hansa.deployment.wire.api import Event
-from hansa.deployment.wire.events import Inviting, Started
+from hansa.deployment.wire.events import Inviting, PartiesChanged, Started
 
 
 @final
@@ -28,11 +28,13 @@ class Timeline:
     Attributes:
         began: when the run first started, in POSIX seconds; None if it has not.
         counted: the latest report with the parties' pooled counts, if any.
+        changes: how the parties changed from one attempt to the next.
     """
 
     def __init__(self) -> None:
         self.began: float | None = None
         self.counted: PooledProgress | None = None
+        self.changes: list[PartiesChanged] = []
         self._elapsed = 0.0
         self._since: float | None = None  # the start of the current round; None between attempts
 
@@ -44,6 +46,8 @@ class Timeline:
             self._since = event.time
         elif isinstance(code, Inviting):
             self._since = None
+        elif isinstance(code, PartiesChanged):
+            self.changes.append(code)
 
         if event.progress is None:
             return None

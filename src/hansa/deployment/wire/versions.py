@@ -185,6 +185,11 @@ def required_protocol(plan: Described) -> int:
     return max(plan.summary.min_protocol, 1)
 
 
+def uses_secure_aggregation(plan: Described) -> bool:
+    """Return whether a role of the plan receives the messages of a secure sum."""
+    return _uses_tags(plan, _SECURE_TAGS)
+
+
 def _uses_tags(plan: Described, prefixes: tuple[str, ...]) -> bool:
     """Return whether a role of the plan receives a message whose tag starts with one of ``prefixes``."""
     return any(tag.startswith(prefixes) for tag in plan.classes)

@@ -70,6 +70,7 @@ from hansa.horizontal.engine.party_state import (
     make_attempt,
     roll_back,
 )
+from hansa.horizontal.engine.roster_change import discard_coupled_state, has_coupled_state
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
 from hansa.learners.metric_distribution import add_total_weight
 from hansa.learners.metrics import split_count
@@ -420,6 +421,8 @@ async def _run_client(client: _Client, me: Party) -> None:
         # If the server did not aggregate the last contribution, the client returns to its state before that.
         if client.confirmed and task.counted < saved.round:
             saved = roll_back(saved)
+            if task.counted == 0 and has_coupled_state(client.algorithm, task.params):  # the clients may have changed
+                saved = discard_coupled_state(saved)
 
         await _train_and_contribute(client, me, server, task, saved)
     except Exception as error:

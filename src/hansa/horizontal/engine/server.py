@@ -46,9 +46,9 @@ from hansa.core.protocol import (
     sent_by,
 )
 from hansa.core.rng import Key
-from hansa.core.tensor import Tensor
 from hansa.core.terms import Drawing, Terms, share_of
 from hansa.errors import ConfigError, QuorumNotReached, RunError
+from hansa.horizontal.engine import roster_change
 from hansa.horizontal.engine.algorithm import Algorithm, unwrap_mean
 from hansa.horizontal.engine.client import (
     compute_stateless_update,
@@ -365,10 +365,13 @@ async def serve(
         noisy: whether the clients' updates already contain DP noise, as those of edge servers do.
         notes: notes for the record of round 0, by topic.
     """
-    terms = protocol.terms()
     allowance = protocol.allowance
     roster = clients
     clients, _ = protocol.evaluation.divided(me, roster)  # the held-out clients only evaluate
+    if isinstance(me.saved, RoundState) and not noisy:
+        protocol = _fit_cohort(protocol, aggregation, len(clients))
+
+    terms = protocol.terms()
     _check_population(protocol, terms, trainers=len(clients), parties=len(roster))
 
     aggregation.admit(clients)
@@ -381,9 +384,13 @@ async def serve(
     state = me.saved
     if not isinstance(state, RoundState):
         state = _init_state(protocol, algorithm, learner, aggregation, me)
+        if _depends_on_clients(algorithm, state, allowance):
+            state = replaced(state, counted=roster_change.record_clients(state.counted, clients))
         notes = {**(notes or {}), **_name_head(algorithm, state.params.layout)}
         state = await _finish_round(protocol, algorithm, learner, me, state, {}, notes, last=False)
     elif state.agreement != me.agreement:
+        if me.has_lost_messages_since(state.agreement) and _depends_on_clients(algorithm, state, allowance):
+            state = _adapt_to_clients(algorithm, state, allowance, clients)
         private = noisy or allowance is not None or uses_dp_sgd(learner)
         state = _resume(state, aggregation, private, me.agreement)
         await me.save(state)  # otherwise a further attempt would repeat this one's first round
@@ -421,6 +428,38 @@ async def serve(
         )
 
     return get_full_model(learner, state.params, me.data.test)
+
+
+def _fit_cohort(protocol: Synchronous, aggregation: Aggregation[Any, Any], n_clients: int) -> Synchronous:
+    """Return the settings for a run that resumes with fewer clients than its cohort, but enough for its quorum.
+
+    The missing clients count as dropouts, so a round needs as many contributions as before. With DP noise or a privacy
+    budget nothing changes, because they are calibrated to the cohort.
+    """
+    quorum = share_of(protocol.cohort, protocol.quorum)
+    is_calibrated = protocol.allowance is not None or any(isinstance(stage, Mechanism) for stage in stages(aggregation))
+    if is_calibrated or protocol.terms().setting != "cohort" or not quorum <= n_clients < protocol.cohort:
+        return protocol
+    return replace(protocol, cohort=n_clients, quorum=quorum / n_clients)
+
+
+def _depends_on_clients(algorithm: Algorithm, state: RoundState, allowance: Allowance | None) -> bool:
+    """Return whether a checkpoint needs :func:`_adapt_to_clients` before other clients can continue from it."""
+    return roster_change.has_coupled_state(algorithm, state.params) or roster_change.count_rounds_to_skip(allowance) > 0
+
+
+def _adapt_to_clients(
+    algorithm: Algorithm, state: RoundState, allowance: Allowance | None, clients: Sequence[str]
+) -> RoundState:
+    """Return the checkpoint from which these clients continue; see :mod:`~hansa.horizontal.engine.roster_change`."""
+    if roster_change.have_clients_changed(state.counted, clients):
+        state = replaced(state, round=state.round + roster_change.count_rounds_to_skip(allowance))
+        if roster_change.has_coupled_state(algorithm, state.params):
+            # A client that learns that none of its contributions is counted discards its own state.
+            state = switch_to_iterate(state)
+            state = replaced(state, slots=roster_change.init_slots(algorithm, state.params), counted={})
+
+    return replaced(state, counted=roster_change.record_clients(state.counted, clients))
 
 
 def _check_population(protocol: Synchronous, terms: Terms, trainers: int, parties: int) -> None:
@@ -566,7 +605,7 @@ def _init_state(
     require_group_support(me, params.layout)
     algorithm.frozen_layers(params.layout)  # a selection that does not fit the model fails here, not at every client
     size_extras(algorithm, params.layout)  # and so does an invalid shape
-    slots = {name: Tensor(value) for name, value in algorithm.init_server_state(params).items()}
+    slots = roster_change.init_slots(algorithm, params)
     if protocol.evaluation.stores_best(protocol.rounds, len(me.data.test) > 0):
         require_fits(me, params, 2, "set evaluation.keep_best = false")
 

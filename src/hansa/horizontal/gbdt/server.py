@@ -331,6 +331,8 @@ class _Server:
             # skip a whole round's sequence numbers, since a client never answers the same one twice.
             skipped = 1 if self.noise is None else self.noise.releases_per_round
             state = replaced(state, sums=state.sums + skipped, agreement=me.agreement)
+            if not self.aggregation.is_secure:  # the run may resume without a client, which then counts as a dropout
+                state = replaced(state, parties=[party for party in state.parties if party in me.roster["client"]])
             await me.save(state)
         return state
 

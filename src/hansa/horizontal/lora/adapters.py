@@ -139,7 +139,7 @@ def add_roster_check(protocol: str, ranks: Mapping[str, int], roles: Mapping[str
 
     async def server(me: Party) -> Any:
         unknown = sorted(set(ranks) - set(me.roster["client"]))
-        if unknown:
+        if unknown and me.saved is None:  # a run may resume without a client
             raise ConfigError(f"{protocol}.ranks: the party {unknown[0]!r} takes no part in the run")
         return await program(me)
 

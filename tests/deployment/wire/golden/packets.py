@@ -122,6 +122,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.stop-run/1", {"run": RUN}),
         ("hansa.api.release-party/1", {"run": RUN, "party": "hospital-a"}),
         ("hansa.api.resume-run/1", {"run": RUN}),
+        ("hansa.api.resume-run/2", {"run": RUN, "parties": ["north"], "min_parties": 1}),
         ("hansa.api.forget-run/1", {"run": RUN}),
         ("hansa.api.read-events/1", {"run": RUN, "after": 0, "follow": True}),
         ("hansa.api.invite/1", {"name": "hospital-a", "kind": "node", "seconds": 3600.0}),

@@ -89,8 +89,8 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
         n_required = request.least or len(clients)
         cause = f"{n_accepted} of {len(clients)} parties accepted and {n_required} are required: {reasons}"
         remedy = (
-            "contact their owners, exclude them by naming the others with --parties, or submit with a lower "
-            "--min-parties"
+            "contact their owners, exclude them by naming the others with --parties, or set a lower --min-parties; "
+            "both hansa resume and hansa submit take these options"
         )
 
     # What the parties answered may suggest a more specific remedy.

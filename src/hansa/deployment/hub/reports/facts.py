@@ -37,6 +37,7 @@ def describe_deployment(record: Record, view: RunView, timeline: Timeline) -> di
         "deployment": {
             "started": timeline.began is not None or record.status == "running",
             "waiting": describe_wait(view),
+            "changes": [str(change) for change in timeline.changes],
             "hosts": {seat.party: seat.host for seat in seats},
             "roles": roles,
             "datasets": {party: datasets[role] for party, role in roles.items() if role in datasets},

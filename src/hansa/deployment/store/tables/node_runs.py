@@ -310,12 +310,12 @@ class NodeRunTable:
 
 
 def _is_covered_by(offer: Offer, approved: Offer) -> bool:
-    """Return whether an offer has the plan, submitter and data of an approved one, and no further party."""
+    """Return whether an offer has the plan, submitter and data of an approved one, and the same parties."""
     is_same_request = (
         offer.digest == approved.digest and offer.submitter == approved.submitter and offer.data == approved.data
     )
-    has_known_hosts = offer.hosts.items() <= approved.hosts.items()
-    return is_same_request and has_known_hosts and _count_parties(offer) <= _count_parties(approved)
+    has_known_hosts = offer.hosts.items() <= approved.hosts.items()  # a newer hub may only count some of them
+    return is_same_request and has_known_hosts and _count_parties(offer) == _count_parties(approved)
 
 
 def _count_parties(offer: Offer) -> int:

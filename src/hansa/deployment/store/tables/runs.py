@@ -201,12 +201,17 @@ class RunTable:
 
         self._flush_traffic()
         self._seats.pop(run, None)
-        for table in ("events", "seats", "traffic", "commitments", "runs"):
+        for table in ("events", "seats", "attempts", "traffic", "commitments", "runs"):
             self._db.write(f"DELETE FROM {table} WHERE run = ?", run)  # noqa: S608 - our own names
 
     def add_seat(self, run: str, party: str, host: str) -> None:
         """Add a party to a run."""
         self._db.write("INSERT INTO seats (run, party, host) VALUES (?, ?, ?)", run, party, host)
+        self._seats.pop(run, None)
+
+    def remove_seats(self, run: str) -> None:
+        """Remove all parties of a run, before its next attempt invites others."""
+        self._db.write("DELETE FROM seats WHERE run = ?", run)
         self._seats.pop(run, None)
 
     def seats(self, run: str) -> list[Seat]:

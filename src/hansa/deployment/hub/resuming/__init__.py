@@ -1,0 +1,1 @@
+"""Resuming a run with other parties than those that saved its checkpoint."""

@@ -1,0 +1,97 @@
+"""The parties of a run's earlier attempts, as the start of the next one and the run's report need them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from hansa.deployment.hub.resuming.constraints import may_have_coupled_state
+from hansa.deployment.hub.run_events import Ending, failed, request_of, shape_of
+from hansa.deployment.store import Record, Seat
+from hansa.deployment.store.tables.attempts import Attempt
+from hansa.deployment.wire import events, packets
+from hansa.deployment.wire.api import Participant, RunView
+from hansa.deployment.wire.versions import Peer
+from hansa.errors import DataError
+
+
+def describe_attempt(record: Record, seats: Sequence[Seat]) -> Attempt:
+    """Return the record of a run's current attempt, which starts with these seats."""
+    plan = record.described
+    parties = tuple(seat.party for seat in seats if plan.is_one_of_several(seat.party))
+    return Attempt(record.attempt, parties, shape_of(plan, seats), after_round=record.round)
+
+
+def infer_attempt(record: Record, seats: Sequence[Seat]) -> Attempt:
+    """Return the last attempt at a run that a release before 0.4.0 started, and of which it kept only the seats."""
+    required_all = not request_of(record).least
+    started = [seat for seat in seats if required_all or seat.answer == "accepted"]
+    return describe_attempt(record, started)
+
+
+def find_change(previous: Attempt | None, current: Attempt) -> events.PartiesChanged | None:
+    """Return the event for an attempt that has other parties than the one before; None if it has the same."""
+    if previous is None or set(previous.parties) == set(current.parties):
+        return None
+
+    before = set(previous.parties)
+    now = set(current.parties)
+    return events.PartiesChanged(
+        left=tuple(party for party in previous.parties if party not in now),
+        joined=tuple(party for party in current.parties if party not in before),
+        after_round=current.after_round,
+    )
+
+
+def explain_mismatch(previous: Attempt | None, seat: Seat) -> str:
+    """Return why a party that is new to a run cannot share its model, or "" if it can.
+
+    The parties of one attempt are compared with each other, where new ones could outvote those that built the model.
+    """
+    if previous is None or previous.shape is None or seat.shape is None or seat.party in previous.parties:
+        return ""
+
+    try:
+        seat.shape.without_spelling().require_same(previous.shape)
+    except DataError as error:
+        return str(error)
+    return ""
+
+
+def find_outdated(record: Record, attempts: Sequence[Attempt], hosts: Iterable[str], peers: Mapping[str, Peer]) -> Ending | None:
+    """Return the failure of an attempt whose nodes would keep state that a change of parties has voided, or None.
+
+    Args:
+        record: the run.
+        attempts: its started attempts, and the one that is about to start.
+        hosts: the machines of that attempt.
+        peers: each node's version.
+    """
+    have_parties_changed = len({frozenset(attempt.parties) for attempt in attempts}) > 1
+    if not have_parties_changed or not may_have_coupled_state(record.described):
+        return None
+
+    outdated = sorted({host for host in hosts if host in peers and peers[host].predates_0_4})
+    if not outdated:
+        return None
+
+    names = events.join_names(outdated)
+    cause = (
+        f"{record.described.summary.protocol} can continue with other parties only if all discard their state, which needs"
+        f" Hansa 0.4.0 on {names}; the hub runs {packets.SOFTWARE}"
+    )
+    return failed("joining", cause, "", f"upgrade {names}, then: hansa resume {record.run}")
+
+
+def add_former_parties(view: RunView, attempts: Sequence[Attempt]) -> RunView:
+    """Return a run's view for its report, in which every party of an earlier attempt counts as taking part."""
+    contributors = dict.fromkeys(party for attempt in attempts for party in attempt.parties)
+
+    participants = {participant.party: participant for participant in view.participants}
+    for party in contributors:
+        has_accepted = party in participants and participants[party].answer == "accepted"
+        if not has_accepted:
+            participants[party] = Participant(party, party, "accepted", "", connected=True)
+
+    return replace(view, participants=tuple(participants.values()))
