@@ -50,6 +50,7 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
 }
 REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     api.Submit: ("submit", "run"), api.StopRun: ("stop", "run"), api.ResumeRun: ("resume", "run"),
+    api.ResumeWithParties: ("resume", "run"),
     api.ForgetRun: ("forget", "run"), api.ReleaseParty: ("release", "run"), ListResults: ("see", "run"),
     api.Invite: ("invite", "invitation"), api.Revoke: ("revoke", "member"), api.ListMembers: ("see", "member"),
     api.RecordBackup: ("record", "audit"), api.ListCredentials: ("see", "invitation"),
