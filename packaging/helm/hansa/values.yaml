@@ -22,8 +22,7 @@ ingress: # for a wss:// address
 invitation: ""
 data: ""
 
-# The rest of hub.toml or node.toml, tables included. For a node, start from the template in docs/settings.md, whose
-# [policy] sets published_constructions_only = true and trust_hub = false.
+# The rest of hub.toml or node.toml, tables included. For a node, start from the template in docs/settings.md.
 settings: ""
 
 storage: 20Gi # for keys, state, results and messages in flight
