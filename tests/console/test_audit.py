@@ -67,7 +67,7 @@ def test_member_links_depend_on_kind(tmp_path: Path) -> None:
         credentials = cast(Any, replace(operator, member="eve"))
         links[kind] = [*Member(tmp_path, lambda credentials=credentials: credentials, lambda kind=kind: kind).links]  # type: ignore[misc]
     assert links == {
-        "operator": ["Data", "Members", "Audit log"],
+        "operator": ["Data", "Members", "Health", "Audit log"],
         "submitter": ["Data"],
         "observer": [],
         "node": ["Data"],

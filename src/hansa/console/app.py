@@ -47,7 +47,7 @@ from hansa.console.audit import log_page, outflow_page
 from hansa.console.feed import Source
 from hansa.console.member import Member
 from hansa.console.member_view import MemberView
-from hansa.console.operations import data_page, members_page, run_controls
+from hansa.console.operations import data_page, health_page, members_page, run_controls
 from hansa.console.routing import Context, redirect
 from hansa.console.sessions import SESSION_TTL, Principal, Session, Sessions
 from hansa.errors import (
@@ -69,6 +69,7 @@ if TYPE_CHECKING:
 
 ROUTES: Final = (
     *members_page.ROUTES,
+    *health_page.ROUTES,
     *data_page.ROUTES,
     *run_controls.ROUTES,
     *approval_page.ROUTES,

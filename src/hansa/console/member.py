@@ -83,6 +83,7 @@ class Member:
             links["Data"] = "/data"
         if _may(kind, "see", "member"):
             links["Members"] = "/members"
+            links["Health"] = "/members/health"
 
         owns_node = owner and kind == "node"
         if owns_node:

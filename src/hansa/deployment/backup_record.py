@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from pathlib import Path
 
@@ -13,6 +14,9 @@ from hansa.deployment.machine.upgrade import recover_upgrade
 from hansa.deployment.node import owner_socket
 from hansa.deployment.wire import api
 from hansa.errors import StoreError, Unreachable
+
+_LAST_BACKUP = "last-backup"
+"""An empty file in a home, whose modification time is that of its last backup."""
 
 
 def record_backup(home: Path) -> None:
@@ -40,3 +44,17 @@ def record_backup(home: Path) -> None:
                 owner_socket.ask(home, api.RecordBackup(), api.Done)
         except Unreachable:
             raise log_error from None
+
+
+def mark_backup(home: Path) -> None:
+    """Note that a backup of ``home`` has succeeded. A home that cannot be written is still backed up."""
+    with contextlib.suppress(OSError):
+        (home / _LAST_BACKUP).touch(mode=0o600)
+
+
+def read_last_backup(home: Path) -> float | None:
+    """Return the POSIX time of the last successful backup, or None if none is recorded."""
+    try:
+        return (home / _LAST_BACKUP).stat().st_mtime
+    except OSError:
+        return None

@@ -25,6 +25,7 @@ from hansa.core.platforms import remove_tree
 from hansa.core.site import EXCHANGE_FOLDER
 from hansa.deployment.client import ADDRESS, is_free, listens_at
 from hansa.deployment.console_process import get_socket_path, require_console, supervise_console
+from hansa.deployment.health_reporter import report_periodically
 from hansa.deployment.hub.bootstrap import create, lock_bootstrap
 from hansa.deployment.hub.cosigning import PUBLISH_INTERVAL
 from hansa.deployment.hub.external_witnesses import WitnessClient
@@ -426,6 +427,7 @@ async def _serve_node(
                 node.run(),
                 _raise_result(node.disk_failure()),
                 announce_start(health),
+                report_periodically(node, home),
                 reloader.watch(reload),
                 notifier.run(),
             )

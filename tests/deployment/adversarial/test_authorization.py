@@ -17,6 +17,7 @@ from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import ListNodes
+from hansa.deployment.wire.health import ListHealth, ReportHealth
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
 from hansa.errors import HansaError, NotAuthorized
@@ -33,6 +34,8 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     api.StopRun: api.StopRun,
     api.ReleaseParty: lambda run: api.ReleaseParty(run, "node-0"),
     api.ResumeRun: api.ResumeRun,
+    ListHealth: lambda _: ListHealth(),
+    ReportHealth: lambda _: ReportHealth(0.0, 0, None, (), ()),
     api.ResumeWithParties: api.ResumeWithParties,
     api.ForgetRun: api.ForgetRun,
     api.ReadEvents: api.ReadEvents,
@@ -50,7 +53,7 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
 }
 REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     api.Submit: ("submit", "run"), api.StopRun: ("stop", "run"), api.ResumeRun: ("resume", "run"),
-    api.ResumeWithParties: ("resume", "run"),
+    api.ResumeWithParties: ("resume", "run"), ListHealth: ("see", "member"), ReportHealth: ("link", "link"),
     api.ForgetRun: ("forget", "run"), api.ReleaseParty: ("release", "run"), ListResults: ("see", "run"),
     api.Invite: ("invite", "invitation"), api.Revoke: ("revoke", "member"), api.ListMembers: ("see", "member"),
     api.RecordBackup: ("record", "audit"), api.ListCredentials: ("see", "invitation"),

@@ -26,7 +26,7 @@ def backup(
     The hub or node may keep running. The archive contains private keys.
     """
     home_dir = home_of(home, "hansa backup")
-    from hansa.deployment.backup_record import record_backup
+    from hansa.deployment.backup_record import mark_backup, record_backup
     from hansa.deployment.identity.credentials import has_identity
     from hansa.deployment.machine import backup as archive
 
@@ -34,6 +34,7 @@ def backup(
         record_backup(home_dir)
 
     result = archive.take(home_dir, file, time.time())
+    mark_backup(home_dir)
     for warning in result.warnings:
         hint(f"warning: {warning}")
 

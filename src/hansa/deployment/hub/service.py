@@ -39,12 +39,14 @@ from hansa.deployment.process.address import Address
 from hansa.deployment.process.listeners import require_free
 from hansa.deployment.process.rate_limit import Rates
 from hansa.deployment.store import TERMINAL, Record
+from hansa.deployment.store.tables.health_reports import HealthTable
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import lanes_received, read_hello, welcome
 from hansa.deployment.transport.idle_connections import IdleConnections
 from hansa.deployment.transport.tunnel import FILES_PER_TUNNEL, serve_tunnel
 from hansa.deployment.wire import api, packets, translation, versions
 from hansa.deployment.wire.catalogue import ListNodes
+from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage
@@ -53,6 +55,8 @@ MAX_ATTESTATIONS_PER_MINUTE: Final = 30
 """Rate limit on attestation requests per node and minute; each spawns a process."""
 MAX_RENEWALS_PER_MINUTE: Final = 10
 """Rate limit on certificate renewals per member and minute. An honest member renews days apart."""
+MAX_HEALTH_REPORTS_PER_MINUTE: Final = 10
+"""Rate limit on health reports per node and minute; each is written to the disk."""
 MAX_FETCHES_PER_MINUTE: Final = 60
 """Rate limit on fetches per member and minute, counted separately per console. Each blocks the hub on an audit write."""
 
@@ -74,6 +78,7 @@ class Service:
         self._streams = Rates(limits.connections_per_minute, hub.clock)
         self._renewals = Rates(MAX_RENEWALS_PER_MINUTE, hub.clock, "member")
         self._attestations = Rates(MAX_ATTESTATIONS_PER_MINUTE, hub.clock, "member")
+        self._health_reports = Rates(MAX_HEALTH_REPORTS_PER_MINUTE, hub.clock, "member")
         self._fetches = Rates(MAX_FETCHES_PER_MINUTE, hub.clock, "member")
 
     def handlers(self) -> grpc.GenericRpcHandler:
@@ -268,7 +273,24 @@ class Service:
                 return await self._administer(who, request, through)
             case ListNodes() | api.ListMembers() | api.ListCredentials():
                 return self._read_members(who, request)
+            case ReportHealth() | ListHealth():
+                return self._answer_about_health(who, request)
         raise ConfigError(f"{type(request).__name__} is not a unary request")
+
+    def _answer_about_health(self, who: Actor, request: ReportHealth | ListHealth) -> Message:
+        """Store a node's health report, or list the reports of all nodes."""
+        kind = who.identity.kind
+        name = who.identity.name
+        reports = HealthTable(self._hub.database)
+
+        if isinstance(request, ListHealth):
+            allow(kind, name, "see", Resource("member"))
+            return HealthList(reports.all())
+
+        allow(kind, name, "link", Resource("link", (kind, name)))
+        self._health_reports.count(name, "health reports")
+        reports.put(name, request, self._hub.clock())
+        return api.Done()
 
     async def _answer_about_identity(
         self, caller: Certificate, who: Actor, request: api.Greet | api.Attest | api.Enrol | api.Renew, address: str

@@ -15,6 +15,7 @@ from hansa.core.codes import Code, decode_code
 from hansa.core.message import Message
 from hansa.deployment.wire.catalogue import ListNodes, NodeList
 from hansa.deployment.wire.events import EVENT_CODES, EventCode
+from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
 from hansa.deployment.wire.packets import Count, Name, RunName
 from hansa.deployment.wire.reasons import ANSWER_CODES, PROBLEM_CODES
 from hansa.deployment.wire.results import ListResults, ResultList
@@ -657,8 +658,10 @@ REQUESTS: Final[tuple[type[Message], ...]] = (
     Renew,
     Greet,
     Attest,
+    ReportHealth,
     ListNodes,
     ListCredentials,
+    ListHealth,
     ListResults,
     SummarizeRuns,
 )
@@ -669,6 +672,7 @@ DELEGABLE: Final = (
     ListMembers,
     ListNodes,
     ListCredentials,
+    ListHealth,
     StopRun,
     ResumeRun,
     ResumeWithParties,
@@ -694,6 +698,7 @@ ANSWERS: Final[tuple[type[Message], ...]] = (
     ProblemWithCode,
     NodeList,
     CredentialList,
+    HealthList,
     ResultList,
     RunSummaries,
 )
