@@ -23,7 +23,7 @@ from hansa.deployment.identity.certificates import (
     read_anchor,
 )
 from hansa.deployment.identity.csr import EnrolmentRequest, make_request, read_request, require_renewable
-from hansa.deployment.identity.files import private_folder, read_private, write_private
+from hansa.deployment.identity.files import naming_files, private_folder, read_private, write_private
 from hansa.deployment.identity.keys import (
     SealingPublic,
     make_tls_key,
@@ -101,8 +101,9 @@ class Authority:
             StoreError: the read failed.
         """
         pem = read_private(folder / _FILE)
-        certificates = [block for label, block in pem_blocks(pem) if label == "CERTIFICATE"]
-        return Authority(tls_key_from_pem(pem), b"".join(certificates))
+        with naming_files(folder / _FILE):
+            certificates = [block for label, block in pem_blocks(pem) if label == "CERTIFICATE"]
+            return Authority(tls_key_from_pem(pem), b"".join(certificates))
 
     def issue_hub(
         self,

@@ -27,7 +27,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from hansa.deployment.identity.certificates import BACKDATE, Certificate, read_anchor, read_undated
-from hansa.deployment.identity.files import private_folder, read_private, write_private
+from hansa.deployment.identity.files import naming_files, private_folder, read_private, write_private
 from hansa.deployment.identity.key_pinning import Pins
 from hansa.deployment.identity.keys import SealingKeys, pem_blocks, private_pem, public_der, tls_key_from_pem
 from hansa.deployment.identity.names import Identity
@@ -176,24 +176,27 @@ class Credentials:
         require_folder_format(folder, NODE_HOME_FORMAT)
         authority_pem = read_private(folder / _AUTHORITY_FILE)
         tls = read_private(folder / _TLS_FILE)
-        sealing = SealingKeys.from_pem(read_private(folder / _SEALING_FILE))
+        sealing_pem = read_private(folder / _SEALING_FILE)
+        with naming_files(folder / _SEALING_FILE):
+            sealing = SealingKeys.from_pem(sealing_pem)
         hub = _read_hub(home)
 
-        certificates = b"".join(block for label, block in pem_blocks(tls) if label == "CERTIFICATE")
-        certificate = read_undated(certificates, authority_pem)
+        with naming_files(folder / _TLS_FILE, folder / _AUTHORITY_FILE):
+            certificates = b"".join(block for label, block in pem_blocks(tls) if label == "CERTIFICATE")
+            certificate = read_undated(certificates, authority_pem)
         if not even_expired:
             certificate.require_valid(now)
 
-        key_pem = private_pem(tls_key_from_pem(tls))
-        return Credentials(
-            home=home,
-            authority_pem=authority_pem,
-            certificate=certificate,
-            tls_key_pem=key_pem,
-            sealing=sealing,
-            addresses=hub.addresses,
-            invitation=hub.invitation,
-        )
+        with naming_files(folder / _TLS_FILE, folder / _SEALING_FILE):
+            return Credentials(
+                home=home,
+                authority_pem=authority_pem,
+                certificate=certificate,
+                tls_key_pem=private_pem(tls_key_from_pem(tls)),
+                sealing=sealing,
+                addresses=hub.addresses,
+                invitation=hub.invitation,
+            )
 
     def renew_at(self) -> float:
         """Return the renewal time in POSIX seconds: two thirds of the way from issuance to expiry."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 import secrets
 import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -116,3 +118,13 @@ def _require_owner_only(path: Path, status: os.stat_result) -> None:
             f"others can read {path} (mode {stat.S_IMODE(status.st_mode):04o}), so its keys may have leaked; "
             f"run: chmod 600 {path}, and renew the keys if another user may have read them"
         )
+
+
+@contextmanager
+def naming_files(*paths: Path) -> Iterator[None]:
+    """Add to an :class:`~hansa.errors.IdentityError` in the block the files whose content it concerns, and the remedy."""
+    try:
+        yield
+    except IdentityError as error:
+        names = " or ".join(str(path) for path in paths)
+        raise type(error)(f"{error}; if {names} is damaged, restore it from a backup") from None
