@@ -145,7 +145,8 @@ def test_doctor_reports_allowed_learner_without_extra(monkeypatch: pytest.Monkey
     monkeypatch.setattr("hansa.config.registry.find", missing)
     policy = Policy(submitters=("ada",), data=("*",), protocols=("*",), learners=("*", "softmax", "torch"))
     output = [str(finding) for finding in doctor.policy.check_policy(NodeSettings(policy=policy))]
-    assert len(output) == 2 and "needs the 'torch' extra" in output[1]
+    (warning,) = (line for line in output if "learners allows" in line)
+    assert "needs the 'torch' extra" in warning
 
 
 @pytest.mark.parametrize(

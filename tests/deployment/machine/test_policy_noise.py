@@ -76,7 +76,7 @@ def test_shared_noise_counts_unless_the_node_trusts_no_one():
 
 def test_weak_noise_does_not_exempt_boosting_from_the_checker():
     def make_plan(epsilon):
-        protocol = FederatedGBDT(rounds=2, record_level_dp=RecordLevelDP(epsilon))
+        protocol = FederatedGBDT(rounds=2, record_level_dp=RecordLevelDP(epsilon), ranges=((0.0, 100.0),))
         return hs.Plan(protocol, BoostedTrees(), hs.clip(1e9) | hs.secure_sum())
 
     assert "an epsilon of 1000" in find_refusal(NEW, make_plan(1000.0))
