@@ -48,8 +48,9 @@ from hansa.decentralized.latency import PeerLinks, PeerPlaces, PeerProbe, place_
 from hansa.decentralized.mixing import RoundGraph, describe_consensus_rate, get_meeting
 from hansa.decentralized.topology import Ring, Topology
 from hansa.errors import ConfigError, DeadlineExpired, MessageError, NonFinite
-from hansa.learners.metric_distribution import add_total_weight, distribution
-from hansa.learners.metrics import own_metrics, split_count, values
+from hansa.learners.metric_checks import check_metrics, check_training_metrics, note_withheld
+from hansa.learners.metric_distribution import add_total_weight, distribution, select_measured
+from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
 from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 RESUMED: Final = "resumed"
@@ -327,7 +328,8 @@ async def train_locally(protocol: Gossip, learner: Learner, me: Party, params: P
         return None
     steps = protocol.steps if isinstance(protocol.steps, int) else None
     work = LocalWork(round=round, steps=steps, statistics=has_local_statistics(learner, params))
-    return await me.compute(learner.fit, params, me.data.train, work, fit_key(me, learner, round))
+    update = await me.compute(learner.fit, params, me.data.train, work, fit_key(me, learner, round))
+    return check_training_metrics(me.data.output_checker, update, me.data.train, update.weight)
 
 
 @dataclass(frozen=True)
@@ -597,6 +599,7 @@ async def _score_local_model(learner: Learner, me: Party, state: PeerState) -> P
     """Evaluate the state's model on this peer's test data, which must not be empty."""
     result = await me.compute(learner.evaluate, state.params, me.data.test.after_round(state.round))
     test_metrics, examples = split_count(add_total_weight(result, me.data.test), me.data.test)
+    test_metrics, examples = check_metrics(me.data.output_checker, test_metrics, me.data.test, examples)
     return PeerScores(state.round, test_metrics, examples)
 
 
@@ -622,12 +625,12 @@ async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metri
     if due:
         state, peer_scores = await _gather_scores(protocol, me, names, state)
         for name, scores in {me.name: local_scores, **peer_scores}.items():
-            if scores.examples > 0:
+            if scores.examples > 0 or WITHHELD in scores.metrics:
                 parties[name] = {**scores.metrics, "examples": float(scores.examples)}
 
-    per_party = {name: values(result) for name, result in parties.items()}
+    per_party = {name: values(result) for name, result in select_measured(parties).items()}
     metrics |= distribution(parties, own_metrics(learner))
-    progress = Progress(round, metrics, per_party, note)
+    progress = note_withheld(Progress(round, metrics, per_party, note))
     await me.send(OBSERVER, attach_counts(progress, pool_counts(parties.values())))
     return state
 

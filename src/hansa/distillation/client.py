@@ -27,7 +27,9 @@ from hansa.core.update import Update
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, distil
 from hansa.errors import DataError
+from hansa.learners.metric_checks import check_metrics, check_training_metrics
 from hansa.learners.metric_distribution import add_total_weight
+from hansa.learners.metrics import split_count
 
 
 class Lesson(Numbered, frozen=True):
@@ -173,10 +175,14 @@ async def _evaluate_final_model(
 
     await me.save(OwnModel(task.round, params, me.agreement))
 
+    test = me.data.test
     metrics: dict[str, float] = {}
-    if me.data.test.total:
-        metrics = dict(await me.compute(learner.evaluate, params, me.data.test))
-    return Examined(task.round, add_total_weight(metrics, me.data.test), len(me.data.test))
+    examples = len(test)
+    if test.total:
+        metrics, examples = split_count(await me.compute(learner.evaluate, params, test), test)
+
+    metrics, examples = check_metrics(me.data.output_checker, add_total_weight(metrics, test), test, examples)
+    return Examined(task.round, metrics, examples)
 
 
 async def _compute_contribution(
@@ -210,6 +216,7 @@ async def _train_round(
     params, epochs = await _distil_average(method, learner, me, saved, task, x)
     work = LocalWork(task.round, epochs=epochs, statistics=has_local_statistics(learner, params))
     update = await me.compute(learner.fit, params, me.data.train, work, fit_key(me, learner, task.round))
+    update = check_training_metrics(me.data.output_checker, update, me.data.train, update.weight)
     return params + update.delta.array, update
 
 

@@ -57,8 +57,9 @@ from hansa.distillation.client import (
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, distil, have_same_privacy
 from hansa.errors import ConfigError, MessageError, NonFinite, RunError
-from hansa.learners.metric_distribution import distribution
-from hansa.learners.metrics import own_metrics, values
+from hansa.learners.metric_checks import check_metrics, note_withheld
+from hansa.learners.metric_distribution import distribution, select_measured
+from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
 from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 THREAT_MODEL: Final = ThreatModel(
@@ -380,21 +381,23 @@ class _Server:
         model_digest = ""
         if self.method.server_distils:
             if len(me.data.test):
-                test_metrics = values(await me.compute(self.learner.evaluate, state.params, me.data.test))
-                metrics |= {f"test_{name}": value for name, value in test_metrics.items()}
+                measured = await me.compute(self.learner.evaluate, state.params, me.data.test)
+                central, count = split_count(measured, me.data.test)
+                central, _ = check_metrics(me.data.output_checker, central, me.data.test, count)
+                metrics |= {f"test_{name}": value for name, value in values(central).items()}
             model_digest = sha256(state.params.tensor.stored.data.cast("B")).hexdigest()
 
         remarks = {**collected.refused, **collected.notes}
         progress = Progress(
             round=state.round,
             metrics=metrics,
-            parties={name: values(raw) for name, raw in client_metrics.items()},
+            parties={name: values(raw) for name, raw in select_measured(client_metrics).items()},
             note="; ".join(f"{name}: {remark}" for name, remark in remarks.items()),
             verdicts=dict(collected.verdicts),
             invited=self._explain_absences(collected),
             model=model_digest,
         )
-        progress = attach_counts(progress, pool_counts(client_metrics.values()))
+        progress = attach_counts(note_withheld(progress), pool_counts(client_metrics.values()))
         progress = attach_codes(progress, collected.verdict_codes)
         await me.send(OBSERVER, progress)
 
@@ -426,7 +429,7 @@ class _Server:
             except MessageError as error:  # too many metrics for the run's tables
                 return str(error)
 
-            if reply.examples > 0:
+            if reply.examples > 0 or WITHHELD in reply.metrics:
                 metrics[party] = {**reply.metrics, "examples": float(reply.examples)}
 
             return None

@@ -30,6 +30,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.errors import QuorumNotReached
 from hansa.horizontal.engine.local_training import STATISTICS_STEPS
+from hansa.learners.metric_checks import check_metrics, note_withheld
 from hansa.learners.metrics import split_count, values
 
 THREAT_MODEL: Final = ThreatModel(
@@ -195,7 +196,7 @@ async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> 
 
     owners = sorted(models, key=lambda owner: (owner == COMMON, owner))  # the global model comes last
     table = _build_table(owners, me.roster["client"], results)
-    await me.send(OBSERVER, Progress(1, table.means()))
+    await me.send(OBSERVER, note_withheld(Progress(1, table.means())))
     return table
 
 
@@ -272,9 +273,9 @@ async def _run_client(learner: Learner, me: Party) -> None:
     try:
         if isinstance(task, Measure):
             model = await _add_local_statistics(learner, me, task)
-            metrics = await me.compute(learner.evaluate, model, me.data.test)
-            metrics_without_count, _ = split_count(metrics, me.data.test)
-            answer: Message = Measured(task.round, metrics_without_count)
+            metrics, count = split_count(await me.compute(learner.evaluate, model, me.data.test), me.data.test)
+            released, _ = check_metrics(me.data.output_checker, metrics, me.data.test, count)
+            answer: Message = Measured(task.round, released)
         else:
             key = fit_key(me, learner, task.round)
             update = await me.compute(learner.fit, task.params, me.data.train, LocalWork(round=1), key)

@@ -11,9 +11,9 @@ import numpy as np
 from hansa.config import registry
 from hansa.core.examples import Examples
 from hansa.core.tensor import Array
-from hansa.learners.metrics import Better, Metric, direction, values
+from hansa.learners.metrics import WITHHELD, Better, Metric, direction, values
 
-_TOTAL_WEIGHT: Final = "examples:weight"
+TOTAL_WEIGHT: Final = "examples:weight"
 """The key of a party's total sample weight. Like every sufficient statistic, it is not reported as a metric."""
 
 
@@ -21,13 +21,18 @@ def add_total_weight(metrics: Mapping[str, float], test: Examples) -> dict[str, 
     """Return a party's metrics with the total weight of its test examples, if they have weights."""
     if test.weights is None:
         return dict(metrics)
-    return {**metrics, _TOTAL_WEIGHT: test.total}
+    return {**metrics, TOTAL_WEIGHT: test.total}
 
 
 def _get_weight(scores: Mapping[str, float]) -> float:
     """Return a party's weight in a mean: its total sample weight if that is valid, or else its number of examples."""
-    weight = scores.get(_TOTAL_WEIGHT, 0.0)
+    weight = scores.get(TOTAL_WEIGHT, 0.0)
     return weight if 0 < weight < math.inf else scores["examples"]
+
+
+def select_measured(parties: Mapping[str, Mapping[str, float]]) -> dict[str, Mapping[str, float]]:
+    """Return the reports of the parties other than those whose nodes withheld all metrics."""
+    return {name: scores for name, scores in parties.items() if WITHHELD not in scores or scores["examples"]}
 
 
 def distribution(
@@ -42,17 +47,24 @@ def distribution(
     0.875
 
     Args:
-        parties: each party's metrics, their sufficient statistics, and a positive count of ``examples``. Parties with a
+        parties: each party's metrics, their sufficient statistics, and a count of ``examples``. Parties with a
             missing or undefined (NaN) metric are skipped for that metric, but a NaN loss propagates. A party's
-            total sample weight, from :func:`add_total_weight`, replaces its count.
+            total sample weight, from :func:`add_total_weight`, replaces its count. The parties whose nodes withheld metrics
+            are counted in ``party_metrics_withheld``.
         custom_metrics: the learner's custom metrics, by name.
     """
+    n_withholding = sum(WITHHELD in scores for scores in parties.values())
+    result: dict[str, float] = {f"party_{WITHHELD}": float(n_withholding)} if n_withholding else {}
+    parties = select_measured(parties)
     if not parties:
-        return {}
+        return result
 
-    result: dict[str, float] = {"party_count": float(len(parties))}
-    names = dict.fromkeys(name for scores in parties.values() for name in values(scores) if name != "examples")
+    result["party_count"] = float(len(parties))
+    names = dict.fromkeys(name for scores in parties.values() for name in values(scores))
     for name in names:
+        if name in ("examples", WITHHELD):
+            continue
+
         reports = [scores for scores in parties.values() if name in scores]
         # A NaN loss means that training diverged, which must show. Any other NaN is a metric that is undefined there.
         defined = [scores for scores in reports if name == "loss" or not math.isnan(scores[name])]

@@ -46,6 +46,8 @@ Reads: TypeAlias = Literal["predictions", "scores", "probabilities", "numbers"]
 
 MOST_SUMS: Final = 4096
 """The maximum number of sufficient statistics reported per metric; beyond it, aggregation is a weighted mean."""
+WITHHELD: Final = "metrics_withheld"
+"""The metric, always 1, with which a party says that its node withheld others; see :mod:`hansa.learners.metric_checks`."""
 
 
 def _check_choice(field: str, value: object, choices: Sequence[str | None]) -> None:
@@ -486,7 +488,7 @@ cross_entropy = log_loss
 
 # Names, directions, and the metrics of a learner's settings.
 
-_MODEL_PREFIXES: Final = ("common_", "tuned_", "prior_", "local_", "neighbours_", "own_", "other_")
+MODEL_PREFIXES: Final = ("common_", "tuned_", "prior_", "local_", "neighbours_", "own_", "other_")
 """The prefixes with which personalization baselines and cross-site evaluation name the model that a metric measures."""
 
 
@@ -505,7 +507,7 @@ def direction(name: str, known: Mapping[str, Metric | Better] | None = None) -> 
     for suffix in ("_worst_decile", "_median", "_mean"):
         stem = stem.removesuffix(suffix)
         candidates.append(stem)
-    candidates += [stem.removeprefix(prefix) for prefix in _MODEL_PREFIXES]
+    candidates += [stem.removeprefix(prefix) for prefix in MODEL_PREFIXES]
 
     # The learner's own metrics come first, then the registered ones, and last a guess from the name's words.
     known = known or {}

@@ -9,7 +9,8 @@ A probability p falls into one of ``BINS`` equal bins of asinh(2 logit(p)), whic
 trained model, all near 1/2, and those of a rare class, all near 0.
 
 *Disclosure*: the evaluating server sees each party's counts. In a small test set, a count of 1 shows one example's class
-and approximate score. A plan must therefore name the metric, and one with differential privacy cannot.
+and approximate score. A plan must therefore name the metric, and one with differential privacy cannot. A node
+that checks its metrics merges small counts; see :mod:`hansa.learners.metric_checks`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from hansa.core.protocol import Progress
 from hansa.core.tensor import Array
 from hansa.errors import DataError
 from hansa.learners.metric_distribution import list_sums
-from hansa.learners.metrics import Metric, decided
+from hansa.learners.metrics import WITHHELD, Metric, decided
 
 BINS: Final = 128
 MAX_CLASSES: Final = 15
@@ -113,11 +114,23 @@ def pool_counts(parties: Iterable[Mapping[str, float]]) -> list[float]:
     rows = []
     for scores in parties:
         row = list_sums("pooled_roc_auc", scores)
+        if not row and WITHHELD in scores:
+            continue
         if split_counts(np.array(row)) is None:
             return []
         rows.append(row)
 
-    return np.sum(rows, axis=0).tolist() if len({len(row) for row in rows}) == 1 else []
+    if len({len(row) for row in rows}) != 1:
+        return []
+
+    # A node sends zeros for a confusion matrix with a small cell, and the others' sum would not fit the histograms.
+    counts = np.array(rows)
+    matrix_size = _CLASSES_BY_SIZE[counts.shape[1]] ** 2
+    if not counts[:, :matrix_size].any(axis=1).all():
+        counts[:, :matrix_size] = 0
+
+    pooled: list[float] = counts.sum(axis=0).tolist()
+    return pooled
 
 
 def attach_counts(progress: Progress, counts: list[float]) -> Progress:

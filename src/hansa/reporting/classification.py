@@ -32,6 +32,10 @@ def draw_classification(run: SavedRun) -> list[str]:
         return []
 
     classes = _name_classes(run, len(result.confusion))
+    if not any(map(any, result.confusion)):
+        reason = "There is no confusion matrix, because a cell of a node's own would rest on too few rows."
+        return [_draw_roc(result, classes), paragraph(reason, "faint")]
+
     matrix = draw_heatmap(
         title="Confusion matrix",
         rows=classes,

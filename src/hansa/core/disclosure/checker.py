@@ -77,6 +77,16 @@ class OutputChecker:
         return OutputChecker(min_rows, rules, at_node=False)
 
     @property
+    def checks_training(self) -> bool:
+        """Whether the metrics and boosting histograms of a training run are checked too."""
+        return self.rules.check_training and self.min_rows > 1
+
+    def passes_locally(self, supports: Sequence[Support[Source]], source: Source) -> bool:
+        """Return whether this site's own rows allow any release with these supports."""
+        own = {support.name: support.tally(source) for support in supports}
+        return self._assess_locally(supports, own) is not None
+
+    @property
     def criteria(self) -> Criteria:
         """The criteria that this site asks for."""
         return Criteria(

@@ -22,6 +22,7 @@ from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.node.audit_fields import describe_data_use
 from hansa.deployment.node.offer_checks import select_policy
+from hansa.deployment.node.person_privacy import check_noise_for_persons
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.node_runs import DataReview
@@ -86,7 +87,13 @@ class DataReviewer:
         self._runs.keep_described(offer.run, replace(described, data_use=measured.use))
 
         problem = _find_problem(policy, offer, described, measured)
-        self._record(offer, DataReview(problem=problem, warnings=measured.warnings), shape)
+        self._record(
+            offer,
+            DataReview(
+                problem=problem, warnings=measured.warnings, people=measured.people, most_rows=measured.most_rows
+            ),
+            shape,
+        )
 
     def _build_binding(
         self, offer: Offer, described: Described, settings: NodeSettings, policy: Policy
@@ -162,6 +169,9 @@ def _require_data_allowed(policy: Policy, offer: Offer, described: Described, me
 
     rows = None if smallest_batch else measured.train_rows  # the party's own loader ignores the plan's batch_size
     check_local_data(policy, summary, offer.data, rows, measured.labelled)
+
+    claims = described.statement.dp if described.statement else ()
+    check_noise_for_persons(policy, summary, claims, measured.most_rows)
 
     if summary.hides_rows:
         unstable_split = measured.unstable_split if summary.learner else ""

@@ -56,6 +56,7 @@ class DataFacts(msgspec.Struct, frozen=True):
         is_loading: whether the node has yet to read the data, so that the rows, columns and findings are still unknown.
         problem: why the plan cannot use the data; empty if it can.
         warnings: the values that the plan would clip, blank or leave out, and other doubts about the data.
+        people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
     """
 
     source: str
@@ -67,6 +68,8 @@ class DataFacts(msgspec.Struct, frozen=True):
     is_loading: bool = False
     problem: str = ""
     warnings: tuple[str, ...] = ()
+    people: int = 0
+    most_rows: int = 0
 
 
 class BudgetFacts(msgspec.Struct, frozen=True):
@@ -251,4 +254,6 @@ def _describe_binding(binding: Binding, use: DataUse, review: DataReview | None)
         is_loading=review is None,
         problem="" if review is None else review.problem,
         warnings=() if review is None else review.warnings,
+        people=0 if review is None else review.people,
+        most_rows=0 if review is None else review.most_rows,
     )

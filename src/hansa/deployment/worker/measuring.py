@@ -6,8 +6,10 @@ import sys
 from collections.abc import Callable, Mapping, Sized
 from typing import Any, TypeAlias
 
+import numpy as np
 from msgspec import UNSET, UnsetType, structs
 
+from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.examples import LocalData, Shard
 from hansa.core.table import Reading
 from hansa.data import FederatedData
@@ -113,7 +115,9 @@ def _measure_for_training(
         return Measured(shape, train_rows=rows, lazy=True, smallest_batch=_find_smallest_batch(train))
 
     train_rows = len(train)
-    rows = train_rows + len(get_own_shard(binding, data).test)
+    shard = get_own_shard(binding, data)
+    rows = train_rows + len(shard.test)
+    people, most_rows = _count_people(shard)
     return Measured(
         shape,
         mixed_by=mixed_by,
@@ -122,6 +126,8 @@ def _measure_for_training(
         labelled=data.example.labelled,
         column_ranks=rank_columns(aligned.recipe.get("columns", ())),
         use=DataUse(tuple(data.recipe.get("columns", data.features)), rows),
+        people=people,
+        most_rows=most_rows,
     )
 
 
@@ -149,7 +155,22 @@ def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, dec
         rows = len(shard.table)
         mixed_by = ""
 
-    return Measured(shape, mixed_by=mixed_by, train_rows=rows, use=DataUse(tuple(sorted(reading.columns)), rows))
+    people, most_rows = _count_people(shard)
+    use = DataUse(tuple(sorted(reading.columns)), rows)
+    return Measured(shape, mixed_by=mixed_by, train_rows=rows, use=use, people=people, most_rows=most_rows)
+
+
+def _count_people(shard: Shard) -> tuple[int, int]:
+    """Return the number of people in a shard and a bound on the rows of one; zeros if it has no ``person`` column."""
+    sources = [shard.train.persons, shard.test.persons] if shard.table is None else [shard.table.persons]
+    parts = [persons for persons in sources if persons is not None]
+    if not parts:
+        return 0, 0
+
+    # The rows without an identifier may all belong to the person who already has the most.
+    rows_per_person = np.bincount(np.concatenate(parts), minlength=UNIDENTIFIED + 1)
+    most_rows = rows_per_person[UNIDENTIFIED] + rows_per_person[UNIDENTIFIED + 1 :].max(initial=0)
+    return int(np.count_nonzero(rows_per_person)), int(most_rows)
 
 
 def _find_smallest_batch(train: LocalData) -> int | UnsetType:

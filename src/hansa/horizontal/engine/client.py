@@ -72,6 +72,7 @@ from hansa.horizontal.engine.party_state import (
 )
 from hansa.horizontal.engine.roster_change import discard_coupled_state, has_coupled_state
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
+from hansa.learners.metric_checks import check_metrics
 from hansa.learners.metric_distribution import add_total_weight
 from hansa.learners.metrics import split_count
 
@@ -538,7 +539,9 @@ async def evaluate(
         await me.send(server, Scores(task.round, {}, 0))
         raise
 
-    await me.send(server, Scores(task.round, add_total_weight(metrics, me.data.test), examples))
+    metrics = add_total_weight(metrics, me.data.test)
+    metrics, examples = check_metrics(me.data.output_checker, metrics, me.data.test, examples)
+    await me.send(server, Scores(task.round, metrics, examples))
 
 
 def _to_arrays(tensors: Mapping[str, Tensor]) -> Slots:

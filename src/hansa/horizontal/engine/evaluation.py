@@ -28,8 +28,9 @@ from hansa.errors import ConfigError, DeadlineExpired, MessageError, nearest
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, compute_win_rates
 from hansa.horizontal.engine.sampling import Uniform
-from hansa.learners.metric_distribution import distribution
-from hansa.learners.metrics import Metric, own_metrics, split_count, values
+from hansa.learners.metric_checks import check_metrics, note_withheld
+from hansa.learners.metric_distribution import distribution, select_measured
+from hansa.learners.metrics import WITHHELD, Metric, own_metrics, split_count, values
 from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 MAX_FEATURE_SCALE: Final = 20.0
@@ -271,8 +272,9 @@ async def report(
     if evaluation.central_due(round, last):
         if tested:
             measured = await me.compute(learner.evaluate, params, me.data.test)
-            central, _ = split_count(values(measured), me.data.test)
-            metrics |= {f"test_{name}": value for name, value in central.items()}
+            central, count = split_count(measured, me.data.test)
+            central, _ = check_metrics(me.data.output_checker, central, me.data.test, count)  # if a node is the server
+            metrics |= {f"test_{name}": value for name, value in values(central).items()}
         elif has_test_set and is_initial:
             local_part = "layers of the model" if partial else "the running statistics"
             notes["central test set"] = f"not evaluated, because {local_part} stay with the parties"
@@ -299,7 +301,7 @@ async def report(
         scores = await _evaluate_parties(settings, me, task, trained, unseen, busy)
 
         metrics |= _summarize_scores(scores, unseen, metric_defs)
-        parties = {name: values(client_scores) for name, client_scores in scores.items()}
+        parties = {name: values(client_scores) for name, client_scores in select_measured(scores).items()}
         counts = pool_counts(client_scores for name, client_scores in scores.items() if name not in unseen)
         new_best = rule.updated(best, round, metrics)
 
@@ -321,7 +323,7 @@ async def report(
         model=_hash_model(params),
         credits=dict(credits or {}),
     )
-    progress = attach_counts(progress, counts)
+    progress = attach_counts(note_withheld(progress), counts)
     progress = attach_codes(progress, verdict_codes or {})
     await me.send(OBSERVER, progress)
 
@@ -430,7 +432,7 @@ async def _evaluate_parties(
         except MessageError:
             continue  # too many metrics for the run's tables
 
-        if answer.examples > 0:
+        if answer.examples > 0 or WITHHELD in answer.metrics:
             scores[sender] = {**answer.metrics, "examples": float(answer.examples)}
 
     return {name: scores[name] for name in chosen if name in scores}

@@ -26,7 +26,8 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.knn_per import evaluate_knn_per
 from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits, to_output_offsets
-from hansa.learners.metrics import Metric, direction, split_count, values
+from hansa.learners.metric_checks import check_metrics
+from hansa.learners.metrics import WITHHELD, Metric, direction, split_count, values
 
 Baseline = Literal["common", "tuned", "prior", "local", "neighbours"]
 StandardBaseline = Literal["global", "finetuned", "prior", "local", "knn_per"]
@@ -140,12 +141,17 @@ async def evaluate_baselines(
 
         if name == "neighbours":
             measured = await me.compute(evaluate_knn_per, learner, params, me.data.train, me.data.test)
+            count = len(me.data.test)
         else:
             model = await _build_baseline(name, comparison, learner, me, round, params)
             scores = await me.compute(learner.evaluate, model, me.data.test)
-            measured, _ = split_count(values(scores), me.data.test)
+            measured, count = split_count(scores, me.data.test)
 
-        metrics |= {f"{name}_{metric}": value for metric, value in measured.items()}
+        # A baseline is reported without its sufficient statistics, but they show what its metrics rest on.
+        released, _ = check_metrics(me.data.output_checker, measured, me.data.test, count)
+        metrics |= {
+            metric if metric == WITHHELD else f"{name}_{metric}": value for metric, value in values(released).items()
+        }
 
     return metrics
 
@@ -194,7 +200,8 @@ def compute_win_rates(
     fractions: dict[str, float] = {}
     for prefix in ("", "tuned_", "prior_", "local_", "neighbours_"):
         key = f"{prefix}{metric}"
-        wins = [sign * scores[key] > sign * scores[f"common_{metric}"] for scores in with_baseline if key in scores]
+        comparable = [scores for scores in with_baseline if key in scores and f"common_{metric}" in scores]
+        wins = [sign * scores[key] > sign * scores[f"common_{metric}"] for scores in comparable]
         if wins:
             fractions[f"party_{prefix}helped"] = float(np.mean(wins))
 

@@ -29,10 +29,13 @@ from hansa.horizontal.engine.client import evaluate
 from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, grow_local_trees
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_unweighted
+from hansa.horizontal.gbdt.pooled_checks import make_notice
 from hansa.horizontal.gbdt.setup import count_for_binning
+from hansa.horizontal.gbdt.site_checks import SiteChecks
 from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask, SumTask, make_exact_sum
 from hansa.learners.boosting import grower
 from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
+from hansa.learners.boosting.encoding import encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.losses import LOSSES, compute_cox_grad_hess, compute_risk_terms
@@ -76,11 +79,28 @@ async def run_tree_client(learner: GrowsTrees, aggregation: Aggregation[Any, Any
         codes = state.codes.array
         scores = state.scores.array
         trees = await me.compute(grow_local_trees, learner, _select_rows(me), codes, scores, task, rng)
+
+        checks = SiteChecks.of(me, aggregation)
+        pruned = (
+            None if checks is None else await me.compute(_prune_trees, checks, learner, _select_rows(me), codes, trees)
+        )
+        if checks is not None and pruned is not None:
+            await me.send(server, make_notice(checks.min_rows, is_altered=True))
+            trees = pruned
     except Exception as error:
         await me.send(server, Withdraw(task.round, type(error).__name__))
         raise
 
     await me.send(server, OwnTrees(task.round, trees))
+
+
+def _prune_trees(checks: SiteChecks, learner: GrowsTrees, data: Examples, codes: Array, grown: Params) -> Params | None:
+    """Return the trees that a client grew, without their leaves of too few people; None if they have no such leaf."""
+    model = learner.form.trees(grown)
+    pruned = [checks.prune(tree, learner, codes, data.persons) for tree in model.trees]
+    if all(after is before for after, before in zip(pruned, model.trees, strict=True)):
+        return None
+    return encode_without_covers(model, pruned)
 
 
 async def run_histogram_client(
@@ -97,8 +117,13 @@ async def run_histogram_client(
         await me.send(server, Withdraw(task.round, "MessageError"))  # The task is a delayed duplicate.
         return
 
+    # A node accepts a plan with noise only if the noise may replace its checks.
+    checks = SiteChecks.of(me, aggregation) if noise is None else None
     try:
-        local_sums = await _compute_local_sums(learner, noise, me, task)
+        if checks is not None and isinstance(task, BinTask):
+            await me.send(server, make_notice(checks.min_rows, checks.alters_sums(_select_rows(me))))
+
+        local_sums = await _compute_local_sums(learner, noise, checks, me, task)
         await make_exact_sum(aggregation, task, local_sums.size).contribute(me, server, local_sums.ravel())
     except Exception as error:
         # Withdraw so that the server stops waiting. The runtime keeps the traceback for the client's owner.
@@ -112,22 +137,26 @@ def _is_past_round(me: Party, boosting_round: int) -> bool:
 
 
 async def _compute_local_sums(
-    learner: BoostedTrees, noise: HistogramNoise | None, me: Party, task: BinTask | LeafTask | RiskTask | MedianTask
+    learner: BoostedTrees,
+    noise: HistogramNoise | None,
+    checks: SiteChecks | None,
+    me: Party,
+    task: BinTask | LeafTask | RiskTask | MedianTask,
 ) -> Array:
     """Return the client's contribution to the sum that a task requests."""
     data = _select_rows(me)
     if isinstance(task, BinTask):
-        return await me.compute(count_for_binning, learner, data, task)
+        return await me.compute(count_for_binning, learner, data, task, checks)
 
     state = await _update_scores(learner, me, task)
     if isinstance(task, RiskTask):
-        return await me.compute(_sum_risks, learner, data, state, task)
+        return await me.compute(_sum_risks, learner, data, state, task, checks)
 
     rng = me.rng("rows", task.number)
     if isinstance(task, MedianTask):
-        return await me.compute(_count_residuals, learner, data, state, task, rng)
+        return await me.compute(_count_residuals, learner, data, state, task, rng, checks)
     if noise is None:
-        return await me.compute(build_histograms, learner, data, state, task, rng)
+        return await me.compute(build_histograms, learner, data, state, task, rng, checks)
 
     histograms = await me.compute(_build_bounded_histograms, learner, data, state, task, rng)
     return await _add_noise(noise, me, state, task, histograms)
@@ -188,7 +217,9 @@ async def _add_noise(noise: HistogramNoise, me: Party, state: RowScores, task: L
     return np.rint(noise.add_noise(me, sums * units, task.round, n_trees) / units)
 
 
-def build_histograms(learner: BoostedTrees, data: Examples, state: RowScores, task: LeafTask, rng: Key) -> Array:
+def build_histograms(
+    learner: BoostedTrees, data: Examples, state: RowScores, task: LeafTask, rng: Key, checks: SiteChecks | None = None
+) -> Array:
     """Return a client's (gradient, Hessian, count) histograms in fixed point, shape (leaves, columns, bins, 3)."""
     growing = learner.trees(task.growing)
     tree_indices = task.leaves.array[:, 0]
@@ -201,10 +232,15 @@ def build_histograms(learner: BoostedTrees, data: Examples, state: RowScores, ta
         in_tree = np.flatnonzero(tree_indices == tree)
         row_leaves = _route_sample(learner, growing, tree, codes, rng)
         rows = [np.flatnonzero(row_leaves == node) for node in nodes[in_tree]]
-        output = tree % len(
-            growing.start
-        )  # There is one base score per output, and the trees take the outputs in turn.
-        histograms[in_tree] = grower.build_histograms(codes, rows, grad_hess[:, output], growing.bins.count)
+
+        # There is one base score per output, and the trees take the outputs in turn.
+        tree_grad_hess = grad_hess[:, tree % len(growing.start)]
+        if checks is None:
+            histograms[in_tree] = grower.build_histograms(codes, rows, tree_grad_hess, growing.bins.count)
+        else:
+            histograms[in_tree] = checks.build_histograms(
+                codes, rows, tree_grad_hess, growing.bins.count, data.persons, learner.min_samples_leaf
+            )
 
     return histograms
 
@@ -258,22 +294,37 @@ def _build_bounded_histograms(
     return build_histograms(learner, data, state, task, rng)
 
 
-def _sum_risks(learner: BoostedTrees, data: Examples, state: RowScores, task: RiskTask) -> Array:
+def _sum_risks(
+    learner: BoostedTrees, data: Examples, state: RowScores, task: RiskTask, checks: SiteChecks | None
+) -> Array:
     """Return a client's weighted events and relative risks per time bin, in limbs of shape (2, bins, LIMBS)."""
     y = learner.targets(1, data)
     times = task.times.array
     bins = np.searchsorted(times, np.abs(y))
     terms = compute_risk_terms(state.scores.array, y, get_weights(data))
+    if checks is not None:
+        bins, terms = _check_risk_terms(checks, bins, terms, data.persons)
     return np.stack([sum_to_limbs(values, bins, len(times)) for values in terms.T])
 
 
-def _count_residuals(learner: BoostedTrees, data: Examples, state: RowScores, task: MedianTask, rng: Key) -> Array:
+def _check_risk_terms(checks: SiteChecks, bins: Array, terms: Array, persons: Array | None) -> tuple[Array, Array]:
+    """Return the time bins and the terms of the rows that may be summed. Rows with and without an event are checked apart."""
+    has_event = terms[:, 0] > 0
+    groups = [checks.select_rows(np.flatnonzero(mask), persons) for mask in (has_event, ~has_event)]
+    coarse_bins = [checks.coarsen(bins[rows], None if persons is None else persons[rows]) for rows in groups]
+    return np.concatenate(coarse_bins), terms[np.concatenate(groups)]
+
+
+def _count_residuals(
+    learner: BoostedTrees, data: Examples, state: RowScores, task: MedianTask, rng: Key, checks: SiteChecks | None
+) -> Array:
     """Return the fixed-point weight of each leaf's residuals up to each threshold and in total, shape (leaves, 16)."""
     growing = learner.trees(task.growing)
     leaves = task.leaves.array
     residuals = (learner.targets(1, data) - state.scores.array[:, 0]) / task.scale
     weights = np.rint(get_weights(data) / task.weight_step)
     order = np.argsort(residuals)
+    persons = data.persons
 
     thresholds = QuantileSearch(task.low.array, task.high.array).thresholds[:, 0]
     sorted_row_leaves = [
@@ -283,7 +334,12 @@ def _count_residuals(learner: BoostedTrees, data: Examples, state: RowScores, ta
     counts: list[Array] = []
     for (tree, node), leaf_thresholds in zip(leaves.tolist(), thresholds, strict=True):
         rows = order[sorted_row_leaves[tree] == node]  # by ascending residual
-        ranks = np.searchsorted(residuals[rows], np.append(leaf_thresholds, np.inf), side="right")
+        leaf_residuals = residuals[rows]
+        if checks is not None:
+            rows = checks.select_rows(rows, persons)
+            leaf_residuals = checks.coarsen(residuals[rows], None if persons is None else persons[rows])
+
+        ranks = np.searchsorted(leaf_residuals, np.append(leaf_thresholds, np.inf), side="right")
         cumulative_weights = np.append(0.0, weights[rows].cumsum())
         counts.append(cumulative_weights[ranks])
 

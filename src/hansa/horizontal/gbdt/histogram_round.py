@@ -19,6 +19,7 @@ from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.core.params import Params
 from hansa.core.tensor import Array, Tensor
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise
+from hansa.horizontal.gbdt.pooled_checks import discard_if_small
 from hansa.horizontal.gbdt.summation import GroveState, Summation
 from hansa.horizontal.gbdt.tasks import LeafTask, MedianTask, RiskTask
 from hansa.learners.boosting.boosted_trees import BoostedTrees, make_column_sampler
@@ -78,7 +79,7 @@ class HistogramRound:
 
         if model.loss == "absolute_error":
             return await self._refit_medians(state, model, trees)
-        return append_trees(state.params, model, trees), state
+        return _append_checked(state, model, trees), state
 
     async def _grow_trees(
         self, state: GroveState, model: Trees, n_trees: int, previous_trees: Params, hazards: Tensor | None
@@ -215,7 +216,7 @@ class HistogramRound:
         for (index, node), value in zip(leaves.tolist(), values.tolist(), strict=True):
             trees[index].value[node] = value
 
-        return append_trees(state.params, model, trees), state
+        return _append_checked(state, model, trees), state
 
     def _start_tree(self, state: GroveState, number: int, n_trees: int, root: Array) -> Frontier:
         """Start tree ``number`` of the round's ``n_trees`` from its root histogram, of shape (columns, bins, 3)."""
@@ -231,6 +232,12 @@ class HistogramRound:
             limits = self.noise.limits(len(root), n_trees, len(state.parties))
 
         return Frontier(total, limits, categorical=np.zeros(len(root), np.bool_), sample_columns=column_sampler)
+
+
+def _append_checked(state: GroveState, model: Trees, trees: Sequence[Tree]) -> Params:
+    """Return the model with a round's trees, of which those that rest on too few rows have no effect."""
+    min_rows = state.checks.min_rows
+    return append_trees(state.params, model, [discard_if_small(tree, min_rows) for tree in trees])
 
 
 def _list_leaves(trees: Sequence[Tree]) -> Array:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Final, final
 
+import numpy as np
 from msgspec.structs import replace as replaced
 
 from hansa.aggregation.dp.record_level import RecordLevelDP
@@ -49,6 +50,7 @@ from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, gather_tree
 from hansa.horizontal.gbdt.client import RowScores, run_histogram_client, run_tree_client
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_histograms_only, require_unweighted
 from hansa.horizontal.gbdt.histogram_round import HistogramRound
+from hansa.horizontal.gbdt.pooled_checks import receive_notices
 from hansa.horizontal.gbdt.setup import TIME_BINS, BinSearch
 from hansa.horizontal.gbdt.summation import GroveState, Summation
 from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask
@@ -69,6 +71,7 @@ THREAT_MODEL: Final = ThreatModel(
     " row count and Hessian sum. With ``bagging`` or ``cyclic`` no histograms"
     " are sent, but the server and every client see each client's locally grown trees, even under secure aggregation."
     " An XGBoost leaf may cover a single row: ``min_child_weight`` sets only its minimum weight."
+    " A node with ``check_training`` has bins and leaves of fewer than its ``min_rows`` rows merged or removed."
 )
 
 _LOSS_TASKS: Final[Mapping[str, tuple[type[Message], ...]]] = {"cox": (RiskTask,), "absolute_error": (MedianTask,)}
@@ -193,6 +196,15 @@ class FederatedGBDT(Protocol):
         if self.record_level_dp is None or not isinstance(learner, GrowsTrees):
             return 0
         return HistogramNoise(self.record_level_dp, self.ranges, learner.form, self.rounds).answers
+
+    def count_leaf_rows(self, learner: Learner) -> int | None:
+        """Return the number of rows that the plan guarantees in a leaf, which a node compares with its ``min_rows``.
+
+        It is None if the plan need guarantee none: noise protects the rows, or each client checks the trees that it grows.
+        """
+        if self.record_level_dp is not None or self.apart or not isinstance(learner, BoostedTrees):
+            return None
+        return learner.min_samples_leaf
 
     def alone(self) -> FederatedGBDT:
         """Return the protocol for the centralized baseline, in which one party holds all rows."""
@@ -367,6 +379,9 @@ class _Server:
         state = replaced(state, round=state.round + 1, params=params)
 
         dropped = sorted(set(parties_before) - set(state.parties))
+        notes = dict.fromkeys(dropped, "sent nothing usable, and is in no later tree")
+        notes |= await self._describe_checks(state)
+
         n_contributors = 1 if protocol.cyclic else len(state.parties)
         best = await report(
             settings=protocol,
@@ -376,10 +391,35 @@ class _Server:
             params=state.params,
             best=state.best,
             metrics={"contributors": float(n_contributors)},
-            notes=dict.fromkeys(dropped, "sent nothing usable, and is in no later tree"),
+            notes=notes,
             last=state.round == protocol.rounds,
         )
         return replaced(state, best=best)
+
+    async def _describe_checks(self, state: GroveState) -> dict[str, str]:
+        """Return the note that says how the nodes' output checkers changed the round that has just ended, if they did."""
+        checks = state.checks
+        if not checks.min_rows:
+            return {}
+
+        changes = checks.describe_setup() if state.round == 1 else []
+        if self.protocol.apart:
+            pruning_parties = (await receive_notices(self.me)).altering_parties
+            if pruning_parties:
+                changes.append(f"{pruning_parties} of the parties removed small leaves from their trees")
+        elif self._has_discarded_tree(state):
+            changes.append(f"a tree on fewer than {checks.min_rows} rows was discarded (raise subsample)")
+
+        if not changes:
+            return {}
+        return {"min_rows": f"{', and '.join(changes)}, so the model can differ from that of a simulation"}
+
+    def _has_discarded_tree(self, state: GroveState) -> bool:
+        """Return whether the root of a tree of the last round covers no rows."""
+        params = state.params
+        roots = np.append(0, params["ends"][:-1]).astype(np.intp)
+        trees_per_round = len(params["start"]) * self.learner.num_parallel_tree
+        return not params["cover"][roots[-trees_per_round:], 1].all()
 
     def _describe_loss(self) -> dict[str, str]:
         """Return the note that says which Cox model the run fits."""
@@ -407,8 +447,12 @@ class _Server:
             else:
                 search.update(total)
 
-        model, step, setup = search.finish()
-        return replaced(state, params=encode_trees(model), step=step, memory=state.memory | setup.to_tensors())
+        checks = await receive_notices(self.me)
+        model, step, setup = search.finish(checks.min_rows)
+        checks = checks._replace(merged_columns=search.merged_columns)
+
+        memory = state.memory | setup.to_tensors() | checks.to_tensors()
+        return replaced(state, params=encode_trees(model), step=step, memory=memory)
 
     async def _collect_local_trees(self, state: GroveState) -> tuple[Params | None, GroveState]:
         """Run a round of bagging or cyclic training; return the new model and state.

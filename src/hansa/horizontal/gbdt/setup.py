@@ -24,9 +24,12 @@ from typing import Final, NamedTuple, final
 import numpy as np
 
 from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs, sum_to_limbs
+from hansa.core.disclosure import DisclosureError
 from hansa.core.examples import Examples
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageError, RunError
+from hansa.horizontal.gbdt.pooled_checks import merge_small_bins
+from hansa.horizontal.gbdt.site_checks import SiteChecks
 from hansa.horizontal.gbdt.tasks import BinTask
 from hansa.horizontal.gbdt.value_grid import ValueGrid, make_first_thresholds
 from hansa.learners.boosting.binning import Bins
@@ -85,14 +88,21 @@ class Setup:
         return Setup(hessian_step, weight, spread, times, bin_rows)
 
 
-def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask) -> Array:
-    """Return a client's answer to a round of the search."""
+def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask, checks: SiteChecks | None = None) -> Array:
+    """Return a client's answer to a round of the search, under the ``checks`` of its node."""
+    if checks is not None:
+        data = checks.select_for_binning(data, has_classes=not learner.numbers)
+
+    def coarsen(values: Array) -> Array:
+        return values if checks is None else checks.coarsen(values, persons=None)  # each person has one row left
+
     y = learner.targets(task.outputs, data)
     weights = get_weights(data)
     columns = list(data.x.T)
 
     if learner.numbers:
-        target_sums = [sum_to_limbs(weights * values) for values in (y, np.abs(y - task.centre))]
+        # The server chooses the centre, and could find each exact target where the sum of the deviations bends.
+        target_sums = [sum_to_limbs(weights * values) for values in (y, np.abs(coarsen(y) - task.centre))]
     else:
         target_sums = [sum_to_limbs(weights, y, max(task.outputs, 2))]
 
@@ -105,7 +115,7 @@ def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask) -> A
     integer_weights = np.rint(weights / task.weight_step) if task.weight_step else None
     column_thresholds = np.split(task.thresholds.array, task.ends.array[:-1])
     counts = [
-        count_up_to(column, thresholds, integer_weights)
+        count_up_to(coarsen(column), thresholds, integer_weights)
         for column, thresholds in zip(columns, column_thresholds, strict=True)
         if len(thresholds)
     ]
@@ -155,6 +165,7 @@ class BinSearch:
         self._model = model
         self._columns = len(model.bins.edges)
         self._rounds = 0
+        self.merged_columns = 0
 
         # The next thresholds and the grid of each feature, and then of the target if the loss needs its quantiles.
         n_searched = self._columns + 1 if learner.loss in _SEARCHES_TARGET else self._columns
@@ -263,16 +274,26 @@ class BinSearch:
             tolerance = self._mean_deviation * _MEDIAN_TOLERANCE if self._rounds > 1 else 0.0
             self._thresholds.append(self._target_grid.propose_median_thresholds(tolerance))
 
-    def finish(self) -> tuple[Trees, float, Setup]:
-        """Return the model with its bins and base score, the fixed-point unit of the gradients, and the setup."""
+    def finish(self, min_rows: int = 0) -> tuple[Trees, float, Setup]:
+        """Return the model with its bins and base score, the fixed-point unit of the gradients, and the setup.
+
+        Args:
+            min_rows: smaller bins are merged with their neighbours, which :attr:`merged_columns` counts.
+
+        Raises:
+            DisclosureError: all clients together have fewer rows.
+        """
+        if self._rows < min_rows:
+            raise DisclosureError(f"too few rows: the parties have fewer than min_rows = {min_rows} to train on")
+
         count = self._model.bins.count
-        edges = [grid.choose_edges(count - 1) for grid in self._grids[: self._columns]]
+        edges = [self._choose_edges(grid, count - 1, min_rows) for grid in self._grids[: self._columns]]
         bin_rows = self._count_bin_rows(edges)
         start, gradient_step, hessian_step = self._choose_start_and_steps()
 
         times = np.zeros(0)
         if self._learner.loss == "cox":
-            times = np.append(self._target_grid.choose_edges(TIME_BINS), _MAX_FLOAT)
+            times = np.append(self._choose_edges(self._target_grid, TIME_BINS, min_rows), _MAX_FLOAT)
 
         spread = self._mean_deviation if self._learner.numbers else 0.0
         setup = Setup(
@@ -283,6 +304,17 @@ class BinSearch:
             bin_rows=Tensor(bin_rows),
         )
         return replace(self._model, bins=Bins(count, tuple(edges)), start=start), gradient_step, setup
+
+    def _choose_edges(self, grid: ValueGrid, bins: int, min_rows: int) -> Array:
+        """Return the edges of at most ``bins`` bins of a column, with at least ``min_rows`` rows in each."""
+        edges = grid.choose_edges(bins)
+        if not min_rows:
+            return edges
+
+        kept = merge_small_bins(edges, grid.count_rows(edges), min_rows)
+        if len(kept) < len(edges):
+            self.merged_columns += 1
+        return kept
 
     def _count_bin_rows(self, edges: Sequence[Array]) -> Array:
         """Return the pooled number of rows per feature and bin, shape (columns, bins), given each feature's edges."""

@@ -11,7 +11,7 @@ the client, and the setup or the boosting round starts again.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, NamedTuple, final
+from typing import Any, Final, NamedTuple, final
 
 from msgspec.structs import replace as replaced
 
@@ -22,9 +22,13 @@ from hansa.core.protocol import Aggregation
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import share_of
 from hansa.horizontal.engine.early_stopping import Best
+from hansa.horizontal.gbdt.pooled_checks import CHECKS_KEY, PooledChecks
 from hansa.horizontal.gbdt.setup import SETUP_KEYS, Setup
 from hansa.horizontal.gbdt.tasks import SumTask, make_exact_sum
 from hansa.learners.boosting.grower import PRECISION
+
+_OWN_KEYS: Final = (*SETUP_KEYS, CHECKS_KEY)
+"""The entries of the checkpoint's ``memory`` that do not belong to the aggregation's stages."""
 
 
 class GroveState(Message, frozen=True):
@@ -37,7 +41,7 @@ class GroveState(Message, frozen=True):
         sums: the sequence number of the last aggregation request.
         parties: the clients that have answered every request so far.
         step: the fixed-point unit of the gradients, as in :class:`LeafTask`.
-        memory: the state of the aggregation's stages, and :attr:`setup`.
+        memory: the state of the aggregation's stages, :attr:`setup` and :attr:`checks`.
         agreement: identifies the run and the attempt.
         binned: whether the bin edges have been computed.
     """
@@ -61,9 +65,14 @@ class GroveState(Message, frozen=True):
         return Setup.from_tensors(self.memory)
 
     @property
+    def checks(self) -> PooledChecks:
+        """What the clients' nodes asked of the server in the setup."""
+        return PooledChecks.from_tensors(self.memory)
+
+    @property
     def stage_memory(self) -> dict[str, Tensor]:
         """The state of the aggregation's stages."""
-        return {key: tensor for key, tensor in self.memory.items() if key not in SETUP_KEYS}
+        return {key: tensor for key, tensor in self.memory.items() if key not in _OWN_KEYS}
 
 
 class TaskHeader(NamedTuple):
@@ -117,7 +126,7 @@ class Summation:
         exact_sum = make_exact_sum(self.aggregation, task, size)
         total, responders, memory = await exact_sum.collect(self.me, state.parties, state.stage_memory)
 
-        setup = {key: tensor for key, tensor in state.memory.items() if key in SETUP_KEYS}
+        setup = {key: tensor for key, tensor in state.memory.items() if key in _OWN_KEYS}
         after = replaced(state, sums=task.round, parties=responders, memory={**memory, **setup})
 
         if len(responders) != len(state.parties):

@@ -8,8 +8,11 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 import numpy as np
 
 from hansa.config import registry
+from hansa.core.examples import Examples
+from hansa.core.party import Party
 from hansa.core.tensor import Array
 from hansa.learners.boosting.concordance import compute_c_index
+from hansa.learners.metric_checks import check_metrics
 from hansa.learners.metrics import measure, values
 
 Targets: TypeAlias = Literal["classes", "numbers", "counts", "medians", "times"]
@@ -60,6 +63,24 @@ def compute_metrics(kind: Targets, target: Array, predicted: Array, weights: Arr
         measured = values(measure(metrics, target, predicted))
 
     return {f"test_{name}": measured[name] for name in METRICS[kind]}
+
+
+def check_guest_metrics(me: Party, metrics: Mapping[str, float], rows: Array, target: Array) -> dict[str, float]:
+    """Return the metrics that may leave the guest's node, given the indices of their rows in its table, and the targets."""
+    if me.data.output_checker is None:
+        return dict(metrics)
+
+    table = me.data.train
+    weights = table.weights
+    persons = table.persons
+    measured = Examples(
+        x=np.zeros((len(rows), 0)),
+        y=target,
+        weights=None if weights is None else weights[rows],
+        persons=None if persons is None else persons[rows],
+    )
+    released, _ = check_metrics(me.data.output_checker, metrics, measured, len(rows))
+    return released
 
 
 def measure_errors(target: Array, predicted: Array, weights: Array | None) -> dict[str, float]:

@@ -40,12 +40,13 @@ from hansa.core.protocol import (
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import UNCOUNTED, Terms
 from hansa.errors import ConfigError, DataError, MessageError
+from hansa.learners.metric_checks import note_withheld
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.aligned_labels import randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.masked_scores import aggregate_scores
-from hansa.vertical.engine.metrics import Targets, compute_metrics
+from hansa.vertical.engine.metrics import Targets, check_guest_metrics, compute_metrics
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.inference.new_labels import Labels, read_labels
@@ -289,7 +290,7 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
     if labels is not None and not isinstance(part, NetworkPart):
         metrics = await _evaluate(protocol, me, part.predicts, aligned, labels, outputs)
 
-    await me.send(OBSERVER, Progress(0, {"predicted": float(len(aligned)), **metrics}))
+    await me.send(OBSERVER, note_withheld(Progress(0, {"predicted": float(len(aligned)), **metrics})))
     return collect_predictions(table, aligned.rows, outputs, trained_on.classes)
 
 
@@ -336,7 +337,9 @@ async def _evaluate(
 
     n_classes = outputs.shape[1] if outputs.ndim == 2 else 2
     randomized = await randomize_aligned_labels(me, labelled, protocol.label_epsilon, n_classes)
-    return compute_metrics(kind, randomized.y[labels.known], outputs[labels.known], labels.weights)
+    target = randomized.y[labels.known]
+    metrics = compute_metrics(kind, target, outputs[labels.known], labels.weights)
+    return check_guest_metrics(me, metrics, aligned.rows[labels.known], target)
 
 
 def unpack_directions(bits: Array, splits: int, rows: int, host: str) -> Array:

@@ -23,9 +23,10 @@ from hansa.core.party import Party, broadcast
 from hansa.core.protocol import Progress, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageError
+from hansa.learners.metric_checks import note_withheld
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.masked_scores import aggregate_scores
-from hansa.vertical.engine.metrics import compute_metrics
+from hansa.vertical.engine.metrics import check_guest_metrics, compute_metrics
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.linear.calibration import fit_calibration
 from hansa.vertical.linear.design import Response, Settings
@@ -147,7 +148,7 @@ async def evaluate(me: Party, part: RegressionPart, train: Aligned, test: Aligne
 
     if part.family == "logistic":
         score = _approximate_logit(part, train, score)
-    return _measure(part, test, score)
+    return _measure(me, part, test, score)
 
 
 def _approximate_logit(part: RegressionPart, train: Aligned, score: Array) -> Array:
@@ -167,11 +168,12 @@ def _approximate_logit(part: RegressionPart, train: Aligned, score: Array) -> Ar
     return logit
 
 
-def _measure(part: RegressionPart, test: Aligned, score: Array) -> dict[str, float]:
+def _measure(me: Party, part: RegressionPart, test: Aligned, score: Array) -> dict[str, float]:
     """Return the test metrics, given all parties' summed score of each test row."""
     center, scale = part.target
     predicted = inverse_link(part.family, score * scale + center)
-    return compute_metrics(part.predicts, test.y, predicted, test.weights)
+    metrics = compute_metrics(part.predicts, test.y, predicted, test.weights)
+    return check_guest_metrics(me, metrics, test.rows, test.y)
 
 
 async def conclude(
@@ -214,9 +216,9 @@ async def conclude(
     public_notes = _write_notes(settings, outcome, change, len(train), is_public=True)
     await broadcast(me, me.roster["host"], FitReport(fit.converged, public_notes, fit.slope, fit.unit))
 
-    metrics = {} if score is None else _measure(part, test, score * slope + shift)
+    metrics = {} if score is None else _measure(me, part, test, score * slope + shift)
     note = "; ".join(f"fit: {note}" for note in public_notes)
-    return _finish_part(part, fit), Progress(part.epoch, metrics, note=note)
+    return _finish_part(part, fit), note_withheld(Progress(part.epoch, metrics, note=note))
 
 
 def _measure_change(outcome: Outcome, totals: _WeightSums) -> float:

@@ -45,6 +45,7 @@ from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role,
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, MessageError, MissingExtra
+from hansa.learners.metric_checks import note_withheld
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import SGD, Adam, Optimizer, learning_rate
 from hansa.vertical.engine import checkpoint, masked_scores
@@ -365,7 +366,7 @@ async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
             outcome = _summarize_training(part, moments, iterate, response, noise)
             part, progress = await conclude(protocol, me, part, train, test, outcome)  # sets part.fit
         elif len(test) and protocol.evaluate_every and epoch % protocol.evaluate_every == 0:
-            progress = Progress(epoch, await evaluate(me, part, train, test, protocol.deadline))
+            progress = note_withheld(Progress(epoch, await evaluate(me, part, train, test, protocol.deadline)))
         else:
             progress = Progress(epoch, {})
 

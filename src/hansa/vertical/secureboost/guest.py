@@ -20,10 +20,11 @@ from hansa.errors import DataError, MessageError
 from hansa.learners.boosting.gradient_boosting import Training
 from hansa.learners.boosting.grower import Growth, Split, build_histograms
 from hansa.learners.boosting.losses import LOSSES
+from hansa.learners.metric_checks import note_withheld
 from hansa.vertical.engine.aligned_labels import decode_integer_targets, randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
-from hansa.vertical.engine.metrics import compute_metrics
+from hansa.vertical.engine.metrics import check_guest_metrics, compute_metrics
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.psi.common_rows import common_rows
@@ -96,8 +97,9 @@ async def _report_round(me: Party, training: Training, part: GuestTrees, test: A
     """Report the boosting round that has just ended, with its metrics on the test rows, which follow the training rows."""
     predictions = LOSSES[training.loss].inverse_link(training.scores[n_train:])
     metrics = compute_metrics(part.predicts, test.y, predictions, test.weights) if len(test) else {}
+    metrics = check_guest_metrics(me, metrics, test.rows, test.y)
     n_rounds = len(training.trees) // len(training.start)
-    await me.send(OBSERVER, Progress(n_rounds, metrics))
+    await me.send(OBSERVER, note_withheld(Progress(n_rounds, metrics)))
 
 
 async def _start_training(

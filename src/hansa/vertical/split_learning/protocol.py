@@ -44,6 +44,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, MessageError
 from hansa.learners import MLP
+from hansa.learners.metric_checks import note_withheld
 from hansa.learners.metrics import probabilities, values
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
@@ -53,6 +54,7 @@ from hansa.vertical.engine.aligned_rows import Aligned, Alignment, count_train_r
 from hansa.vertical.engine.checkpoint import Resumable, finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.masked_scores import aggregate_scores
+from hansa.vertical.engine.metrics import check_guest_metrics
 from hansa.vertical.engine.receive import expect_from_each, needed
 from hansa.vertical.engine.row_weights import compute_moments, normalize_weights
 from hansa.vertical.engine.training_schema import TrainedOn
@@ -364,7 +366,8 @@ async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
         evaluation_number = max(batches) + 1
         metrics = await side.evaluate_if_due(part, test_x, test, epoch, evaluation_number)
         if y is not None:
-            await me.send(OBSERVER, Progress(epoch, {"train_loss": float(np.mean(losses)), **metrics}))
+            training = check_guest_metrics(me, {"train_loss": float(np.mean(losses))}, train.rows, y)
+            await me.send(OBSERVER, note_withheld(Progress(epoch, {**training, **metrics})))
 
         part = await save_checkpoint(me, msgspec.structs.replace(part, epoch=epoch), previous)
 
@@ -482,7 +485,8 @@ class Side:
             return {}
 
         metrics = await self.me.compute(evaluate_top, protocol, part, Examples(joined, test.y, weights=test.weights))
-        return {f"test_{name}": value for name, value in values(metrics).items()}
+        named = {f"test_{name}": value for name, value in metrics.items()}
+        return values(check_guest_metrics(self.me, named, test.rows, test.y))
 
     def _validate(self, tensor: Array, sender: str, rows: int) -> Array:
         """Return received embeddings or cut-layer gradients, after checking their shape and that they are finite."""

@@ -41,6 +41,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DataError, MessageError, NonFinite
+from hansa.learners.metric_checks import note_withheld
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
 from hansa.vertical.engine import checkpoint
@@ -48,7 +49,7 @@ from hansa.vertical.engine.aligned_labels import derive_noise_key
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
-from hansa.vertical.engine.metrics import compute_metrics
+from hansa.vertical.engine.metrics import check_guest_metrics, compute_metrics
 from hansa.vertical.engine.randomized_response import randomize_labels
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.row_weights import compute_moments
@@ -269,7 +270,7 @@ async def _train(protocol: TransferLearning, me: Party) -> TransferPart:
         if step == protocol.epochs:
             part, metrics = await exchange.finish(part)
         if part.labels is not None:  # the guest
-            await me.send(OBSERVER, Progress(step, metrics))
+            await me.send(OBSERVER, note_withheld(Progress(step, metrics)))
         part = await save_checkpoint(me, part, previous)
 
     return await finalize_part(me, part, protocol.deadline)
@@ -446,6 +447,7 @@ class _GradientExchange:
         # Every node can fetch the metrics, so they use the labels after any randomized response.
         test_labels = (labels[self.test.rows] > 0).astype(np.int64)
         metrics = compute_metrics("classes", test_labels, response.values.array)
+        metrics = check_guest_metrics(self.me, metrics, self.test.rows, test_labels)
         return replace(part, translator=translator), metrics
 
 

@@ -244,6 +244,10 @@ def _check_row_counts(policy: Policy, plan: PlanSummary, claims: Sequence[DPClai
     rows_per_value = plan.rests_on
     if replaces_output_checker(policy, plan, claims):
         check_noise(policy, claims)
+    elif registry.standard_name("protocols", plan.protocol) == "boosting":
+        if policy.output_checker.checks_training and rows_per_value is not None and rows_per_value < policy.min_rows:
+            remedy = f"set the learner's min_samples_leaf to at least {policy.min_rows}"
+            refuse(policy, "min_rows", f"= {policy.min_rows} does not allow leaves of {rows_per_value} rows; {remedy}")
     elif rows_per_value is not None and rows_per_value < policy.min_rows:
         refuse(
             policy,

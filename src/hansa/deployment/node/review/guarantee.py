@@ -50,6 +50,7 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
     reports_metrics = facts is None or facts.reports_metrics
     for claim in statement.dp:
         items += _explain_claim(claim, reports_metrics)
+        items += _explain_for_person(claim, facts)
 
     if statement.visibility:
         items.append(Item("This site's contribution", _name_aggregator(statement.visibility, facts)))
@@ -128,6 +129,14 @@ def _explain_claim(claim: DPClaim, reports_metrics: bool) -> Iterator[Item]:
     rows = dict(claim.rows())
     mechanism = tuple(f"{key}: {rows[key]}" for key in ("unit", "mechanism", "sampling", "note") if key in rows)
     yield Item("Mechanism", points=mechanism, is_detail=claim.epsilon is not None)
+
+
+def _explain_for_person(claim: DPClaim, facts: RunFacts | None) -> Iterator[Item]:
+    """Yield what a claim for one record means for the person with the most rows, by group privacy."""
+    rows = 0 if facts is None or facts.data is None else facts.data.most_rows
+    if rows > 1 and claim.unit != "client" and claim.epsilon is not None:
+        text = f"ε protects one row, but one person has up to {rows:,} rows. For that person, ε is {rows * claim.epsilon:.3g}"
+        yield Item("For one person", f"{text}, with a larger δ." if claim.delta else f"{text}.", tone="open")
 
 
 def _explain_epsilon(claim: DPClaim, epsilon: float) -> str:

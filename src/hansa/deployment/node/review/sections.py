@@ -154,6 +154,8 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
     dataset = f"This node's dataset '{unmistakable(request.data)}'"
     if data.rows is not None:
         dataset += ": 1 row" if data.rows == 1 else f": {data.rows:,} rows"
+    if data.people:
+        dataset += " of 1 person" if data.people == 1 else f" of {data.people:,} people"
     return Section("data", title, f"{dataset}.", tuple(items))
 
 

@@ -55,10 +55,13 @@ class DataReview(msgspec.Struct, frozen=True):
     Args:
         problem: why the run's plan cannot use the dataset; empty if it can.
         warnings: the values that the run would clip, blank or leave out.
+        people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
     """
 
     problem: str = ""
     warnings: tuple[str, ...] = ()
+    people: int = 0
+    most_rows: int = 0
 
 
 @final

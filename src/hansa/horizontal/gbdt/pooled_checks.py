@@ -1,0 +1,109 @@
+"""The output checker's rules for boosting, as the server applies them to the pooled counts.
+
+The server knows no node's policy. A client whose node checks training therefore sends a *notice* before each answer in the
+setup, with its ``min_rows`` and whether it alters its sums (:mod:`hansa.horizontal.gbdt.site_checks`). The server applies the
+largest ``min_rows``: it merges smaller bins, whose edges the model would publish, and discards a tree whose sample of rows
+is smaller. It tells the run's owner whenever this, or a client, makes the model differ from that of a simulation.
+
+A notice is a :class:`~hansa.horizontal.engine.evaluation.Scores` message for round 0, in which no client evaluates. A server of
+release 0.3.0 thus accepts it and ignores it, where a new kind of message would end the run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from hansa.core.disclosure.microaggregation import group_cells
+from hansa.core.party import Party
+from hansa.core.tensor import Array, Tensor
+from hansa.errors import DeadlineExpired
+from hansa.horizontal.engine.evaluation import Scores
+from hansa.learners.boosting.grower import Tree
+
+CHECKS_KEY: Final = "setup/checks"
+"""The entry of the server's checkpoint that stores its :class:`PooledChecks`."""
+_MIN_ROWS: Final = "notice:min_rows"
+_IS_ALTERED: Final = "notice:is_altered"
+
+
+class PooledChecks(NamedTuple):
+    """What the clients' notices ask of the server, and what that has changed.
+
+    Args:
+        min_rows: the minimum number of rows in a bin or a tree; 0 if no client asks for one.
+        altering_parties: the number of clients whose sums or trees differ from those of a simulation.
+        merged_columns: the number of columns in which the server merged bins.
+    """
+
+    min_rows: int = 0
+    altering_parties: int = 0
+    merged_columns: int = 0
+
+    def to_tensors(self) -> dict[str, Tensor]:
+        """Return the entries that store it in the server's checkpoint; none if no client asks for anything."""
+        return {CHECKS_KEY: Tensor(np.array(self, np.float64))} if self.min_rows else {}
+
+    @staticmethod
+    def from_tensors(tensors: Mapping[str, Tensor]) -> PooledChecks:
+        """Invert :meth:`to_tensors`."""
+        return PooledChecks(*map(int, tensors[CHECKS_KEY].array)) if CHECKS_KEY in tensors else PooledChecks()
+
+    def describe_setup(self) -> list[str]:
+        """Return the ways in which the checks make every tree differ from that of a simulation."""
+        changes = []
+        if self.merged_columns:
+            changes.append(
+                f"bins of fewer than {self.min_rows} rows were merged in {self.merged_columns} of the columns"
+            )
+        if self.altering_parties:
+            changes.append(
+                f"{self.altering_parties} of the parties merged their own small bins, or counted people instead of rows"
+            )
+        return changes
+
+
+def make_notice(min_rows: int, is_altered: bool) -> Scores:
+    """Return a client's notice to the server."""
+    return Scores(0, {_MIN_ROWS: float(min_rows), _IS_ALTERED: float(is_altered)}, 0)
+
+
+async def receive_notices(me: Party) -> PooledChecks:
+    """Take the notices that have arrived. Each was sent before an answer that the server has already received."""
+    min_rows = 0
+    altering = set()
+    while True:
+        try:
+            sender, notice = await me.recv(Scores, within=0.0, until=0)
+        except DeadlineExpired:
+            return PooledChecks(min_rows, len(altering))
+
+        requested = notice.metrics.get(_MIN_ROWS, 0.0)
+        if 0 < requested < 2**53:  # this excludes NaN and infinity
+            min_rows = max(min_rows, int(requested))
+        if notice.metrics.get(_IS_ALTERED):
+            altering.add(sender)
+
+
+def merge_small_bins(edges: Array, bin_rows: Array, min_rows: int) -> Array:
+    """Return the edges that leave ``min_rows`` rows in each bin, given the rows in each of the present bins.
+
+    >>> merge_small_bins(np.array([40.5, 60.5, 88.5]), np.array([30, 50, 20, 1]), min_rows=5).tolist()
+    [40.5, 60.5]
+    """
+    starts_group = np.diff(group_cells(bin_rows, min_rows)) > 0
+    kept: Array = edges[starts_group]
+    return kept
+
+
+def discard_if_small(tree: Tree, min_rows: int) -> Tree:
+    """Return a tree without any effect in place of one whose root has too few rows; otherwise the same object.
+
+    A split leaves ``min_samples_leaf`` rows on each side, but ``subsample`` can leave a single row in the root.
+    """
+    if not min_rows or tree.cover is None or tree.cover[0, 1] >= min_rows:
+        return tree
+    return replace(tree, value=np.zeros_like(tree.value), cover=np.zeros_like(tree.cover))

@@ -1,0 +1,181 @@
+"""The output checker's rules for boosting, as a client applies them to its own rows.
+
+**Pooled scope, under secure aggregation.** The client sends its exact sums, and trusts the server to keep ``min_rows`` rows
+in every bin (:mod:`hansa.horizontal.gbdt.pooled_checks`) and ``min_samples_leaf`` in every leaf. The server counts only rows,
+so the client limits how many rows of one person it counts: one in the search for bins, and in a histogram so few that
+``min_samples_leaf`` of them belong to at least ``min_rows`` people. The gradients of all rows are still summed.
+
+**Site scope, or without secure aggregation.** The client also microaggregates whatever the server asks it to count or sum
+by, so that each number that it sends rests on ``min_rows`` of its own people, or on none.
+
+**Bagging and cyclic training.** Everyone sees the client's own trees, so it removes the splits that isolate too few people.
+
+No scope prevents differencing: two sums, or two leaves of different trees, may differ in one person's rows.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final, final
+
+import numpy as np
+
+from hansa.core.disclosure.microaggregation import microaggregate, select_first_rows
+from hansa.core.disclosure.tallies import count_people
+from hansa.core.examples import Examples
+from hansa.core.party import Party
+from hansa.core.protocol import Aggregation
+from hansa.core.tensor import Array
+from hansa.learners.boosting import grower
+from hansa.learners.boosting.external_trees import GrowsTrees
+from hansa.learners.boosting.grower import Tree
+
+_ROW_SAMPLING_PARAMS: Final = ("subsample", "bagging_fraction")
+"""The parameters with which XGBoost and LightGBM grow a tree on a fraction of the rows."""
+
+
+@final
+@dataclass(frozen=True)
+class SiteChecks:
+    """What a client's node requires of the sums that it sends.
+
+    Args:
+        min_rows: the minimum number of people behind a bin or a leaf.
+        is_local: whether the client's own sums must meet it, and not only the pooled ones.
+    """
+
+    min_rows: int
+    is_local: bool
+
+    @staticmethod
+    def of(me: Party, aggregation: Aggregation[Any, Any]) -> SiteChecks | None:
+        """Return the checks of the party's node; None if it has none for training, as in a simulation."""
+        checker = me.data.output_checker
+        if checker is None or not checker.checks_training:
+            return None
+        return SiteChecks(checker.min_rows, is_local=checker.rules.scope == "site" or not aggregation.is_secure)
+
+    def alters_sums(self, data: Examples) -> bool:
+        """Return whether the client's sums differ from those of a simulation."""
+        return self.is_local or not select_first_rows(data.persons, len(data)).all()
+
+    def select_for_binning(self, data: Examples, has_classes: bool) -> Examples:
+        """Return the rows from which the bins and the base score are computed: one of each person."""
+        data = data.subset(select_first_rows(data.persons, len(data)))
+        if not self.is_local:
+            return data
+
+        # The answer holds the weight of each class, which the total weight would give away if it were only suppressed.
+        if has_classes:
+            _, classes, class_sizes = np.unique(data.y, return_inverse=True, return_counts=True)
+            data = data.subset(class_sizes[classes] >= self.min_rows)
+        return data if len(data) >= self.min_rows else data.subset(np.arange(0))
+
+    def select_rows(self, rows: Array, persons: Array | None) -> Array:
+        """Given the indices of the rows of a sum, return those that enter it: all, or none if they are too few."""
+        people = len(rows) if persons is None else len(np.unique(persons[rows]))
+        return rows[:0] if self.is_local and people < self.min_rows else rows
+
+    def coarsen(self, values: Array, persons: Array | None) -> Array:
+        """Return the values by which rows may be counted or summed, given the person of each."""
+        if not self.is_local or not len(values):
+            return values
+        return microaggregate(values, select_first_rows(persons, len(values)), self.min_rows)
+
+    def build_histograms(
+        self, codes: Array, leaves: Sequence[Array], grad_hess: Array, bins: int, persons: Array | None, leaf_size: int
+    ) -> Array:
+        """Return what :func:`hansa.learners.boosting.grower.build_histograms` does, as it may leave the client.
+
+        Args:
+            codes, leaves, grad_hess, bins: as there.
+            persons: each row's person.
+            leaf_size: the learner's ``min_samples_leaf``.
+        """
+        if self.is_local:
+            leaves = [self.select_rows(rows, persons) for rows in leaves]
+            codes = self._coarsen_codes(codes, leaves, persons)
+
+        histograms = grower.build_histograms(codes, leaves, grad_hess, bins)
+        if persons is None:
+            return histograms
+
+        # With this limit, min_rows - 1 people have fewer counted rows than a leaf needs.
+        rows_per_person = max((leaf_size - 1) // (self.min_rows - 1), 1)
+        is_counted = select_first_rows(persons, len(persons), rows_per_person)
+        if not is_counted.all():
+            counted_leaves = [rows[is_counted[rows]] for rows in leaves]
+            histograms[..., -1] = grower.build_histograms(codes, counted_leaves, grad_hess, bins)[..., -1]
+        return histograms
+
+    def _coarsen_codes(self, codes: Array, leaves: Sequence[Array], persons: Array | None) -> Array:
+        """Return the bin indices, microaggregated by column within each of the disjoint ``leaves``."""
+        coarse = codes.copy()
+        for rows in leaves:
+            if not len(rows):
+                continue
+            is_counted = select_first_rows(None if persons is None else persons[rows], len(rows))
+            for column in coarse:
+                column[rows] = microaggregate(column[rows], is_counted, self.min_rows)
+        return coarse
+
+    def prune(self, tree: Tree, learner: GrowsTrees, codes: Array, persons: Array | None) -> Tree:
+        """Return a tree that a client grew on its own rows without leaves of too few people; the same object if it has none."""
+        # A library does not tell which rows it sampled, so a leaf needs enough people for min_rows in an average sample.
+        params = getattr(learner, "params", {})
+        fractions = [float(params[name]) for name in _ROW_SAMPLING_PARAMS if name in params]
+        min_people = math.ceil(self.min_rows / min([learner.form.subsample, *fractions]))
+
+        row_leaves = tree.leaves(codes)
+        if all(count_people(persons, row_leaves == leaf) >= min_people for leaf in np.flatnonzero(tree.column < 0)):
+            return tree
+        return _remove_small_leaves(tree, codes, persons, min_people)
+
+
+def _remove_small_leaves(tree: Tree, codes: Array, persons: Array | None, min_people: int) -> Tree:
+    """Rebuild a tree without the splits that leave fewer than ``min_people`` on one side.
+
+    The larger child replaces such a split, so the few rows no longer affect any value. If both children are too small, the
+    split becomes a leaf with the mean value of its rows. If the root is too small, its value is 0.
+    """
+    row_values = tree.value[tree.leaves(codes)]
+    every_row = np.ones(codes.shape[1], bool)
+
+    # Each node of the new tree is a node of the old one with the mask of its rows. The list grows while it is read.
+    nodes = [(0, every_row)]
+    old_nodes, children, leaf_values = [], [], []
+    for number, (node, rows) in enumerate(nodes):
+        large_children = _list_large_children(tree, node, rows, codes, persons, min_people)
+        while len(large_children) == 1:
+            ((node, rows),) = large_children
+            large_children = _list_large_children(tree, node, rows, codes, persons, min_people)
+
+        has_value = not large_children and count_people(persons, rows) >= min_people
+        old_nodes.append(node)
+        children.append(len(nodes) if large_children else number)
+        leaf_values.append(row_values[rows].mean() if has_value else 0.0)
+        nodes += large_children
+
+    is_split = np.array(children) != np.arange(len(children))
+    return Tree(
+        column=np.where(is_split, tree.column[old_nodes], -1).astype(np.int32),
+        left=tree.left[old_nodes] & is_split[:, None],
+        child=np.array(children, np.int32),
+        value=np.array(leaf_values),
+        gain=np.where(is_split, tree.gain[old_nodes], 0.0),
+    )
+
+
+def _list_large_children(
+    tree: Tree, node: int, rows: Array, codes: Array, persons: Array | None, min_people: int
+) -> list[tuple[int, Array]]:
+    """Return the children of a node that hold at least ``min_people``, each with the mask of its rows."""
+    if tree.column[node] < 0:
+        return []
+
+    goes_left = tree.left[node, codes[tree.column[node]]]
+    left = int(tree.child[node])
+    both = [(left, rows & goes_left), (left + 1, rows & ~goes_left)]
+    return [(child, mask) for child, mask in both if count_people(persons, mask) >= min_people]
