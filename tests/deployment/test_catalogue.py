@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 
 from hansa.core.message import encode
 from hansa.deployment.catalogue import directory
+from hansa.deployment.doctor.loading import check_data
 from hansa.deployment.machine.policy import PolicyRule
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
@@ -25,9 +27,9 @@ from hansa.deployment.wire.catalogue import (
     NodeList,
     Publication,
 )
-from hansa.deployment.worker.binding import Binding
-from hansa.deployment.worker.table_schema import describe_schema
-from hansa.errors import ConfigError, DataError, NotAuthorized, OversizedMessage
+from hansa.deployment.worker.binding import Binding, read
+from hansa.deployment.worker.table_schema import describe_schema, explain_unconfirmed
+from hansa.errors import ConfigError, NotAuthorized, OversizedMessage
 from tests.deployment.federation import ANYTHING, TWO, Federation, drive, federation
 
 TABLE = """patient,name,ward,age,bmi,smoker,city,seen,sick
@@ -63,11 +65,48 @@ def test_only_declared_classes_are_published(tmp_path: Path) -> None:
     assert describe_schema(Binding("sklearn:iris")).classes == ()
 
 
-@pytest.mark.parametrize("text", ["Ann,63\nBob,41\n", "Ann,F\nBob,M\nEve,F\n"])
-def test_first_row_of_headerless_file_is_not_published_as_names(tmp_path: Path, text: str) -> None:
-    with pytest.raises(DataError, match="looks like a row of data"):
-        describe_schema(bind(tmp_path, text))
-    assert len(describe_schema(bind(tmp_path, text, header="a,b")).columns) == 2
+HEADERLESS = "MRN-1,Ann,03FEB1941,61 kg,sick\nMRN-2,Bob,01MAR1950,62 kg,well\nMRN-3,Eve,02MAR1951,63 kg,sick\n"
+
+
+def list_names(binding: Binding) -> list[str]:
+    return [column.name for column in describe_schema(binding).columns]
+
+
+@pytest.mark.parametrize("options", [{}, {"target": "sick"}, {"skiprows": "1"}])
+def test_first_row_of_headerless_file_is_not_published_as_names(tmp_path: Path, options: dict[str, str]) -> None:
+    assert list_names(bind(tmp_path, HEADERLESS, **options)) == []
+    assert list_names(bind(tmp_path, HEADERLESS, header="a,b,c,d,e")) == ["a", "b", "c", "d", "e"]
+
+
+def test_names_of_a_converted_file_need_confirmation_too(tmp_path: Path) -> None:
+    (tmp_path / "rows.jsonl").write_text('{"Ann": "Bob", "61 kg": "62 kg"}\n')
+    assert list_names(Binding(f"jsonl:{tmp_path / 'rows.jsonl'}", publish=True)) == []
+
+
+def test_list_confirms_only_its_names_and_the_target(tmp_path: Path) -> None:
+    binding = replace(bind(tmp_path, target="sick"), publish=("AGE", "bmi", "height"))
+    assert list_names(read(binding.plain())) == ["age", "bmi", "sick"]
+    assert describe_schema(binding).hides_columns
+    assert "publish lists 'height'" in explain_unconfirmed(binding)
+
+
+def test_digest_confirms_one_header(tmp_path: Path) -> None:
+    explanation = explain_unconfirmed(bind(tmp_path))
+    assert "They read: 'patient', 'name'" in explanation
+
+    (digest,) = re.findall(r'publish = "(.*)"', explanation)
+    text = f'[data.a]\nsource = "csv:table.csv"\npublish = "{digest}"'
+    binding = parse(NodeSettings, text, tmp_path / "node.toml").data["a"]
+    assert len(list_names(binding)) == 9 and not explain_unconfirmed(binding)
+
+    bind(tmp_path, TABLE.replace("city", "Ann Secret"))
+    assert list_names(binding) == [] and "have changed" in explain_unconfirmed(binding)
+
+
+@pytest.mark.slow
+def test_doctor_says_how_to_confirm_names(tmp_path: Path) -> None:
+    findings = list(check_data({"hearts": bind(tmp_path)}, is_node=True))
+    assert 'set publish = "sha256:' in findings[-1].text
 
 
 def test_hub_settings_reject_publish() -> None:
@@ -141,7 +180,7 @@ def test_publication_audience_persistence_and_withdrawal(tmp_path: Path) -> None
 
 def test_catalogue_and_listing_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     names = [f"{'é' * 150}{index}" for index in range(1000)]
-    wide = bind(tmp_path, ",".join(names) + "\n" + ",".join(["1"] * 1000) + "\n")
+    wide = bind(tmp_path, ",".join(names) + "\n" + ",".join(["1"] * 1000) + "\n", target=names[0])
     columns = tuple(ColumnEntry(name, "number", "feature") for name in names)
     oversized = Catalogue(tuple(Publication(DatasetEntry(name, "", columns), ()) for name in "ab"))
     assert len(encode(oversized)) > MAX_CATALOGUE_BYTES
@@ -150,7 +189,7 @@ def test_catalogue_and_listing_are_bounded(tmp_path: Path, monkeypatch: pytest.M
         async with federation(tmp_path / "homes", TWO, start=[]) as fed:
             await fed.start_node("node-0", NodeSettings({"a": wide, "b": wide}, ANYTHING))
             await wait_for(fed, {"a": 0, "b": 1000})
-            assert "".join(read_audit(fed.folder / "node-0", "published")).count(": number, feature") == 1000
+            assert "".join(read_audit(fed.folder / "node-0", "published")).count(": number, ") == 1000
             with pytest.raises(OversizedMessage):
                 fed.hub.directory.receive("node-1", oversized)
             monkeypatch.setattr(directory, "MAX_PAGE_BYTES", 1000)

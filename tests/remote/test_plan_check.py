@@ -132,6 +132,15 @@ def test_horizontal_columns(spec: str, fault: str) -> None:
     assert [fault in error for error in findings.errors] == [True] * bool(fault) and not findings.warnings
 
 
+def test_selection_of_columns_proves_no_fault() -> None:
+    selection = node("b", table(spec="age sick:target", hides_columns=True), complete=False)
+    query = hs.Plan(an.Analysis(query=an.Statistics(columns=("bmi",))), aggregation=hs.mean())
+    for plan in (TRAINING, query):
+        findings = check(plan, [node("a", table()), selection])
+        assert not findings.errors and len(findings.warnings) == 1
+        assert check(plan, [node("a", table()), node("b", table(spec="", hides_columns=True))]) == Findings()
+
+
 def test_codebook_columns() -> None:
     plan = hs.Plan(TRAINING.protocol, TRAINING.learner, codebook={"bim": {"mean": 2.0}})
     assert "no column 'bim'; did you mean 'bmi'" in check(plan, [node("a", table())]).errors[0]

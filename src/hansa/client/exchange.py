@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from safetensors import safe_open
-from safetensors.numpy import save_file
+from safetensors.numpy import save, save_file
 
 VERSION: Final = 1
 FOLDER_VARIABLE: Final = "HANSA_EXCHANGE"
@@ -32,10 +32,18 @@ _HEADER: Final = "hansa.exchange"
 def write_message(path: Path, header: Mapping[str, Any], tensors: Mapping[str, Any]) -> None:
     """Publish a task or an answer. The tensors must be contiguous NumPy arrays."""
     temporary = path.with_name(f"{path.name}.new")
-    metadata = {_HEADER: json.dumps({**header, "version": VERSION}, default=str)}
-    save_file(dict(tensors), str(temporary), metadata)
+    save_file(dict(tensors), str(temporary), _make_metadata(header))
     temporary.chmod(0o644)  # a container may run as another user; the folder's mode keeps others out
     os.replace(temporary, path)
+
+
+def encode_message(header: Mapping[str, Any], tensors: Mapping[str, Any]) -> bytes:
+    """Return the content of the file that :func:`write_message` would publish."""
+    return save(dict(tensors), _make_metadata(header))
+
+
+def _make_metadata(header: Mapping[str, Any]) -> dict[str, str]:
+    return {_HEADER: json.dumps({**header, "version": VERSION}, default=str)}
 
 
 def open_message(path: Path) -> Any:

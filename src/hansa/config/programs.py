@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final, Literal, final
 
 from hansa.config import schema
-from hansa.config.units import in_seconds
+from hansa.config.units import in_bytes, in_seconds
 from hansa.errors import ConfigError
 
 Seconds = Annotated[float, schema.Text(in_seconds)]
@@ -43,6 +43,8 @@ class Program:
             the plan's deadline, and a simulation has no limit.
         start_timeout: seconds until the script first calls Hansa, including any queue; 0 for no limit.
         retries: how often to launch the script again, from the committed state, if it dies before it answers a task.
+        max_size: the limit in bytes on an answer, and on the state that is committed with it. With 0, it is 8 GB plus ten
+            times the size of the task.
     """
 
     command: tuple[str, ...]
@@ -54,11 +56,12 @@ class Program:
     timeout: Seconds = 0.0
     start_timeout: Seconds = 0.0
     retries: int = 1
+    max_size: Annotated[int, schema.Text(in_bytes)] = field(default=0, kw_only=True)
 
     def __post_init__(self) -> None:
         if not self.command or isinstance(self.command, str):
             raise ConfigError('command must be a list of arguments, such as ["python", "train.py"]')
-        for name in ("timeout", "start_timeout", "retries"):
+        for name in ("timeout", "start_timeout", "retries", "max_size"):
             value = getattr(self, name)
             if not (math.isfinite(value) and value >= 0):
                 raise ConfigError(f"{name} must be at least 0, not {value:g}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import PurePath
@@ -46,6 +47,8 @@ _USER_INFO: Final = re.compile(r"(://[^:/@]*):(?!\d+[/?])(?:[^?]*|[^@]*)@")
 _PASSWORD_PARAMETER: Final = re.compile(r"((?:password|passwd|pwd)\s*=\s*)('(?:[^'\\]|\\.)*'|[^&\s]*)", re.IGNORECASE)
 """Matches ``password=`` and its value, which may be in single quotes."""
 _LIBPQ_KEYWORD: Final = re.compile(r"(?:host|hostaddr|dbname|service|user|password|port)\s*=")
+
+_provided_variables: dict[str, str] = {}
 
 
 def find_scheme(path: str) -> str:
@@ -114,6 +117,17 @@ def list_variables(sources: Iterable[str]) -> list[str]:
             _, location, _ = split_source(source)
             variables.append(location.removeprefix("env:"))
     return variables
+
+
+def provide_variables(values: Mapping[str, str]) -> None:
+    """Give ``sql:env:NAME`` sources these values in place of any earlier ones. No child process inherits them."""
+    _provided_variables.clear()
+    _provided_variables.update(values)
+
+
+def read_variable(name: str) -> str:
+    """Return the value for a ``sql:env:NAME`` source: the provided one, or else the environment's; empty for neither."""
+    return _provided_variables.get(name) or os.environ.get(name, "")
 
 
 def is_connection_string(location: str) -> bool:

@@ -21,8 +21,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, final
 
-from hansa.core.platforms import remove_tree
 from hansa.core.site import EXCHANGE_FOLDER
+from hansa.core.untrusted_folder import UntrustedFolder
 from hansa.deployment.client import ADDRESS, is_free, listens_at
 from hansa.deployment.console_process import get_socket_path, require_console, supervise_console
 from hansa.deployment.health_reporter import report_periodically
@@ -37,7 +37,7 @@ from hansa.deployment.identity.files import private_folder, write_private
 from hansa.deployment.identity.names import party_name
 from hansa.deployment.machine.gpus import select_gpus
 from hansa.deployment.machine.policy import describe_unbound, find_empty_allowlists
-from hansa.deployment.machine.reloading import Reload, SettingsReloader, list_inherited
+from hansa.deployment.machine.reloading import Reload, SettingsReloader, list_secrets
 from hansa.deployment.machine.settings import (
     HubSettings,
     NodeSettings,
@@ -296,7 +296,9 @@ class _HubDaemon:
         if upgrade_home(self.home, time.time()):
             self.log.info("home upgraded from Hansa 0.1.0")
 
-        workers = Workers(groups=self.memory_groups, inherit=list_inherited(self.settings))
+        workers = Workers(
+            groups=self.memory_groups, inherit=self.settings.limits.inherit_env, secrets=list_secrets(self.settings)
+        )
         if self.settings.store.url:
             workers.warm()  # a standby that takes over has runs to resume
 
@@ -433,7 +435,8 @@ async def _serve_node(
             )
 
     try:
-        remove_tree(home / EXCHANGE_FOLDER)  # left by a power failure
+        with contextlib.suppress(OSError):
+            UntrustedFolder(home / EXCHANGE_FOLDER).delete()  # left by a power failure
         notifier = Notifier(node, home)
         await node.start()
         workers.warm()
@@ -453,7 +456,8 @@ def _create_node_workers(home: Path, settings: NodeSettings, log: Log) -> Worker
         modules=_modules_to_preload(settings),
         environment=gpus.environment,
         groups=set_up_memory_groups(home, settings.limits.memory, log),
-        inherit=list_inherited(settings),
+        inherit=settings.limits.inherit_env,
+        secrets=list_secrets(settings),
     )
 
 

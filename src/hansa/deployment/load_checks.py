@@ -50,6 +50,11 @@ def try_load(table: Mapping[str, Any], is_node: bool, timeout: float | None) -> 
     return _run_in_subprocess({"binding": table, "is_node": is_node}, timeout)
 
 
+def try_publish(table: Mapping[str, Any], timeout: float | None) -> LoadResult:
+    """Check that the catalogue gets the column names that a data binding means to publish."""
+    return _run_in_subprocess({"published": table}, timeout)
+
+
 def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None) -> LoadResult:
     """Run one check in a subprocess. A timeout or a crash is a failed result, not an exception."""
     try:
@@ -94,6 +99,16 @@ def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
 
     shape = "x".join(str(size) for size in examples.x.shape[1:]) or "1"
     return _success(f"{len(train):,} training and {len(test):,} test examples of {shape} features")
+
+
+def _check_published_names(table: Mapping[str, Any]) -> LoadResult:
+    from hansa.deployment.worker.table_schema import explain_unconfirmed
+
+    try:
+        explanation = explain_unconfirmed(binding.read(table))
+    except HansaError as error:
+        return _failure(f"it is published without columns: {_to_one_line(error)}")
+    return LoadResult(failed=bool(explanation), text=explanation)
 
 
 def _describe_lazy(shard: Shard) -> LoadResult:
@@ -151,10 +166,12 @@ def _to_one_line(error: Exception) -> str:
 
 
 def _main() -> None:
-    """Answer the request of :func:`try_import` or :func:`try_load` on the standard input."""
+    """Answer the request of :func:`try_import`, :func:`try_load` or :func:`try_publish` on the standard input."""
     request = json.load(sys.stdin)
     if "code" in request:
         result = _import(request["code"], request["folder"])
+    elif "published" in request:
+        result = _check_published_names(request["published"])
     else:
         result = _load(request["binding"], request["is_node"])
     print(json.dumps(result._asdict()))  # noqa: T201

@@ -211,14 +211,21 @@ def _check_tables(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry]])
     for owner, dataset in tables:
         yield from _check_codebook(plan, owner, dataset)
         if plan.protocol.question is not None:
+            is_certain = _lists_all_columns(owner, dataset)
             for message in _check_query(plan, dataset):
-                yield _Fault(owner, message, is_certain=True)
+                doubt = "" if is_certain else " (its owner may not have published all columns)"
+                yield _Fault(owner, message + doubt, is_certain)
         elif trains and not dataset.target:
             message = f"{dataset.name!r} has no target column; its owner must set the option target"
             yield _Fault(owner, message, is_certain=not dataset.ids)  # a table with IDs may be loaded without a target
 
     if trains:
         yield from _compare_features(plan, [(owner, dataset) for owner, dataset in tables if dataset.target])
+
+
+def _lists_all_columns(owner: _DataOwner, dataset: DatasetEntry) -> bool:
+    """Return whether a dataset certainly has no usable column besides the published ones."""
+    return owner.node.complete or not dataset.hides_columns
 
 
 def _check_vertical(plan: Plan, role: str, dataset: DatasetEntry) -> Iterator[str]:
@@ -289,7 +296,7 @@ def _compare_features(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntr
 
     schemas = [_list_features(dataset) for _, dataset in tables]
     usual_schema, _ = Counter(schemas).most_common(1)[0]
-    reference, _ = tables[schemas.index(usual_schema)]
+    reference, reference_dataset = tables[schemas.index(usual_schema)]
     expected = dict(usual_schema)
     coded = {fold(name) for name in plan.codebook}
 
@@ -300,7 +307,8 @@ def _compare_features(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntr
         differences = _describe_differences(types, expected)
         if differences:
             remedy = "horizontal training needs the same features at all parties: drop the others in node.toml"
-            yield _Fault(owner, f"{prefix}: it {', and '.join(differences)}; {remedy}", is_certain=True)
+            is_certain = _lists_all_columns(owner, dataset) and _lists_all_columns(reference, reference_dataset)
+            yield _Fault(owner, f"{prefix}: it {', and '.join(differences)}; {remedy}", is_certain)
         elif list(types) != list(expected):
             yield _Fault(owner, f"{prefix} in the order of its columns", is_certain=False)
 

@@ -81,6 +81,9 @@ def test_first_partys_script_supplies_the_model_and_updates_are_weighted(tmp_pat
         ("model['w'][0] = np.nan", "NaN"),
         ("client.send(model, examples=-1); continue", "invalid number of examples"),
         ("continue", "must call send()"),
+        ("(task.state / 'cache').symlink_to(os.path.abspath('train.py'))", "a link that leads out"),
+        ("open(task.state / 'large', 'wb').truncate(10**11)", "set max_size"),
+        ("task.state.with_suffix('.answer').symlink_to('heartbeat'); time.sleep(600)", "is a symbolic link"),
     ],
 )
 def test_faulty_script_costs_its_party_one_round(tmp_path, fault, logged):

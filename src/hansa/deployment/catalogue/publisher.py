@@ -42,6 +42,7 @@ _AUDITED_CHARS: Final = 30_000
 """Maximum size of the columns in one audit record, well below the log's limit for a line."""
 _THIS_NODE: Final = ""
 """The name under which a node stores the catalogue that it last sent."""
+_UNCONFIRMED: Final = "their names are not confirmed, or have changed; hansa doctor shows them, and how to confirm them"
 
 
 class _Described(NamedTuple):
@@ -127,7 +128,10 @@ class Publisher:
         settings = self._settings()
         published = {name: binding for name, binding in sorted(settings.data.items()) if binding.publish}
         self._described = {name: cached for name, cached in self._described.items() if name in published}
-        is_complete = bool(published) and len(published) == len(settings.data)  # the node has no other dataset
+
+        # A submitter may take a name's absence for proof only if there is no other dataset, and no selection of columns.
+        has_selection = any(isinstance(binding.publish, tuple) for binding in published.values())
+        is_complete = bool(published) and len(published) == len(settings.data) and not has_selection
 
         def assemble(entries: Iterable[DatasetEntry]) -> Catalogue:
             publications = (Publication(entry, _list_submitters(settings.policy, entry.name)) for entry in entries)
@@ -171,6 +175,8 @@ class Publisher:
                 measured = await self._workers.measure(binding.plain() | {SCHEMA: True})
             assert isinstance(measured.schema, DatasetEntry)
             entry = structs.replace(measured.schema, name=name, description=binding.description)
+            if entry.hides_columns and not entry.columns:
+                self._log.warning("dataset published without columns", data=name, reason=_UNCONFIRMED)
         except (HansaError, TimeoutError) as error:
             lifetime = RETRY_DELAY
             self._log.warning("dataset published without columns", data=name, reason=str(error) or "reading timed out")

@@ -13,7 +13,7 @@ from hansa import plan as plans
 from hansa.config import registry
 from hansa.core.initial_model import SCHEME
 from hansa.deployment.doctor.diagnostic import Diagnostic
-from hansa.deployment.load_checks import try_import, try_load
+from hansa.deployment.load_checks import try_import, try_load, try_publish
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.worker.binding import Binding
 
@@ -68,3 +68,8 @@ def check_data(bindings: Mapping[str, Binding], *, is_node: bool, timeout: float
     for name, binding in bindings.items():
         result = try_load(binding.plain(), is_node, timeout)
         yield Diagnostic("problem" if result.failed else "ok", f"data.{name}", result.text)
+
+        if binding.publish:
+            names = try_publish(binding.plain(), timeout)
+            if names.failed:
+                yield Diagnostic("warning", f"data.{name}", names.text)

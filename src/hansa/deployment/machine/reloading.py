@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
@@ -20,6 +21,7 @@ from hansa.config.spellings import renames_of
 from hansa.config.toml import read_toml_text
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
 from hansa.deployment.process.logs import Log
+from hansa.deployment.worker.process import select_environment
 from hansa.errors import ConfigError, HansaError
 
 POLL_INTERVAL: Final = 0.25
@@ -28,6 +30,8 @@ _MAX_SETTLE_POLLS: Final = 8
 """The number of intervals for which :meth:`SettingsReloader.settle` waits at most."""
 RELOADED: Final = ("data", "policy", "programs", "bundles")
 """The tables that take effect without a restart."""
+_STORE_SECRETS: Final = ("PGPASSWORD", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+"""The variables from which a hub takes the credentials of its database and its S3 bucket."""
 
 S = TypeVar("S", HubSettings, NodeSettings)
 
@@ -129,10 +133,12 @@ class SettingsReloader(Generic[S]):
                 deferred.append("policy.require_attestation")
                 tables["policy"] = replace(loaded.policy, require_attestation=attestation)
 
-        # The workers' environment is fixed at the start, so a new SQL source cannot read its connection string yet.
-        new_variables = set(list_inherited(loaded)) - set(list_inherited(start)) - set(loaded.limits.inherit_env)
-        if new_variables:
-            deferred.append(f"the SQL sources that read {', '.join(sorted(new_variables))}")
+        # The workers' environment is fixed at the start, when it may not have been known that a variable is a secret.
+        inherited = select_environment(os.environ, start.limits.inherit_env, secrets=list_secrets(start))
+        allowed = select_environment(os.environ, start.limits.inherit_env, secrets=list_secrets(loaded))
+        exposed = inherited.keys() - allowed.keys()
+        if exposed:
+            deferred.append(f"withholding {', '.join(sorted(exposed))} from workers and scripts")
 
         return replace(self.settings, **tables), deferred
 
@@ -156,9 +162,12 @@ class SettingsReloader(Generic[S]):
         return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-def list_inherited(settings: HubSettings | NodeSettings) -> list[str]:
-    """Return the environment variables that workers inherit, including the connection strings of SQL bindings."""
+def list_secrets(settings: HubSettings | NodeSettings) -> list[str]:
+    """Return the environment variables that hold the credentials of a machine's data sets and services."""
     sources = [
         source for binding in settings.data.values() for source in (binding.source, binding.train, binding.public)
     ]
-    return [*settings.limits.inherit_env, *list_variables(sources)]
+    variables = [*list_variables(sources), settings.notifications.secret_variable, settings.oidc.client_secret_variable]
+    if isinstance(settings, HubSettings) and settings.store.url:
+        variables += _STORE_SECRETS
+    return [name for name in variables if name]

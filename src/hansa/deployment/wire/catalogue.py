@@ -47,7 +47,7 @@ class DatasetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         description: its owner's description.
         columns: the columns that a plan can use; empty if the dataset is no table or could not be described.
         classes: the target's classes, if the owner declared them.
-        hides_columns: whether the table has further columns, which its owner dropped or reserved.
+        hides_columns: whether the table has further columns, which its owner dropped, reserved or has not confirmed.
         has_codebook: whether the binding has its own codebook, which replaces a plan's.
     """
 
@@ -88,7 +88,7 @@ class Catalogue(Message, frozen=True):
 
     Args:
         publications: the datasets; empty to withdraw all.
-        complete: whether the node binds no other dataset.
+        complete: whether the node binds no other dataset, and publishes no mere selection of a table's columns.
     """
 
     tag = "hansa.control.catalogue/1"
@@ -119,7 +119,7 @@ class NodeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         name: the node's name.
         connected: whether it is connected.
         datasets: its datasets.
-        complete: whether it has no other dataset that the caller may use.
+        complete: whether it has no other dataset that the caller may use, and publishes no mere selection of columns.
         published: when its catalogue last changed, in POSIX seconds on the hub's clock; nil if no dataset is listed.
     """
 

@@ -80,7 +80,8 @@ class Binding:
         train: a source of training examples for a server, which otherwise has none. Used by protocols that retrain.
         public: a public data set held by every machine of the federation, for protocols that compare models on it. A
             table is read with the same ``options`` as the party's own.
-        publish: whether a node lists the dataset's name, columns and their types in the hub's data catalogue.
+        publish: whether a node lists the dataset's name, columns and their types in the hub's data catalogue. A list of
+            names, or a header's digest, also confirms names; see :mod:`hansa.deployment.worker.confirmed_names`.
         description: a text that is published with them.
         person: the column that identifies each row's person, so that the policy's thresholds count people. It becomes the
             option of that name, which only tables have.
@@ -103,7 +104,7 @@ class Binding:
     party: int | str | None = None
     train: str = ""
     public: str = ""
-    publish: bool = field(default=False, kw_only=True)
+    publish: bool | str | tuple[str, ...] = field(default=False, kw_only=True)
     description: str = field(default="", kw_only=True)
     person: str = field(default="", kw_only=True)
     version: str = field(default="", kw_only=True)
@@ -119,6 +120,10 @@ class Binding:
             )
 
         check_test_fraction(self.test)
+        if isinstance(self.publish, list):
+            object.__setattr__(self, "publish", tuple(self.publish))
+        if isinstance(self.publish, str) and not self.publish.startswith("sha256:"):
+            raise DataError('publish must be true, false, a list of column names, or the "sha256:..." of hansa doctor')
         if len(self.description) > MAX_DESCRIPTION_CHARS:
             raise DataError(f"description has {len(self.description)} characters; the limit is {MAX_DESCRIPTION_CHARS}")
         if len(self.version) > MAX_LABEL_CHARS or not self.version.isprintable():

@@ -39,6 +39,7 @@ from hansa.deployment.wire.worker_messages import (
     Unusable,
 )
 from hansa.deployment.worker import pipe
+from hansa.deployment.worker.connections import add_connections, list_databases
 from hansa.errors import ConfigError, DataError, MessageError, StoreError
 
 M = TypeVar("M", bound=Message)
@@ -112,14 +113,22 @@ _EXIT_GRACE: Final = 0.5
 """Seconds between EOF on the pipe and SIGKILL, so that the process can exit with its own status."""
 
 
-def select_environment(environment: Mapping[str, str], extra: Sequence[str] = ()) -> dict[str, str]:
+def select_environment(
+    environment: Mapping[str, str], extra: Sequence[str] = (), *, secrets: Collection[str] = ()
+) -> dict[str, str]:
     """Return the variables that a worker inherits. Credentials pass only if a pattern of ``extra`` matches them.
+
+    The variables in ``secrets`` hold the machine's own credentials. No wildcard matches them: ``extra`` must spell them out.
 
     >>> select_environment({"HF_HUB_OFFLINE": "1", "HF_TOKEN": "x", "HTTPS_PROXY": "http://a:b@proxy", "DB": "y"}, ["D*"])
     {'HF_HUB_OFFLINE': '1', 'DB': 'y'}
+    >>> select_environment({"DB": "y", "DSN": "z"}, ["D*"], secrets=["DSN"])
+    {'DB': 'y'}
     """
 
     def is_inherited(name: str, value: str) -> bool:
+        if name in secrets:
+            return name in extra
         if any(fnmatchcase(name, pattern) for pattern in extra):
             return True
         if _SECRET_NAME.search(name) or _URL_WITH_PASSWORD.match(value):
@@ -140,6 +149,7 @@ class Workers:
         environment: extra environment variables for the workers.
         groups: cgroups that limit the workers' memory. Without them, the address space is limited instead.
         inherit: patterns of further environment variables to inherit, secrets included.
+        secrets: the variables that no wildcard passes on; see :func:`select_environment`.
     """
 
     def __init__(
@@ -151,12 +161,13 @@ class Workers:
         environment: Mapping[str, str] | None = None,
         groups: MemoryGroups | None = None,
         inherit: Sequence[str] = (),
+        secrets: Collection[str] = (),
     ) -> None:
         self._command = tuple(command)
         self._modules = tuple(modules)
         self._spares = spares
         self._groups = groups
-        self._environment = select_environment(os.environ, inherit)
+        self._environment = select_environment(os.environ, inherit, secrets=secrets)
         self._environment.update(environment or {})
         self._spare_tasks: list[asyncio.Task[_Child]] = []  # each spare as the task that starts it, first to use first
         self._started: set[Worker] = set()
@@ -188,7 +199,7 @@ class Workers:
             DataError: the data cannot be used; the message gives the reason.
             StoreError: no process can be started.
         """
-        reply = await self._request(Measure(dict(data)), Measured, seconds=None)
+        reply = await self._request(Measure(add_connections(data)), Measured, seconds=None)
         if isinstance(reply, Measured):
             return reply
         raise DataError(reply)
@@ -205,6 +216,9 @@ class Workers:
     ) -> M | str:
         """Send a request to a spare process, or to an ``isolated`` one; return its reply, or the reason for the failure."""
         child = await (self._spawn() if isolated else self._take_child())
+        if isinstance(request, Measure):
+            child.databases |= list_databases(request.data)
+
         try:
             async with asyncio.timeout(seconds):
                 pipe.write(child.writer, request)
@@ -241,7 +255,14 @@ class Workers:
         Raises:
             StoreError: no process can be started.
         """
+        # A spare that has measured another data set may still hold that database's password in its memory.
         child = await self._take_child()
+        while not child.databases <= list_databases(setup.data):
+            child.discard()
+            await child.reap()
+            child = await self._take_child()
+
+        setup = replace(setup, data=add_connections(setup.data))
         if self._groups is not None and setup.memory:
             is_limited = self._groups.limit(child.process.pid, setup.memory)
             if is_limited:
@@ -310,6 +331,7 @@ class _Child:
         self.process = process
         self.reader = reader
         self.writer = writer
+        self.databases = frozenset[str]()  # those whose credentials the process has been given
 
     def kill(self) -> None:
         """Kill the process and its children, which share its process group."""

@@ -26,6 +26,7 @@ from typing import Any, Final, NoReturn, final
 
 from hansa._installation import hide_paths
 from hansa.config import registry
+from hansa.config.source_strings import provide_variables
 from hansa.core.examples import Shard
 from hansa.core.message import Message, decode
 from hansa.core.platforms import CPU_FALLBACK
@@ -35,6 +36,7 @@ from hansa.deployment.process.malloc_tuning import release
 from hansa.deployment.process.signals import die_with
 from hansa.deployment.wire.worker_messages import TO_WORKER, Delivery, Describe, Measure, Setup, Signed
 from hansa.deployment.worker import pipe
+from hansa.deployment.worker.connections import CONNECTIONS
 from hansa.deployment.worker.party import Runtime
 from hansa.deployment.worker.setup import EMPTY, Load, describe, measure_binding, prepare, unusable
 from hansa.errors import ConfigError, MessageError
@@ -85,6 +87,7 @@ async def _serve(link: socket.socket, load: Load) -> None:
         pipe.write(writer, message)
 
     setup = await _answer_requests(reader, report)
+    provide_variables(setup.data.get(CONNECTIONS, {}))
     with limit_threads(setup.threads):
         try:
             _apply_limits(setup)
@@ -133,7 +136,9 @@ async def _answer_requests(reader: asyncio.StreamReader, report: Callable[[Messa
         if isinstance(message, Describe):
             report(describe(message.plan, message.code))
         elif isinstance(message, Measure):
+            provide_variables(message.data.get(CONNECTIONS, {}))
             report(measure_binding(message.data))
+            provide_variables({})
         else:
             raise MessageError("a message arrived before the setup")
         release()

@@ -1,12 +1,13 @@
 """The schema of a bound dataset, as its node publishes it in the data catalogue.
 
 Only a column's coarse type depends on the rows. Row counts, inferred categories and inferred classes are never part of
-it, and neither are the columns that the binding drops or reserves.
+it, and neither are the columns that the binding drops or reserves, or whose names its owner has not confirmed.
 """
 
 from __future__ import annotations
 
 import warnings
+from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from hansa.config.plan_files import LAZY
@@ -15,6 +16,7 @@ from hansa.core.table import Table
 from hansa.data import Dataset
 from hansa.data.forms import read_for_query
 from hansa.data.lazy.deferred import DeferredDataset
+from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.encoding.target import name_threshold_classes
 from hansa.data.sources import load_party
 from hansa.deployment.wire.catalogue import (
@@ -27,7 +29,12 @@ from hansa.deployment.wire.catalogue import (
     DatasetEntry,
 )
 from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.confirmed_names import digest_names, select_confirmed
 from hansa.errors import DataError
+
+_BUILT_IN: Final = ("sklearn", "synthetic")
+"""The schemes whose column names come from a library, and not from the owner's files."""
+_MAX_SHOWN_NAMES: Final = 50
 
 
 def describe_schema(binding: Binding) -> DatasetEntry:
@@ -36,43 +43,100 @@ def describe_schema(binding: Binding) -> DatasetEntry:
     Raises:
         DataError: the table cannot be read or published.
     """
-    scheme, _, query = split_source(binding.source)
-    if scheme in LAZY:
+    table = _read_table(binding)
+    if table is None:
         return DatasetEntry("", classes=_limit_classes(binding.classes))
 
+    usable = _list_usable_names(table)
+    confirmed = _select_confirmed(binding, table)
+    _require_publishable(confirmed)
     with warnings.catch_warnings(action="ignore"):  # a run that reads the data reports them
-        source = read_for_query(binding.source, None, lambda: load_party(binding.source, **binding.options))
-        if isinstance(source, DeferredDataset) and source.in_memory:
-            source = source.read()
-
-        if not isinstance(source, Dataset) or not source.has_table:
-            return DatasetEntry("", classes=_limit_classes(binding.classes))
-
-        table = source.raw.get_table()
-        options = {**dict(parse_qsl(query)), **binding.options}
-        names = [name for name in table.names if name not in table.auxiliary and name != table.weight]
-        _require_publishable([*names, *table.ids])
-
-        # If an option names a column of the file, its first line is certainly a header.
-        has_known_header = table.target or table.ids or "header" in options
-        if source.raw.table is not None and not has_known_header:
-            _require_header(table)
-
-        columns = [ColumnEntry(name, _find_type(table, name), _find_role(table, name)) for name in names]
+        columns = tuple(_describe_column(table, name) for name in confirmed)
 
     if table.threshold is None:
         declared_classes = table.ordinal.get(table.target, ())
     else:
         declared_classes = name_threshold_classes(table.threshold)
 
-    id_columns = [ColumnEntry(name, "unknown", "id") for name in table.ids]
+    options = _get_options(binding)
+    reserves_columns = bool(options.get("drop") or options.get("person")) or not set(table.names) <= set(usable)
     return DatasetEntry(
         "",
-        columns=(*id_columns, *columns),
+        columns=columns,
         classes=_limit_classes(binding.classes or declared_classes),
-        hides_columns=bool(options.get("drop") or options.get("person")) or len(names) < len(table.names),
+        hides_columns=reserves_columns or confirmed != usable,
         has_codebook="codebook" in options,
     )
+
+
+def explain_unconfirmed(binding: Binding) -> str:
+    """Tell the owner which names the catalogue lacks against the binding's intent, and how to confirm them; or return "".
+
+    The text quotes names that may be a patient's row, so it is only for the owner's screen.
+
+    Raises:
+        DataError: the table cannot be read.
+    """
+    table = _read_table(binding)
+    if table is None:
+        return ""
+
+    usable = _list_usable_names(table)
+    confirmed = _select_confirmed(binding, table)
+    if isinstance(binding.publish, tuple):
+        absent = [name for name in binding.publish if fold(name) not in map(fold, confirmed)]
+        return f"publish lists {_quote(absent)}, but the table has no such column to publish" if absent else ""
+    if confirmed == usable:
+        return ""
+
+    cause = "have changed" if isinstance(binding.publish, str) else "are not confirmed"
+    return (
+        f"it is published without columns, because their names {cause}. They read: {_quote(usable)}. If these are names"
+        f' and not a row of data, set publish = "{digest_names(usable)}", or list the names to publish'
+    )
+
+
+def _quote(names: list[str]) -> str:
+    more = f" and {len(names) - _MAX_SHOWN_NAMES} more" if len(names) > _MAX_SHOWN_NAMES else ""
+    return ", ".join(map(repr, names[:_MAX_SHOWN_NAMES])) + more
+
+
+def _read_table(binding: Binding) -> Table | None:
+    """Return a binding's table, or None if its source is no table."""
+    scheme, _, _ = split_source(binding.source)
+    if scheme in LAZY:
+        return None
+
+    with warnings.catch_warnings(action="ignore"):  # a run that reads the data reports them
+        source = read_for_query(binding.source, None, lambda: load_party(binding.source, **binding.options))
+        if isinstance(source, DeferredDataset) and source.in_memory:
+            source = source.read()
+        return source.raw.get_table() if isinstance(source, Dataset) and source.has_table else None
+
+
+def _get_options(binding: Binding) -> dict[str, Any]:
+    _, _, query = split_source(binding.source)
+    return {**dict(parse_qsl(query)), **binding.options}
+
+
+def _list_usable_names(table: Table) -> list[str]:
+    """Return the names of the ID columns, and then of the columns that a plan can read."""
+    readable = [name for name in table.names if name not in table.auxiliary and name != table.weight]
+    return [*table.ids, *readable]
+
+
+def _select_confirmed(binding: Binding, table: Table) -> list[str]:
+    scheme, _, _ = split_source(binding.source)
+    names = _list_usable_names(table)
+    if scheme in _BUILT_IN and isinstance(binding.publish, bool):
+        return names
+    return select_confirmed(names, table, binding.publish, _get_options(binding))
+
+
+def _describe_column(table: Table, name: str) -> ColumnEntry:
+    if name in table.ids:
+        return ColumnEntry(name, "unknown", "id")
+    return ColumnEntry(name, _find_type(table, name), _find_role(table, name))
 
 
 def _require_publishable(names: list[str]) -> None:
@@ -119,15 +183,3 @@ def _is_number(text: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def _require_header(table: Table) -> None:
-    """Reject a table whose column names look like a row, since a file without a header would publish its first one."""
-    for name in table.names:
-        column_type = _find_type(table, name)
-        if column_type in ("number", "date"):
-            looks_like_a_cell = not any(map(str.isalpha, name))
-        else:
-            looks_like_a_cell = column_type != "unknown" and name in table[name].categories
-        if looks_like_a_cell:
-            raise DataError("its first line looks like a row of data; name the columns with header=, or set target=")

@@ -12,7 +12,6 @@ from __future__ import annotations
 import functools
 import importlib.util
 import math
-import shutil
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -440,8 +439,8 @@ class Flower:
             except ClientAppError as error:
                 raise Fault("sent an invalid reply", str(error)) from None
 
-            if state.open_new is not None and any(answer.state.iterdir()):
-                shutil.copytree(answer.state, state.open_new(), dirs_exist_ok=True)
+            if state.open_new is not None and answer.has_state():
+                answer.copy_state(state.open_new())
 
         return reply
 

@@ -3,14 +3,15 @@
 A worker ends by SIGKILL and cannot clean up, and launchers such as torchrun start new sessions. The guardian therefore
 runs in a session of its own and, on Linux, adopts orphaned descendants (``PR_SET_CHILD_SUBREAPER``, see prctl(2)).
 It ends them when the script exits, when its parent dies, or on SIGTERM. It runs as a file and imports only the standard
-library.
+library and the file of :mod:`hansa.core.untrusted_folder`.
 
 The worker sends the launch as one JSON object, called ``spec`` below:
 
 - ``command``, ``folder`` and ``environment``: the script's command line, working directory and environment.
 - ``cancel``: a command that ends a job which the launcher started elsewhere; empty if there is none.
 - ``parent``: the worker's process ID. The guardian has another parent once the worker has died.
-- ``exchange``: the folder through which the worker and the script exchange tasks.
+- ``exchange`` and ``descriptor``: the path of the folder through which the worker and the script exchange tasks, and the
+  inherited descriptor by which the worker has opened it.
 - ``heartbeat`` and ``stop``: the names of the files in that folder which tell the script that the guardian is alive, and
   that it should end.
 """
@@ -21,14 +22,19 @@ import contextlib
 import ctypes
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING or __package__:
+    from hansa.core.untrusted_folder import UntrustedFolder
+else:  # run as a file, which starts much faster than the package does
+    sys.path.append(str(Path(__file__).parents[2] / "core"))
+    from untrusted_folder import UntrustedFolder
 
 BUSY: Final = "busy"
 """The file in the exchange folder that marks an unanswered task."""
@@ -84,12 +90,8 @@ def kill_marked(variable: str, value: str) -> None:
                 os.kill(int(path.parent.name), signal.SIGKILL)
 
 
-def _remove_tree(folder: Path) -> None:
-    """Do what :func:`hansa.core.platforms.remove_tree` does, which this file cannot import."""
-    for parent, _, _ in os.walk(folder):
-        with contextlib.suppress(OSError):
-            os.chmod(parent, 0o700)
-    shutil.rmtree(folder, ignore_errors=True)
+def _get_exchange_folder(spec: Mapping[str, Any]) -> UntrustedFolder:
+    return UntrustedFolder(Path(spec["exchange"]), spec["descriptor"])
 
 
 def _reap(script: subprocess.Popen[bytes]) -> None:
@@ -134,7 +136,7 @@ def _terminate(script: subprocess.Popen[bytes]) -> None:
 
 def _supervise(script: subprocess.Popen[bytes], spec: Mapping[str, Any], signals: list[int]) -> None:
     """Write heartbeats until the script exits or must be stopped. The handlers append to ``signals`` meanwhile."""
-    folder = Path(spec["exchange"])
+    folder = _get_exchange_folder(spec)
     last_heartbeat = 0
     is_stopping = False
     deadline = float("inf")
@@ -143,7 +145,7 @@ def _supervise(script: subprocess.Popen[bytes], spec: Mapping[str, Any], signals
         if second != last_heartbeat:
             last_heartbeat = second
             with contextlib.suppress(OSError):
-                (folder / spec["heartbeat"]).write_text(str(second))
+                folder.overwrite(spec["heartbeat"], str(second).encode())
 
         if not is_stopping and (signals or _has_parent_died(spec)):
             is_stopping = True
@@ -157,12 +159,12 @@ def _has_parent_died(spec: Mapping[str, Any]) -> bool:
     return bool(os.getppid() != spec["parent"])
 
 
-def _request_stop(folder: Path, stop_file: str) -> float:
+def _request_stop(folder: UntrustedFolder, stop_file: str) -> float:
     """Ask the script to end, and return the time until which to wait for that. Only an idle script is given any."""
     deadline = time.monotonic()
     with contextlib.suppress(OSError):
-        (folder / stop_file).touch()
-        if not (folder / BUSY).exists():
+        folder.publish(stop_file)
+        if not folder.has(BUSY):
             deadline += EXIT_GRACE
     return deadline
 
@@ -207,7 +209,7 @@ def main() -> int:
         return _run(spec, signals)
     finally:
         if _has_parent_died(spec):  # otherwise the parent may still read the last answer
-            _remove_tree(Path(spec["exchange"]))
+            _get_exchange_folder(spec).delete()
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ from __future__ import annotations
 import fnmatch
 import math
 import re
-import shutil
 import sys
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
@@ -198,7 +197,7 @@ class Script:
             update = Update(Tensor(delta), weight, {**metrics, **receipt.scalars})
 
             with site.write_state(work.round) as folder:
-                shutil.copytree(answer.state, folder, dirs_exist_ok=True)
+                answer.copy_state(folder)
 
             process.evaluates = answer.header["evaluates"]
             # Training outside any round counts as later than all rounds, so the next training restarts the script.

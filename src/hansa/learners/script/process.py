@@ -2,6 +2,8 @@
 
 The script runs under a :mod:`~hansa.learners.script.guardian`. Tasks and answers are numbered files in a private
 folder, which :mod:`hansa.client.exchange` describes. Each launch gets a new folder and numbers its tasks from 1.
+The script can put anything there, so from its launch on, the folder is used only through
+:class:`~hansa.core.untrusted_folder.UntrustedFolder`.
 
 :meth:`ScriptProcess.request` takes a task through these steps: launch the script unless it is running, post the task,
 poll until the answer appears, yield the answer, and remove the files that are no longer needed. A step that fails raises
@@ -30,16 +32,23 @@ from safetensors import SafetensorError
 from hansa.client import exchange
 from hansa.client.session import RANK_VARIABLES
 from hansa.config.programs import Program
-from hansa.core.platforms import remove_tree, require_posix
+from hansa.core.platforms import require_posix
 from hansa.core.site import Site
 from hansa.core.tensor import Array
+from hansa.core.untrusted_folder import SizeLimitError, UnsafeEntryError, UntrustedFolder
 from hansa.errors import ConfigError, ProgramFailed
 from hansa.learners.script import guardian
+from hansa.learners.script.answer_file import AnswerFile
 from hansa.learners.script.bundle_code import Launch
 
 _PLACEHOLDER: Final = re.compile(r"(?<!\$)\{(\w+)\}")
 """Matches ``{name}``, but not a shell's ``${name}``."""
 _LOG_TAIL_BYTES: Final = 1500
+_BASE_MAX_BYTES: Final = 8 * 10**9
+_MAX_BYTES_PER_TASK_BYTE: Final = 10
+"""With the constant above, the default limit on an answer or a state. An optimizer's state is a few times the model."""
+_MALFORMED: Final = (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError)
+"""What the use of a malformed answer can raise."""
 
 
 @final
@@ -55,11 +64,36 @@ class Fault(Exception):
 @final
 @dataclass(frozen=True)
 class Answer:
-    """A script's answer: its header, the open safetensors file, and the state folder as the script left it."""
+    """A script's answer, and the state as the script left it.
+
+    Args:
+        header, file: the answer's header and its tensors.
+        folder, state_name: the exchange folder, and the name of the state's folder in it.
+        max_bytes: the limit on the size of the state.
+    """
 
     header: Mapping[str, Any]
-    file: Any
-    state: Path
+    file: AnswerFile
+    folder: UntrustedFolder
+    state_name: str
+    max_bytes: float
+
+    def has_state(self) -> bool:
+        """Return whether the script left anything in its state."""
+        with self._checking_state():
+            return not self.folder.is_empty(self.state_name)
+
+    def copy_state(self, target: Path) -> None:
+        """Copy the state into an empty folder of the party."""
+        with self._checking_state():
+            self.folder.copy_out(self.state_name, target, self.max_bytes)
+
+    @contextlib.contextmanager
+    def _checking_state(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise Fault("left a state that cannot be kept", _explain(error)) from None
 
 
 @final
@@ -90,10 +124,17 @@ class ScriptProcess:
 
         # These describe the current launch. The guardian is None before the first launch and after stop().
         self._guardian: subprocess.Popen[bytes] | None = None
-        self._folder = Path()
+        self._exchange: UntrustedFolder | None = None
         self._number = 0  # the number of the latest task
+        self._oldest_kept = 1  # the number of the oldest task whose files remain
         self.evaluates = True
         self.last_round = 0.0
+
+    @property
+    def _folder(self) -> UntrustedFolder:
+        """The exchange folder of the current launch."""
+        assert self._exchange is not None
+        return self._exchange
 
     @contextlib.contextmanager
     def request(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> Iterator[Answer]:
@@ -108,11 +149,8 @@ class ScriptProcess:
         """
         try:
             self._run_task(header, tensors, state)
-            try:
-                with exchange.open_message(self._get_path("answer")) as file:
-                    yield Answer(exchange.read_header(file), file, self._get_path("state"))
-            except (SafetensorError, KeyError, TypeError, ValueError) as error:
-                raise Fault("sent an invalid answer", f"{type(error).__name__}: {error}") from None
+            with self._open_answer(self._find_max_bytes(header["kind"], tensors)) as answer:
+                yield answer
             self._finish(header["kind"])
         except Fault as fault:
             self.stop()
@@ -132,14 +170,37 @@ class ScriptProcess:
         process = self._guardian
         self._guardian = None
         self.last_round = 0.0
-        if process is None:
-            return
+        if process is not None:
+            guardian_was_killed = process.wait() < 0
+            if guardian_was_killed:
+                guardian.kill_marked(exchange.FOLDER_VARIABLE, str(self._folder.path))
 
-        guardian_was_killed = process.wait() < 0
-        if guardian_was_killed:
-            guardian.kill_marked(exchange.FOLDER_VARIABLE, str(self._folder))
+        if self._exchange is not None:
+            self._exchange.delete()
+            self._exchange = None
 
-        remove_tree(self._folder)
+    def _find_max_bytes(self, kind: str, tensors: Mapping[str, Array]) -> float:
+        """Return the limit on the size of the answer to a task, which also applies to the state."""
+        if self._program.max_size:
+            return self._program.max_size
+        if kind == "initialize":  # only the user's own machine asks for a model, whose size it cannot know
+            return math.inf
+        return _BASE_MAX_BYTES + _MAX_BYTES_PER_TASK_BYTE * sum(tensor.nbytes for tensor in tensors.values())
+
+    @contextlib.contextmanager
+    def _open_answer(self, max_bytes: float) -> Iterator[Answer]:
+        """Yield the answer to the latest task, and turn what a malformed one makes the block raise into a fault."""
+        try:
+            stream = self._folder.open(self._get_name("answer"), max_bytes)
+        except OSError as error:
+            raise Fault("sent an invalid answer", _explain(error)) from None
+
+        with stream:
+            try:
+                file = AnswerFile(stream, max_bytes)
+                yield Answer(exchange.read_header(file), file, self._folder, self._get_name("state"), max_bytes)
+            except _MALFORMED as error:
+                raise Fault("sent an invalid answer", f"{type(error).__name__}: {error}") from None
 
     def _run_task(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> None:
         """Post the task until it is answered. Without a retry, one killed process could cost a small cohort its quorum."""
@@ -155,7 +216,7 @@ class ScriptProcess:
                 return
 
             # A script may end between two tasks, which does not count as a failure of this one.
-            ended_between_tasks = was_running and not self._get_path("taken").exists()
+            ended_between_tasks = was_running and not self._folder.has(self._get_name("taken"))
             if not ended_between_tasks:
                 if not retries:
                     raise Fault("ended before it answered", f"exit status {status}")
@@ -168,19 +229,20 @@ class ScriptProcess:
         """Create a new exchange folder, and start the script in it under a guardian."""
         program = self._program
         job = f"hansa-{secrets.token_hex(6)}"
-        self._folder = Path(program.exchange or self._site.run.exchange or self._site.folder).resolve() / job
+        path = Path(program.exchange or self._site.run.exchange or self._site.folder).resolve() / job
         self._number = 0
+        self._oldest_kept = 1
 
-        builtins = {"party": self._site.name, "python": sys.executable, "exchange": self._folder, "job": job}
+        builtins = {"party": self._site.name, "python": sys.executable, "exchange": path, "job": job}
         values = {**self._options, **builtins}
         try:
             self._site.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._folder.mkdir(mode=0o700, parents=True)
+            path.mkdir(mode=0o700, parents=True)
+            self._exchange = UntrustedFolder(path)
             if self._bundle is not None:
-                values["entry"] = self._bundle.install(self._folder, self._describe_site())
+                values["entry"] = self._bundle.install(path, self._describe_site())
                 self._log(f"verified the code bundle {self._bundle.digest}")
         except (OSError, ConfigError) as error:
-            remove_tree(self._folder)
             raise Fault("cannot be launched", str(error)) from None
 
         spec: dict[str, Any] = {
@@ -188,7 +250,8 @@ class ScriptProcess:
             "cancel": [_substitute(argument, values) for argument in program.cancel],
             "environment": self._build_environment(values),
             "folder": program.folder or None,
-            "exchange": str(self._folder),
+            "exchange": str(path),
+            "descriptor": self._folder.descriptor,
             "parent": os.getpid(),
             "heartbeat": exchange.HEARTBEAT,
             "stop": exchange.STOP,
@@ -196,7 +259,7 @@ class ScriptProcess:
         self._log(f"launching {job}: {' '.join(spec['command'])}")
 
         try:
-            (self._folder / exchange.HEARTBEAT).touch()
+            self._folder.publish(exchange.HEARTBEAT)
             self._copy_client()
             self._start_guardian(spec)
         except OSError as error:
@@ -205,7 +268,7 @@ class ScriptProcess:
     def _copy_client(self) -> None:
         """Copy ``hansa.client`` into the exchange folder, so that the script's environment does not need Hansa."""
         # A namespace package, so that a complete Hansa in the script's environment stays importable.
-        client = self._folder / "lib" / "hansa" / "client"
+        client = self._folder.path / "lib" / "hansa" / "client"
         shutil.copytree(Path(exchange.__file__).parent, client, ignore=shutil.ignore_patterns("__pycache__"))
         for folder in [client, *filter(Path.is_dir, client.rglob("*"))]:
             folder.chmod(0o755)  # the source may be read-only, and the copy must be removable
@@ -214,10 +277,11 @@ class ScriptProcess:
         """Start the guardian with its output in the party's log, and tell it what to run."""
         with self._site.log.open("ab") as log:
             self._guardian = subprocess.Popen(  # noqa: S603
-                [sys.executable, "-I", "-S", guardian.__file__],
+                [sys.executable, "-I", "-S", "-B", guardian.__file__],
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
+                pass_fds=(self._folder.descriptor,),
                 start_new_session=True,
             )
 
@@ -227,6 +291,7 @@ class ScriptProcess:
 
     def _build_environment(self, values: Mapping[str, Any]) -> dict[str, str]:
         """Return the script's environment variables; ``values`` fill the placeholders in the configured ones."""
+        # On a node, this is a worker's environment, which holds only the variables of an allowlist.
         # If Hansa itself runs as a rank of some job, the script must not take that rank for its own.
         environment = {name: value for name, value in os.environ.items() if name not in RANK_VARIABLES}
 
@@ -235,7 +300,7 @@ class ScriptProcess:
         environment["PYTHONUNBUFFERED"] = "1"
         environment |= {name: _substitute(value, values) for name, value in self._program.environment.items()}
 
-        python_path = [str(self._folder / "lib")]
+        python_path = [str(self._folder.path / "lib")]
         if environment.get("PYTHONPATH"):
             python_path.append(environment["PYTHONPATH"])
         environment["PYTHONPATH"] = os.pathsep.join(python_path)
@@ -250,7 +315,7 @@ class ScriptProcess:
 
         variables["HANSA_PARTY"] = self._site.name
         variables["HANSA_RUN"] = self._site.run.id
-        variables[exchange.FOLDER_VARIABLE] = str(self._folder)
+        variables[exchange.FOLDER_VARIABLE] = str(self._folder.path)
         return variables
 
     def _post(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> None:
@@ -259,14 +324,12 @@ class ScriptProcess:
         self._log(f"{header['kind']}, round {header['round']}")
 
         try:
-            (self._folder / guardian.BUSY).touch()
-            if state is None:
-                self._get_path("state").mkdir()
-            else:
-                shutil.copytree(state, self._get_path("state"))
-            exchange.write_message(self._get_path("task"), {"names": list(tensors), **header}, tensors)
+            task = exchange.encode_message({"names": list(tensors), **header}, tensors)
+            self._folder.publish(guardian.BUSY)
+            self._folder.copy_in(self._get_name("state"), state)
+            self._folder.publish(self._get_name("task"), task)
             if self._program.lifetime == "round":
-                (self._folder / exchange.STOP).touch()
+                self._folder.publish(exchange.STOP)
         except (OSError, SafetensorError) as error:
             raise Fault("cannot be sent its task", str(error)) from None
 
@@ -280,12 +343,12 @@ class ScriptProcess:
         since = time.monotonic()
         while True:
             status = self._guardian.poll()  # read first: a script may answer and exit at once
-            if self._get_path("answer").exists():
+            if self._folder.has(self._get_name("answer")):
                 return None
             if status is not None:
                 return status
 
-            if not has_started and self._get_path("taken").exists():
+            if not has_started and self._folder.has(self._get_name("taken")):
                 has_started = True
                 since = time.monotonic()
 
@@ -303,24 +366,23 @@ class ScriptProcess:
 
     def _finish(self, kind: str) -> None:
         """Clean up after an answered task of this kind."""
-        (self._folder / guardian.BUSY).unlink(missing_ok=True)
+        self._folder.remove(guardian.BUSY)
         if self._program.lifetime == "round":
             self.stop()
             return
 
-        self._get_path("answer").unlink()
+        self._folder.remove(self._get_name("answer"))
 
         # A slow rank may still read earlier tasks, until training has synchronized the ranks.
         if kind == "train":
-            for task in self._folder.glob("*.task"):
-                if int(task.stem) < self._number:
-                    task.unlink()
-                    task.with_suffix(".taken").unlink(missing_ok=True)
-                    shutil.rmtree(task.with_suffix(".state"), ignore_errors=True)
+            for number in range(self._oldest_kept, self._number):
+                for suffix in ("task", "taken", "state"):
+                    self._folder.remove(f"{number}.{suffix}")
+            self._oldest_kept = self._number
 
-    def _get_path(self, suffix: str) -> Path:
-        """Return the path of one of the latest task's files: ``task``, ``state``, ``taken`` or ``answer``."""
-        return self._folder / f"{self._number}.{suffix}"
+    def _get_name(self, suffix: str) -> str:
+        """Return the name of one of the latest task's files: ``task``, ``state``, ``taken`` or ``answer``."""
+        return f"{self._number}.{suffix}"
 
     def _log(self, line: str) -> None:
         self._site.log.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -375,6 +437,15 @@ def read_metrics(answer: Answer) -> tuple[float, dict[str, float]]:
     if not 0 <= examples < math.inf:
         raise Fault("sent an invalid number of examples", f"examples={examples}")
     return examples, {name: float(value) for name, value in answer.header["metrics"].items()}
+
+
+def _explain(error: OSError) -> str:
+    """Return why an entry of the exchange folder was not read, with the remedy."""
+    if isinstance(error, SizeLimitError):
+        return f"{error}; to allow more, set max_size in the program's or launcher's table"
+    if isinstance(error, UnsafeEntryError):
+        return f"{error}; the script must write ordinary files"
+    return str(error)
 
 
 def _substitute(text: str, values: Mapping[str, Any]) -> str:

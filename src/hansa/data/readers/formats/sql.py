@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
-from hansa.config.source_strings import is_connection_string, redact
+from hansa.config.source_strings import is_connection_string, read_variable, redact
 from hansa.config.text_files import read_text
 from hansa.data.readers.formats.columns import build_table, import_library
 from hansa.data.readers.raw_table import RawTable
@@ -35,9 +35,9 @@ def resolve_connection(location: str) -> str:
     """Return the connection string or SQLite path at ``env:NAME`` or ``file:PATH``, or else the location itself."""
     if location.startswith("env:"):
         name = location.removeprefix("env:")
-        if not os.environ.get(name, "").strip():
+        connection = read_variable(name).strip()
+        if not connection:
             raise DataError(f"the environment variable {name} is not set; set it to the database's connection string")
-        connection = os.environ[name].strip()
     elif location.startswith("file:"):
         connection = _read_file(location.removeprefix("file:")).strip()
     else:
