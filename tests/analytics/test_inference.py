@@ -249,15 +249,16 @@ def test_event_is_named_or_unambiguous(ask, event, other, named):
         assert event is True or f"The event is target = {event}" in str(answer)
 
 
-@pytest.mark.parametrize(
-    ("value", "message"), [(None, "is the event\\? Set event_value"), ("A", "spells the event 'a'")]
-)
-def test_ambiguous_event_is_rejected_before_round_one(ask, value, message):
-    with pytest.raises(DataError, match=message):
-        ask(
-            Cox(("age",), "days", event="status", event_value=value),
-            COHORT.assign(status=np.where(COHORT.died, "a", "b")),
-        )
+def test_ambiguous_event_is_rejected_before_round_one(ask):
+    with pytest.raises(DataError, match="is the event\\? Set event_value"):
+        ask(Cox(("age",), "days", event="status"), COHORT.assign(status=np.where(COHORT.died, "a", "b")))
+
+
+def test_variant_spelling_counts_as_the_event(ask):
+    cohort = COHORT.assign(status=np.where(COHORT.died, "Dead", "alive"))
+    with pytest.warns(UserWarning, match="'Dead', which counts as the event"):
+        answer = ask(Cox(("age",), "days", event="status", event_value="dead"), cohort)
+    assert_same(answer, ask(Cox(("age",), "days", event="died")))
 
 
 def test_rare_level_is_neither_named_nor_fitted(ask):

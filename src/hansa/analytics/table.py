@@ -11,6 +11,7 @@ and the columns are taken from the shard's features. Second, DP noise is calibra
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final, final
@@ -104,7 +105,10 @@ class Table:
         return len(self._table)
 
     def without_rows(self) -> Table:
-        """Return a table with the same columns and no rows."""
+        """Return a table with the same columns and no rows.
+
+        Its columns keep their types and categories, so whatever is checked on it still depends on the rows.
+        """
         empty = self._shard.train.subset(np.arange(0))
         table = None if self._table is None else self._table.take(np.arange(0))
         return Table(replace(self._shard, train=empty, test=empty, table=table), noisy=self._noisy)
@@ -335,12 +339,16 @@ class Table:
         self._orders[name] = order
         index_in_order = {text: index for index, text in enumerate(order)}
         category_numbers = np.array([index_in_order.get(text, np.nan) for text in column.categories])
-        numbers = _map_categories(column, category_numbers)
 
-        # Under DP, an unlisted category counts as a missing value, because one row must not cause an error.
-        if not self._noisy and (np.isnan(numbers) & column.valid).any():
-            raise DataError(f"the column '{name}' holds a category that its classes or codebook do not list; add it")
-        return numbers
+        # The plan may choose the order, so an error would tell its author whether some row has another category.
+        unlisted = [text for text in column.categories if text not in index_in_order]
+        if unlisted:
+            warnings.warn(
+                f"the column '{name}' holds the category '{unlisted[0][:60]}', which its classes or codebook do not list;"
+                " it is read as a missing value",
+                stacklevel=2,
+            )
+        return _map_categories(column, category_numbers)
 
     def _resolve_order(self, name: str, column: Column) -> tuple[str, ...]:
         """Return the categories of a string column in code order; empty if they are numbers and stand for themselves.

@@ -47,7 +47,7 @@ class Examples:
         site: the party that holds the examples, for a :class:`~hansa.core.site.SupportsSite` learner; otherwise None.
     """
 
-    __slots__ = ("_ids", "_persons", "_weights", "_x", "_y", "ref", "rows", "site")
+    __slots__ = ("_ids", "_persons", "_public_size", "_weights", "_x", "_y", "ref", "rows", "site")
 
     def __init__(
         self,
@@ -65,6 +65,7 @@ class Examples:
         self._ids = ids
         self._weights = weights
         self._persons = persons
+        self._public_size: int | None = None
         self.rows = rows
         self.ref = ref
         self.site: Site | None = None
@@ -200,7 +201,9 @@ class Examples:
                 ``rows`` are read.
         """
         x = features(self._x, self.rows)
-        return Examples(x=x, y=self._y, rows=self.rows, ids=self._ids, weights=self._weights, persons=self._persons)
+        examples = Examples(x=x, y=self._y, rows=self.rows, ids=self._ids, weights=self._weights, persons=self._persons)
+        examples._public_size = self._public_size
+        return examples
 
     def named(self, ref: tuple[int, int]) -> Examples:
         """Return the same examples with this ``ref``."""
@@ -211,6 +214,21 @@ class Examples:
         identified = copy.copy(self)
         identified._persons = persons
         return identified
+
+    @property
+    def public_size(self) -> int:
+        """The number of examples from which DP-SGD derives its sampling rate, its steps and its divisor.
+
+        The model reveals it. At a node, the true number depends on the values of the rows and on the plan, which decide
+        what is skipped and what is held out. A node therefore sets one that follows from the size of its source alone.
+        """
+        return len(self) if self._public_size is None else self._public_size
+
+    def with_public_size(self, size: int) -> Self:
+        """Return the same examples with this :attr:`public_size`."""
+        sized = copy.copy(self)
+        sized._public_size = size
+        return sized
 
     def at(self, site: Site) -> Self:
         """Return the same examples with this :attr:`site`."""

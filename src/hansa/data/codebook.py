@@ -133,12 +133,14 @@ def codebook_of(dataset: Dataset) -> dict[str, dict[str, Any]]:
 def add_plan_codebook(source: str, options: Mapping[str, Any], codebook: Mapping[str, Any]) -> dict[str, Any]:
     """Add a plan's codebook to a source's options, if the source reads one and has none of its own.
 
+    The plan's author need not own the rows, so this codebook never fails on a value: it adjusts the value, and warns.
+
     >>> add_plan_codebook("csv:a.csv?target=y", {}, {"dose": {"mean": 2.0}}), add_plan_codebook("sklearn:iris", {}, {"dose": {"mean": 2.0}})
-    ({'codebook': {'dose': {'mean': 2.0}}}, {})
+    ({'codebook': {'dose': {'mean': 2.0}}, 'codebook_mismatch': 'adjust'}, {})
     """
     scheme, _, query = split_source(source)
     reads_codebook = scheme in (*TABLE_SCHEMES, "folder", "text")
     has_codebook = "codebook" in options or "codebook" in dict(parse_qsl(query))
     if codebook and reads_codebook and not has_codebook:
-        return {**options, "codebook": codebook}
+        return {**options, "codebook": codebook, "codebook_mismatch": "adjust"}
     return dict(options)

@@ -116,7 +116,7 @@ class PrivateSteps:
 
     Args:
         privacy: the learner's DP-SGD settings.
-        examples: the party's number of examples.
+        examples: the party's public number of examples; see :attr:`~hansa.core.examples.Examples.public_size`.
         batch_size: the expected batch size; a smaller dataset is used in full.
         steps: the number of steps.
     """
@@ -141,15 +141,20 @@ class PrivateSteps:
         require_noise(self.privacy)
         return DPSGDEvent(multiplier or 0.0, probability, self.steps)
 
-    def batch(self, key: bytes, step: int) -> Ints:
-        """Return the indices of one step's Poisson-sampled batch, which may be empty."""
+    def batch(self, key: bytes, step: int, *, rows: int | None = None) -> Ints:
+        """Return the indices of one step's Poisson-sampled batch, which may be empty.
+
+        ``rows`` is the true number of examples, if that is not the public one. Each is taken at the public rate.
+        """
+        if rows is None:
+            rows = self.examples
         if self.batch_size >= self.examples:
-            return np.arange(self.examples)
+            return np.arange(rows)
 
         from hansa.crypto.primitives.prg import keystream, subkey
 
         # Each example draws a uniform 64-bit integer, and is taken if that is below the rate's share of the range.
-        draws = np.frombuffer(keystream(subkey(key, "batch", step), 8 * self.examples), "<u8")
+        draws = np.frombuffer(keystream(subkey(key, "batch", step), 8 * rows), "<u8")
         threshold = np.uint64(self.batch_size / self.examples * 2.0**64)
         return np.flatnonzero(draws < threshold)
 

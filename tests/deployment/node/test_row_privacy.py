@@ -50,7 +50,8 @@ def test_node_splits_per_row_and_refuses_fitted_steps(tmp_path):
             for file in ("full.csv", "reduced.csv"):
                 view = await run(bind(file))
                 assert view.status == "completed", view.cause
-            assert "split_by=time" in (await run(bind("full.csv", "&split_by=time"))).cause
+            refused = await run(bind("full.csv", "&split_by=time"))
+            assert "split_by=time" in node.runs.review(refused.run).problem
 
     drive(scenario())
     full, reduced = filter(None, trained)

@@ -30,6 +30,7 @@ QUERY = 'protocol = { name = "analysis", query = { name = "histogram", column = 
 CODEBOOK = 'codebook = { city.categories = ["ghent", "oslo"], label.categories = ["ill", "well"] }\n'
 ROWS = [f"{number / 60},{('ghent', 'oslo')[number % 3 > 0]},{('ill', 'well')[number % 2]}" for number in range(60)]
 INVALID_ROWS = ["secret,oslo,ill", ",oslo,ill", "inf,oslo,ill", "0.5,secret,ill", "0.5,oslo,secret", "0.5,oslo,"]
+SAME_SIZE = [*ROWS[: -len(INVALID_ROWS)], *INVALID_ROWS]  # DP-SGD treats the size of a table as public
 
 
 @contextlib.asynccontextmanager
@@ -72,13 +73,14 @@ async def observed_node(folder, monkeypatch, policy=ANYTHING):
 @pytest.mark.parametrize(
     ("plan", "neighbours"),
     [
-        (FEDAVG + DP_SGD + CODEBOOK, [ROWS + INVALID_ROWS]),
-        (FEDAVG + DP_SGD, [ROWS + INVALID_ROWS]),
+        (FEDAVG + DP_SGD + CODEBOOK, [SAME_SIZE]),
+        (FEDAVG + DP_SGD, [SAME_SIZE]),
         (QUERY % ", row_noise = { epsilon = 1.0 }" + CODEBOOK, [ROWS + INVALID_ROWS, ROWS[1:]]),
         (FEDAVG + 'learner = { name = "softmax" }\n' + NOISE + CODEBOOK, [ROWS + INVALID_ROWS, ["3e38,oslo,ill"]]),
     ],
     ids=["dp-sgd", "dp-sgd, inferred names", "query", "client-level"],
 )
+@pytest.mark.filterwarnings("ignore:.*codebook do(es)? not list:UserWarning")
 def test_hub_receives_the_same_for_neighbouring_files(tmp_path, monkeypatch, plan, neighbours):
     async def scenario():
         async with observed_node(tmp_path, monkeypatch) as observe:

@@ -10,6 +10,7 @@ vector of bytes (:func:`spell_event`), and the server reads the label from their
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
@@ -117,7 +118,7 @@ def read_events(table: Table, name: str, value: EventValue) -> Array:
     Numbers are returned unchanged if ``value`` is None, and the caller checks them.
 
     Raises:
-        DataError: the column's strings do not tell which is the event, or one is a variant spelling of ``value``.
+        DataError: the column's strings do not tell which is the event.
     """
     if value is None and not is_coded_as_text(table, name):
         return table.columns([name])[:, 0]
@@ -125,14 +126,16 @@ def read_events(table: Table, name: str, value: EventValue) -> Array:
     column = table.read_column(name)
     labels = _infer_events(table, name) if value is None else _to_tuple(value)
 
-    # A variant such as "Dead" beside "dead" would silently count as no event.
+    # A variant such as "Dead" beside "dead" is the event too. An error would tell the plan's author that it occurs.
     folded_labels = {label.strip().casefold() for label in labels if isinstance(label, str)}
-    for text in column.categories:
-        is_variant_spelling = text not in labels and text.strip().casefold() in folded_labels
-        if is_variant_spelling:
-            raise DataError(f"the column '{name}' spells the event {text!r}; add this spelling to event_value")
+    variants = [text for text in column.categories if text not in labels and text.strip().casefold() in folded_labels]
+    for text in variants:
+        warnings.warn(
+            f"the column '{name}' holds {text!r}, which counts as the event, though event_value spells it differently",
+            stacklevel=2,
+        )
 
-    is_event = encode_levels(table, name, labels) >= 0
+    is_event = encode_levels(table, name, [*labels, *variants]) >= 0
     return np.where(column.valid, is_event, np.nan)
 
 

@@ -53,6 +53,7 @@ def read_folder(
     test: str = "",
     classes: Names = (),
     codebook: str | Mapping[str, Any] = "",
+    codebook_mismatch: str = "error",
     corrupt: str = "skip",
 ) -> LocalDataset:
     """Read images lazily from a subfolder per class. A sample is ``(x, label)``, with x of shape (channels, height, width).
@@ -74,6 +75,7 @@ def read_folder(
         classes: the class names in label order, so that parties agree even if one lacks a class. By default those of
             the codebook, or else the sorted subfolders, including empty ones.
         codebook: its ``label.categories`` are the classes; a plan's ``[codebook]`` by default.
+        codebook_mismatch: "error", or "adjust" to leave out the images of a class that is not listed, with a warning.
         corrupt: "skip" unreadable and truncated files with a warning, or "refuse" them. An image that proves damaged
             only when it is decoded is then read as black, or fails the round.
     """
@@ -85,6 +87,7 @@ def read_folder(
     name = f"folder:{rest}"
     strict = corrupt == "refuse"
     _require_choice("corrupt", corrupt, ("skip", "refuse"))
+    _require_choice("codebook_mismatch", codebook_mismatch, ("error", "adjust"))
     has_preprocessing_options = normalize != "none" or mean or std or augment or size != _DEFAULT_SIZE
     if transform is not None and has_preprocessing_options:
         raise DataError(f"{name}: transform replaces size, normalize, mean, std and augment; remove those")
@@ -109,6 +112,10 @@ def read_folder(
 
     declared_classes = parse_list(classes) or get_categories(codebook, "label")
     folder_classes = _list_classes(train_files, test_files, name, allow_case_variants=bool(declared_classes))
+
+    if codebook_mismatch == "adjust" and declared_classes and not parse_list(classes):
+        train_files = _drop_unlisted_classes(train_files, declared_classes, name)
+        test_files = None if test_files is None else _drop_unlisted_classes(test_files, declared_classes, name)
 
     # The shape is only stated for labelled images, and is unknown after a user's transform.
     has_labels = bool(folder_classes)
@@ -139,6 +146,17 @@ def read_folder(
 
 def _resolve_transform(transform: Transform) -> Callable[[Any], Any] | None:
     return import_function("transform", transform) if isinstance(transform, str) else transform
+
+
+def _drop_unlisted_classes(files: Files, classes: Sequence[str], name: str) -> Files:
+    """Return the images without those of other classes than ``classes``, and warn of those."""
+    unlisted = [label for label, paths in files.items() if paths and label != _UNLABELLED and label not in classes]
+    for label in unlisted:
+        warnings.warn(
+            f"{name} has the class '{label}', which the codebook does not list; its {len(files[label])} images are left out",
+            stacklevel=2,
+        )
+    return {label: paths for label, paths in files.items() if label not in unlisted}
 
 
 def _require_known_classes(files: Files, classes: Sequence[str], name: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import copy
 import io
 import json
 from array import array
@@ -104,16 +105,24 @@ class Records:
         self._paths = paths
         self._files = [_open_file(path, file_format or detect_format(path), dialect) for path in paths]
         self._starts = list(accumulate(map(len, self._files), initial=0))
+        self._selected: Sequence[int] = range(self._starts[-1])  # each record's position in all files together
 
     def __len__(self) -> int:
-        return self._starts[-1]
+        return len(self._selected)
+
+    def select(self, indices: Sequence[int]) -> Records:
+        """Return the records at these indices."""
+        selection = copy.copy(self)
+        selection._selected = [self._selected[index] for index in indices]
+        return selection
 
     def _locate(self, index: int) -> tuple[int, int]:
         """Return the index of the file that holds a record, and the record's position in it."""
         if not 0 <= index < len(self):
             raise IndexError(f"index {index} is out of range for {len(self)} records")
-        file = bisect_right(self._starts, index) - 1
-        return file, index - self._starts[file]
+        position = self._selected[index]
+        file = bisect_right(self._starts, position) - 1
+        return file, position - self._starts[file]
 
     def __getitem__(self, index: int) -> Record:
         file, position = self._locate(index)

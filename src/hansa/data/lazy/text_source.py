@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha256
@@ -47,6 +48,7 @@ def read_text(
     test: str = "",
     classes: Names = (),
     codebook: str | Mapping[str, Any] = "",
+    codebook_mismatch: str = "error",
     format: str = "",
     encoding: str = "",
     delimiter: str = "",
@@ -71,6 +73,7 @@ def read_text(
         classes: the class names in label order, so that parties agree even if one lacks a class. By default those of
             the codebook, or else the sorted names that occur. Non-negative integer labels need none.
         codebook: the categories of its label field are the classes; a plan's ``[codebook]`` by default.
+        codebook_mismatch: "error", or "adjust" to leave out the records of a class that is not listed, with a warning.
         format: txt, jsonl, json or csv; empty follows each file's extension.
         encoding, delimiter, skiprows: as for ``csv:``.
     """
@@ -83,6 +86,9 @@ def read_text(
         raise MissingExtra(f"source {name}", "lora") from error
 
     _check_options(name, tokenizer != "", length, task, format)
+    if codebook_mismatch not in ("error", "adjust"):
+        raise DataError(f"option 'codebook_mismatch' must be error or adjust, not '{codebook_mismatch}'")
+
     dialect = CsvDialect(delimiter=delimiter, encoding=encoding, skiprows=parse_count("skiprows", skiprows))
     train_records = _open_records(rest, format, dialect)
     test_records = _open_records(test, format, dialect) if test else None
@@ -99,6 +105,10 @@ def read_text(
     declared_classes = (
         parse_list(classes) or get_categories(codebook, fields.label) or get_categories(codebook, "label")
     )
+    if codebook_mismatch == "adjust" and has_classes and declared_classes and not parse_list(classes):
+        train_split = _drop_unlisted_classes(train_split, declared_classes)
+        test_split = None if test_split is None else _drop_unlisted_classes(test_split, declared_classes)
+
     inferred_classes: tuple[str, ...] = ()
     if has_classes and not declared_classes:
         test_labels = [] if test_split is None else test_split.labels
@@ -201,24 +211,47 @@ def _is_decimal_number(label: str) -> bool:
     return label.removeprefix("-").replace(".", "", 1).isdecimal()
 
 
-def _encode_classes(split: _Split, classes: tuple[str, ...]) -> list[int]:
-    """Return each record's class index. A label may be that index itself, unless a class is named by a number."""
+def _index_labels(labels: Sequence[str], classes: tuple[str, ...]) -> list[int | None]:
+    """Return each label's class index, or None. A label may be that index itself, unless a class is named by a number."""
     index_by_name = {normalize("NFKC", name): index for index, name in enumerate(classes)}
     accepts_indices = not any(name.isdecimal() for name in index_by_name)
 
-    targets = []
-    for position, label in enumerate(split.labels):
+    def find_index(label: str) -> int | None:
         if label in index_by_name:
-            targets.append(index_by_name[label])
-            continue
-
+            return index_by_name[label]
         is_valid_index = accepts_indices and label.isdecimal() and (not classes or int(label) < len(classes))
-        if not is_valid_index:
+        return int(label) if is_valid_index else None
+
+    return [find_index(label) for label in labels]
+
+
+def _encode_classes(split: _Split, classes: tuple[str, ...]) -> list[int]:
+    """Return each record's class index."""
+    targets = []
+    for position, index in enumerate(_index_labels(split.labels, classes)):
+        if index is None:
+            label = split.labels[position]
             location = split.records.describe(position)
             raise DataError(f"{location}: the label '{label}' is not in classes; {nearest(label, classes)}")
-        targets.append(int(label))
+        targets.append(index)
 
     return targets
+
+
+def _drop_unlisted_classes(split: _Split, classes: tuple[str, ...]) -> _Split:
+    """Return the records without those of other classes than ``classes``, and warn of those."""
+    indices = _index_labels(split.labels, classes)
+    if None not in indices:
+        return split
+
+    first = indices.index(None)
+    warnings.warn(
+        f"{indices.count(None)} of {len(indices)} records have a class that the codebook does not list, first"
+        f" '{split.labels[first]}' ({split.records.describe(first)}); they are left out",
+        stacklevel=2,
+    )
+    kept = [position for position, index in enumerate(indices) if index is not None]
+    return _Split(split.records.select(kept), [split.labels[position] for position in kept], split.digest)
 
 
 def _parse_numbers(split: _Split) -> list[float]:

@@ -6,6 +6,7 @@ not declare a column's type or format, the majority of its cells decides it.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -97,11 +98,12 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
     elif is_mostly_words:
         valid = _select_valid_categories(name, words, counts, declared, options, screen)
     else:
-        # A number must fit into float32 after the codebook's standardization.
+        # A number must fit into float32 after the codebook's standardization, unless it is clipped to that range.
         valid = {
             text
             for text, number in numbers.items()
             if abs((number - codebook_entry.mean) / codebook_entry.std) <= _FLOAT32_MAX
+            or (options.adjusts(name) and math.isfinite(number))
         }
         if has_classes and screen.drops_unique and not skips_features():  # a query reads numbers as they are
             valid = _drop_unique_classes(valid, counts, options, screen)
@@ -134,7 +136,9 @@ def _select_valid_categories(
     if options.missing == "mean" and name != options.target:
         category_by_text |= dict.fromkeys(markers, MISSING_CATEGORY)
 
-    if declared:
+    if options.adjusts_categories(name):  # the encoder accepts any category
+        categories = set(category_by_text.values())
+    elif declared:
         categories = set(categorical_columns.label_declared(declared, value_format))
     else:
         categories = _list_shared_values(category_by_text, counts, screen)

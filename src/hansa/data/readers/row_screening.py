@@ -38,6 +38,7 @@ from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table import list_feature_columns
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.skipped_rows import record_skipped_rows
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError
 
@@ -193,4 +194,5 @@ def _select_valid_rows(
                 name,
             )
 
+    record_skipped_rows(int(skipped.sum()))
     return np.flatnonzero(~skipped)

@@ -27,6 +27,7 @@ from hansa.data.raw import RawData, keep_float64_targets, skips_features
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DateCells, match_cells, to_string_array
 from hansa.data.readers.column_source import Column
+from hansa.data.readers.encoding.codebook_mismatch import drop_unlisted_classes, replace_by_first_class
 from hansa.data.readers.encoding.columns import (
     EncodedColumn,
     encode_column,
@@ -45,6 +46,7 @@ from hansa.data.readers.table_digest import order_and_digest
 from hansa.data.readers.table_evidence import attach_evidence, record_detection
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.typed_table import build_typed_table, parse_formatted
+from hansa.data.skipped_rows import record_skipped_rows
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError, join_names, nearest
 
@@ -254,6 +256,7 @@ class _EncodedRows:
         blocks: the encoding of each feature column.
         x, y, weights: the features, targets and sample weights.
         classes: the names of the classes; empty for regression.
+        is_placeholder: whether the only row stands in for an empty dataset; see :func:`_select_listed_classes`.
     """
 
     rows: Rows
@@ -264,6 +267,7 @@ class _EncodedRows:
     y: Array | None
     weights: Array | None
     classes: tuple[str, ...]
+    is_placeholder: bool
 
     @property
     def train(self) -> slice:
@@ -275,9 +279,12 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
     """Build a dataset with features, and record how they were made."""
     parsed = _parse_columns(table, options)
     provenance = Provenance.of(table, options, held_out)
-    encoded = _encode_rows(parsed, provenance, options)
+    is_screened = any(layout.is_screened for layout in table.layouts)
+    encoded = _encode_rows(parsed, provenance, options, is_screened)
     party = _get_party_column(table, options, encoded.provenance)
     dataset = _build_training_set(table, options, name, encoded, party=party, split=parsed.split)
+    if encoded.is_placeholder:
+        dataset.x[:] = np.nan  # DP-SGD gives such an example a zero gradient
 
     num_train_rows = len(table.origins) - held_out
     typed_table = build_typed_table(table, options, parsed.reusable)
@@ -343,11 +350,15 @@ def _parse_columns(table: RawTable, options: TableOptions) -> _ParsedColumns:
     return _ParsedColumns(features=features, target=target, split=split, weight=weight, outcome=outcome)
 
 
-def _encode_rows(parsed: _ParsedColumns, provenance: Provenance, options: TableOptions) -> _EncodedRows:
+def _encode_rows(
+    parsed: _ParsedColumns, provenance: Provenance, options: TableOptions, is_screened: bool
+) -> _EncodedRows:
     """Select the rows that the ``missing`` option allows, and encode their features, targets and weights."""
     rows = select_rows(parsed.features, parsed.non_features, provenance, options)
+    rows, target, is_placeholder = _select_listed_classes(parsed.target, rows, provenance, options, is_screened)
+    record_skipped_rows(int(np.count_nonzero(~provenance.is_test) - np.count_nonzero(~provenance.is_test[rows])))
+
     columns = [column.select(rows) for column in parsed.features]
-    target = parsed.target.select(rows)
     provenance = provenance.select(rows)
 
     blocks = [encode_column(column, provenance, options) for column in columns]
@@ -366,8 +377,36 @@ def _encode_rows(parsed: _ParsedColumns, provenance: Provenance, options: TableO
         y, classes = encode_target(target, provenance.origins, options)
 
     return _EncodedRows(
-        rows=rows, provenance=provenance, columns=columns, blocks=blocks, x=x, y=y, weights=weights, classes=classes
+        is_placeholder=is_placeholder,
+        rows=rows,
+        provenance=provenance,
+        columns=columns,
+        blocks=blocks,
+        x=x,
+        y=y,
+        weights=weights,
+        classes=classes,
     )
+
+
+def _select_listed_classes(
+    target: Column, rows: Rows, provenance: Provenance, options: TableOptions, is_screened: bool
+) -> tuple[Rows, Column, bool]:
+    """Return the rows whose class a plan's codebook lists, their targets, and whether the only row is a placeholder.
+
+    Under DP, an error would tell whether anyone has one of the listed classes. A dataset cannot be empty, so one row is
+    kept if none has, and :func:`_build_dataset` blanks it.
+
+    Raises:
+        DataError: no training row has a listed class, and the rows are not screened.
+    """
+    listed = drop_unlisted_classes(target, rows, provenance.origins, options)
+    if len(listed) == len(rows) or not provenance.is_test[listed].all():
+        return listed, target.select(listed), False
+
+    if not is_screened:
+        raise DataError(f"no row has a class that the codebook lists for '{target.name}'; correct its categories")
+    return rows[:1], replace_by_first_class(target.select(rows[:1]), options), True
 
 
 def _build_training_set(
@@ -463,6 +502,7 @@ def _check_options(table: RawTable, options: TableOptions, name: str, *, keys_on
     for option, value, allowed in (
         ("missing", options.missing, ("error", "drop", "mean", "keep")),
         ("categories", options.categories, ("onehot", "ordinal")),
+        ("codebook_mismatch", options.codebook_mismatch, ("error", "adjust")),
         ("task", options.task, ("auto", "classification", "regression")),
     ):
         if value not in allowed:

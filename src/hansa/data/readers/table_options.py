@@ -33,6 +33,7 @@ class TableOptions:
         standardize: as in :class:`Dataset`.
         spelling: the format of numbers, dates and missing values.
         codebook: the column encodings that the parties agreed on.
+        codebook_mismatch: ``"error"`` or ``"adjust"``; see :mod:`hansa.data.readers.encoding.codebook_mismatch`.
         split_by: as in :class:`Dataset`; its column is not a feature.
         weight: the column of sample weights, which is not a feature; empty for none.
         ids: the row identifier columns, which are not features. A table with ids needs no target.
@@ -59,6 +60,7 @@ class TableOptions:
     event_value: tuple[str, ...] = ()
     exposure: str = ""
     person: str = field(default="", kw_only=True)
+    codebook_mismatch: str = field(default="error", kw_only=True)
     encoded: frozenset[str] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -83,6 +85,14 @@ class TableOptions:
         if column == self.target and self.task == "classification" and self.threshold is None:
             return True
         return column in self.encoded or bool(column in self.codebook and self.codebook[column].categories)
+
+    def adjusts(self, column: str) -> bool:
+        """Return whether the codebook encodes a column, and must do so without failing on any value."""
+        return self.codebook_mismatch == "adjust" and column in self.codebook
+
+    def adjusts_categories(self, column: str) -> bool:
+        """Return whether the codebook lists a column's categories, and any other category is no error."""
+        return self.adjusts(column) and bool(self.codebook[column].categories)
 
     @property
     def named_columns(self) -> list[tuple[str, str]]:

@@ -19,6 +19,7 @@ from hansa.data.forms import Form
 from hansa.data.lazy.parties import LocalDataset
 from hansa.data.readers.row_screening import screen_rows
 from hansa.data.readers.table_digest import digest_tables, sort_columns
+from hansa.data.skipped_rows import count_skipped_rows
 from hansa.data.sources import load_one
 from hansa.deployment.wire.data_version import DataVersion, Scope, VersionCheck
 from hansa.deployment.worker import fingerprints, source_cache
@@ -36,11 +37,13 @@ class BoundData:
         federated: its source, partitioned and split.
         extras: its ``train`` and ``public`` sources, by the name of the setting.
         version: the version of all these; None if no version check was asked for.
+        source_rows: the number of rows of its source, including those that were skipped; None for lazy data.
     """
 
     federated: FederatedData
     extras: Mapping[str, Dataset]
     version: DataVersion | None
+    source_rows: int | None
 
 
 @final
@@ -53,6 +56,7 @@ class _Sources:
     digests: Sequence[str]
     scope: Scope
     columns: tuple[str, ...]
+    rows: int | None
 
 
 def read_bound_data(
@@ -89,14 +93,16 @@ def read_bound_data(
             version = _make_version(binding, check, sources)
             fingerprints.require_approved(check, version, may_change=_may_change(binding, sources, form))
 
-        return BoundData(partition_source(sources.own, binding, form), sources.extras, version)
+        return BoundData(partition_source(sources.own, binding, form), sources.extras, version, sources.rows)
 
 
 def _read_sources(binding: Binding, order: Sequence[str], screen: str, lazy: str, form: Form) -> _Sources:
     """Read all sources of a binding, also those that this party's role does not use, so that all roles agree on the version."""
     # A partitioned source is shared, and every machine must assign the same rows, so none of them is skipped.
-    with screen_rows(screen if binding.partition is None else "", binding.classes), digest_tables(order) as tables:
+    screening = screen_rows(screen if binding.partition is None else "", binding.classes)
+    with screening, digest_tables(order) as tables, count_skipped_rows() as skipped:
         own = read_source(binding, lazy, form)
+    rows = None if isinstance(own, LocalDataset) else len(own) + skipped.count
 
     scope: Scope
     if isinstance(own, LocalDataset):
@@ -112,7 +118,7 @@ def _read_sources(binding: Binding, order: Sequence[str], screen: str, lazy: str
             extras[setting] = load_one(source, **options)
         digests += fingerprints.digest_dataset(source, extras[setting], extra_tables.digests)
 
-    return _Sources(own, extras, digests, scope, tables.columns)
+    return _Sources(own, extras, digests, scope, tables.columns, rows)
 
 
 def _list_extras(binding: Binding) -> dict[str, tuple[str, Mapping[str, Any]]]:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 from msgspec import structs
 
 from hansa.core.examples import Shard, make_empty_like
 from hansa.data import Dataset, FederatedData
 from hansa.data.forms import Form, Tables, convert_form
 from hansa.data.neighbours import find_dependence, require_independent_clients, split_for_unit
+from hansa.data.train_test_split import count_test_rows
 from hansa.deployment.wire.data_shape import shape_of
 from hansa.deployment.wire.data_version import DataVersion, VersionCheck
 from hansa.deployment.worker import fingerprints, server_alignment, signatures
@@ -106,12 +108,20 @@ def load(
         shard = get_own_shard(binding, federated)
         party = federated.names[get_party_index(binding, federated)]
         signatures.record(federated, party, entries)
+        if unit == "example" and binding.partition is None and bound.source_rows is not None:
+            shard = _fix_public_size(shard, bound.source_rows, federated.origin.test)
     else:
         shard = _build_server_shard(federated, bound.extras.get("train"))
 
     if "public" in bound.extras:
         shard = structs.replace(shard, public=server_alignment.align_extra("public", bound.extras["public"], federated))
     return structs.replace(shard, data_version=bound.version)
+
+
+def _fix_public_size(shard: Shard, source_rows: int, test_fraction: float) -> Shard:
+    """Return a shard whose public number of training examples depends on no value of a row, and not on the plan."""
+    (test_rows,) = count_test_rows(np.array([source_rows]), test_fraction).tolist()
+    return structs.replace(shard, train=shard.train.with_public_size(source_rows - test_rows))
 
 
 def _align(

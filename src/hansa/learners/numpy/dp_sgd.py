@@ -61,7 +61,7 @@ def fit(
     scalars = []
     for index, (data, work, rng) in enumerate(zip(datas, works, rngs, strict=True)):
         key = training_key(name, starts[index], data, work, rng)
-        private_steps = _plan_steps(privacy, len(data), config.batch_size, config.epochs)
+        private_steps = _plan_steps(privacy, data.public_size, config.batch_size, config.epochs)
         pool = _pool_valid_examples(name, config.network, data)
         with np.errstate(over="ignore", invalid="ignore"):
             deltas[index] = _train_party(
@@ -73,7 +73,7 @@ def fit(
     # Each update is a view of its row of the one matrix.
     dense = Dense(deltas)
     return [
-        Update(Tensor(None, dense, index), float(len(data)), party_scalars)
+        Update(Tensor(None, dense, index), float(data.public_size), party_scalars)
         for index, (data, party_scalars) in enumerate(zip(datas, scalars, strict=True))
     ]
 
@@ -132,11 +132,11 @@ def _train_party(
     flat = start.copy()
     state, earlier_steps = optimizer_step.resume(config.optimizer, flat[None], [work])
     layers = config.network.layers(flat[None])
-    per_epoch = math.ceil(len(rows) / config.batch_size)
+    per_epoch = math.ceil(private_steps.examples / config.batch_size)
     clip_norm = private_steps.privacy.max_grad_norm
 
     for step in range(private_steps.steps):
-        batch = private_steps.batch(key, step)
+        batch = private_steps.batch(key, step, rows=len(rows))
         x = pool.x[rows[batch]].astype(flat.dtype, copy=False)
         y = pool.y[rows[batch]]
         batch_weights = None if loss_weights is None else loss_weights[batch]

@@ -172,7 +172,8 @@ class LocalTraining:
         rngs: Sequence[Key],
     ) -> list[Update]:
         schedules = [
-            self.make_schedule(len(data), work) if len(data) else None for data, work in zip(datas, works, strict=True)
+            self.make_schedule(data.public_size, work) if len(data) else None
+            for data, work in zip(datas, works, strict=True)
         ]
         return fit_private(
             self.config,

@@ -225,7 +225,7 @@ def _merge_options(trained: TableOptions, source: SourceTable) -> TableOptions:
     if missing == "error" or (trained.missing in ("mean", "keep") and missing != "drop"):
         missing = trained.missing
 
-    return replace(trained, missing=missing, spelling=spelling)
+    return replace(trained, missing=missing, spelling=spelling, codebook_mismatch=source.options.codebook_mismatch)
 
 
 def _list_explicit_settings(spelling: ValueFormat) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from hansa.data.codebook import CodebookEntry
 from hansa.data.readers import categorical_columns, column_types
 from hansa.data.readers.cells.typed import DictionaryCells
 from hansa.data.readers.column_source import Column, Floats
+from hansa.data.readers.encoding.codebook_mismatch import index_listed, warn_of_clipping, warn_of_unlisted
 from hansa.data.readers.encoding.missing_values import compute_fills
 from hansa.data.readers.encoding.provenance import Provenance
 from hansa.data.readers.raw_table import RawTable
@@ -42,6 +43,7 @@ class EncodedColumn:
         one_hot: whether each of the last ``len(features)`` categories has an indicator feature.
         scale: the mean and deviation by which numbers are standardized.
         fills: the rows whose values are imputed, and those values; None if there are none.
+        clips: whether scaled values are clipped to the range of float32.
     """
 
     column: str
@@ -52,6 +54,7 @@ class EncodedColumn:
     one_hot: bool = field(default=False, kw_only=True)
     scale: tuple[float, float] = field(default=(0.0, 1.0), kw_only=True)
     fills: tuple[Array, Array] | None = field(default=None, kw_only=True)
+    clips: bool = field(default=False, kw_only=True)
 
 
 def parse_column(name: str, table: RawTable, options: TableOptions) -> Column:
@@ -85,6 +88,14 @@ def encode_column(column: Column, provenance: Provenance, options: TableOptions)
         else:
             fills = (rows, np.full(len(rows), entry.fill, np.float64))
 
+    clips = False
+    if options.adjusts(column.name):
+        imputed = column.numbers.astype(np.float64)
+        if fills is not None:
+            imputed[column.absent] = fills[1]
+        with np.errstate(over="ignore"):
+            clips = warn_of_clipping(column.name, (imputed - entry.mean) / entry.std, provenance.origins)
+
     return EncodedColumn(
         column=column.name,
         values=column.numbers,
@@ -92,6 +103,7 @@ def encode_column(column: Column, provenance: Provenance, options: TableOptions)
         code=identify_encoding(declared_entry, (), options),
         scale=(entry.mean, entry.std),
         fills=fills,
+        clips=clips,
     )
 
 
@@ -122,9 +134,13 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
         codes = np.where(column.absent, -1, cells.codes.astype(np.intp))
         cells = DictionaryCells.of([*cells.distinct, MISSING_CATEGORY], codes, cells.order)
 
-    categories = _choose_categories(name, cells, origins, options)
+    if options.adjusts_categories(name):
+        categories = categorical_columns.label_declared(options.codebook[name].categories, options.spelling)
+        codes = _index_leniently(name, cells, categories, origins, options)
+    else:
+        categories = _choose_categories(name, cells, origins, options)
+        codes = index_listed(cells, categories)
 
-    codes = index_categories(cells, categories)
     encoding = identify_encoding(None, categories, options)
     if options.categories == "ordinal":
         return EncodedColumn(column=name, values=codes, features=[name], categories=categories, code=encoding)
@@ -162,12 +178,17 @@ def _choose_categories(
     return categories
 
 
-def index_categories(strings: Sequence[str], categories: Sequence[str]) -> Array:
-    """Return each string's index in ``categories``, in the narrowest unsigned type."""
-    cells = DictionaryCells.encode(strings)
-    indices = {text: index for index, text in enumerate(categories)}
-    index_by_code = np.array([indices[text] for text in cells.distinct], np.min_scalar_type(len(categories)))
-    return index_by_code[cells.codes]
+def _index_leniently(
+    name: str, cells: DictionaryCells, categories: Sequence[str], origins: RowOrigins, options: TableOptions
+) -> Array:
+    """Return each cell's code, such that the features of a category that is not among ``categories`` are all zero."""
+    codes = index_listed(cells, categories)
+    is_unlisted = codes == len(categories)  # no indicator has this code
+    warn_of_unlisted(name, cells, is_unlisted, origins, "it is encoded as zero")
+
+    if options.categories == "ordinal":
+        codes[is_unlisted] = 0
+    return codes
 
 
 def check_categories(

@@ -77,9 +77,9 @@ def _write_columns(blocks: Sequence[EncodedColumn], out: Array) -> None:
 def _scale(block: EncodedColumn, values: Array) -> Array:
     """Return ``values`` standardized by the block's mean and standard deviation."""
     mean, deviation = block.scale
-    if block.scale == (0.0, 1.0):
-        return values
-    return (values.astype(np.float64, copy=False) - mean) / deviation
+    if block.scale != (0.0, 1.0):
+        values = (values.astype(np.float64, copy=False) - mean) / deviation
+    return np.clip(values, -_FLOAT32_MAX, _FLOAT32_MAX) if block.clips else values
 
 
 def require_finite(

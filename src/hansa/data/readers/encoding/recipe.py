@@ -157,7 +157,8 @@ def _require_missing_category(columns: Sequence[Column], provenance: Provenance,
     """Reject an empty cell in a categorical column that had none in the training data."""
     for column in columns:
         categories = options.codebook[column.name].categories
-        if categories and MISSING_CATEGORY not in categories and column.absent.any():
+        lacks_category = bool(categories) and MISSING_CATEGORY not in categories
+        if lacks_category and column.absent.any() and not options.adjusts(column.name):
             raise DataError(
                 f"column '{column.name}' is empty ({provenance.origins[int(column.absent.argmax())]}), but never was in "
                 f"the training data; fill it in, or train with a codebook that lists the category '{MISSING_CATEGORY}'"

@@ -13,7 +13,8 @@ from hansa.data.readers import categorical_columns
 from hansa.data.readers.cells.typed import DictionaryCells
 from hansa.data.readers.column_source import Column, Floats
 from hansa.data.readers.detection.categories import find_typo
-from hansa.data.readers.encoding.columns import check_categories, index_categories
+from hansa.data.readers.encoding.codebook_mismatch import index_listed
+from hansa.data.readers.encoding.columns import check_categories
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
@@ -60,8 +61,9 @@ def _encode_strings(column: Column, origins: RowOrigins, options: TableOptions) 
                 f"target '{name}' holds non-integer numbers, which cannot be classes; set task=regression or threshold="
             )
 
-    # With task=classification the user has confirmed the classes, however implausible they look.
-    is_confirmed = options.task == "classification"
+    # With task=classification the user has confirmed the classes, however implausible they look. For a plan's
+    # codebook, the check would compare a number of the plan's choice with that of the rows.
+    is_confirmed = options.task == "classification" or options.adjusts_categories(name)
     if not is_confirmed:
         categorical_columns.require_categories(
             name,
@@ -71,7 +73,7 @@ def _encode_strings(column: Column, origins: RowOrigins, options: TableOptions) 
             categorical_option="task=classification",
         )
 
-    labels = index_categories(column.strings, classes).astype(np.int64)
+    labels = index_listed(column.strings, classes).astype(np.int64)
     if not declared_classes and not is_confirmed:
         _warn_of_misspelled_class(name, labels, classes, origins)
     return EncodedTarget(labels, classes)

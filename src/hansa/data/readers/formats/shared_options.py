@@ -34,6 +34,7 @@ def parse_table_options(
     categories: str = "onehot",
     drop_first: str | bool = False,
     codebook: str | Mapping[str, Any] = "",
+    codebook_mismatch: str = "error",
     threshold: str | float | None = None,
     task: str = "auto",
     standardize: str = "none",
@@ -64,6 +65,8 @@ def parse_table_options(
         drop_first: omit the first category of each one-hot column.
         codebook: the per-column categories, imputation values and scales that the parties agreed on, as a mapping or a
             TOML or JSON file.
+        codebook_mismatch: "error", or "adjust" to warn instead: a category that the codebook does not list becomes zeros, a
+            row of such a class is left out, and a number that it scales beyond float32 is clipped.
         threshold: binarize the target: 1 if it exceeds this value, otherwise 0.
         task: "classification", "regression" or "auto", which treats strings, or at most 20 distinct integers, as classes.
         standardize: "none", "global" or "party", as in :class:`Dataset`.
@@ -94,6 +97,7 @@ def parse_table_options(
         standardize=standardize,
         spelling=_parse_value_format(decimal, thousands, na_values, keep_default_na, parse_dates, date_format),
         codebook=codebooks.read(codebook),
+        codebook_mismatch=codebook_mismatch,
         split_by=split_by,
         weight=_parse_column("weight", weight),
         ids=parse_list(ids),

@@ -66,14 +66,14 @@ def fit_private(
         key = training_key("Torch", array_of(origin), data, work, rng)
         check_model(cached, origin, data)
         method = select_method(config.loss, cached, origin, data, use_loop)
-        private_steps = PrivateSteps(privacy, len(data), config.batch_size, schedule.steps)
+        private_steps = PrivateSteps(privacy, data.public_size, config.batch_size, schedule.steps)
         delta[:] = array_of(_train(config, cached, private_steps, origin, data, work, schedule, key, method) - origin)
 
     rows = Dense(deltas)
     updates = []
     for index, (data, schedule) in enumerate(zip(datas, schedules, strict=True)):
         steps = 0 if schedule is None else schedule.steps
-        updates.append(Update(Tensor(None, rows, index), float(len(data)), {"steps": float(steps)}))
+        updates.append(Update(Tensor(None, rows, index), float(data.public_size), {"steps": float(steps)}))
 
     return updates
 
@@ -137,7 +137,7 @@ def _train(
             seed(private_steps.model_seed(key, index))
 
             # Invalid examples are dropped after sampling, so that they do not affect which others are drawn.
-            sampled = private_steps.batch(key, index)
+            sampled = private_steps.batch(key, index, rows=len(data))
             batch = torch.from_numpy(sampled[valid[sampled]]).to(cached.device)
             clipped_sum, batch_errors = clip_batch(method, objective, x_all[batch], y_all[batch], max_grad_norm)
             errors += batch_errors
