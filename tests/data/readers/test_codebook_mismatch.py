@@ -62,4 +62,4 @@ def test_dp_sgd_has_the_same_schedule_for_tables_of_one_size(tmp_path, codebook)
 
         params = learner.init(Key.root(0), train)
         update = learner.fit(params, train, LocalWork(), Key.of_secret(bytes(32)))
-        assert (update.examples, update.scalars["steps"]) == (48, 2), first_row
+        assert (update.weight, update.scalars["steps"]) == (48, 2), first_row

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from dataclasses import replace
 
-import msgspec
 import numpy as np
 import pytest
 
@@ -100,7 +99,7 @@ def test_hub_sees_the_same_for_all_tables_of_one_schema(tmp_path, monkeypatch):
         run = await fed.submit(plan, parties=["node-0"])
         await fed.until(lambda: sent and measurements, "the node has answered and read its data")
         await fed.view(run)  # the round trip lets the node send whatever follows from the data
-        transcript = [msgspec.json.encode(message).decode().replace(run, "RUN") for message in sent]
+        transcript = [repr(message).replace(run, "RUN") for message in sent]
 
         if node.runs.state(run) == "pending":
             await fed.caller.ask(api.StopRun(run), api.Done)
