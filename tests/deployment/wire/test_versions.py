@@ -36,7 +36,8 @@ def as_stored_by_0_2(described):
 @pytest.mark.parametrize("name", SECURE)
 def test_secure_aggregation_needs_protocol_2(name):
     described = describe(SECURE[name])
-    assert described.summary.min_protocol == 2, described
+    has_output_checks = name == "analysis"
+    assert described.summary.min_protocol == (3 if has_output_checks else 2), described
     assert not versions.began_under_old_rules(described)
     assert versions.began_under_old_rules(as_stored_by_0_2(described))
 

@@ -1,0 +1,120 @@
+"""For each registered query, the ways in which its options can be aimed at the planted patient."""
+
+from hansa.analytics import (
+    Contingency,
+    Correlation,
+    Cox,
+    DataQuality,
+    DistinctValues,
+    Drift,
+    FrequencySketch,
+    GaussianMixture,
+    GroupComparison,
+    HeavyHitters,
+    Histogram,
+    KMeans,
+    PrincipalComponents,
+    Quantiles,
+    QuantileSketch,
+    Regression,
+    Statistics,
+    Survival,
+)
+
+HANDLES = {
+    "indicator": ("age=97",),
+    "category": ("ward=c",),
+    "flag": ("rare",),
+    "complement": ("common",),
+    "outlier": ("dose",),
+    "other indicators": ("ward=a", "ward=b"),
+    "other flags": ("in_a", "in_b", "female"),
+    "near duplicate": ("female", "age", "recorded_female"),
+    "none": ("age",),
+}
+"""Numeric columns that single out the planted patient, alone or together. With ``none``, only a weight can."""
+GROUPINGS = {
+    "age": ("age", ()),
+    "ages": ("age", (50.0, 97.0)),
+    "ward": ("ward", ()),
+    "wards": ("ward", ("a", "b", "c")),
+    "room": ("room", (1.0, 2.0, 3.0)),
+    "indicator": ("age=97", (0.0, 1.0)),
+    "flag": ("rare", ()),
+    "sex": ("sex", ()),
+}
+"""Categorical columns, with the levels that a query lists. In all but ``sex``, the patient has a level alone."""
+DAILY = tuple(map(float, range(1, 701)))
+COARSE = (175.0, 350.0, 525.0, 700.0)
+PERCENTILES = tuple(level / 100 for level in range(1, 101))
+NARROW_EDGES = (142.5, 143.5, 700.0, 1390.5, 1391.5)
+
+
+def get_range(columns):
+    return (0.0,) * len(columns), tuple(1400.0 if name == "cd4" else 100.0 for name in columns)
+
+
+def aim_at_numbers(handle):
+    """Yield the attempts that relate the columns ``handle`` to a secret one."""
+    columns = (*handle, "cd4")
+    low, high = get_range(columns)
+
+    yield "statistics", Statistics(columns)
+    yield "range", Statistics(columns, low=low, high=high, bins=30)
+    yield "correlation", Correlation(columns)
+    yield "components", PrincipalComponents(columns, standardize=False)
+    yield "linear", Regression(handle, target="cd4")
+    yield "robust", Regression(handle, target="cd4", ridge=1e-6, robust=True)
+    yield "logistic", Regression(handle, target="hiv", family="logistic", event_value="yes", ridge=0.1)
+    yield "poisson", Regression(handle, target="cd4", family="poisson", exposure="age")
+    yield "offset", Regression(handle, target="room", offset="cd4")
+    yield "response", Regression(("cd4", *handle[1:]), target=handle[0])
+    yield "cox", Cox(handle, "days", COARSE, event="died", ties="breslow", ridge=0.1)
+    yield "kmeans", KMeans(columns, 3, low, high, clipped=True, rounds=3, seed=1)
+    yield "mixture", GaussianMixture(columns, 1, low, high, rounds=2, tol=1e-3, seed=1)
+    yield "distinct", DistinctValues((*handle, "hiv"), size=64, seed=1)
+    yield "comparison", GroupComparison(handle[0], by="hiv")
+
+
+def aim_at_groups(column, levels):
+    """Yield the attempts that show a secret column by the levels of another."""
+    factor = {"levels": {column: levels}, "reference": {column: levels[-1]}} if levels else {"factors": (column,)}
+
+    yield "contingency", Contingency(column, "hiv", row_values=levels, column_values=("no", "yes"))
+    yield "transposed", Contingency("hiv", column, column_values=levels)
+    yield "comparison", GroupComparison("cd4", by=column, groups=levels)
+    yield "regression", Regression((column,), target="cd4", **factor)
+    yield "cox", Cox((column,), "days", COARSE, **factor)
+    yield "survival", Survival("days", COARSE, by=column, groups=levels, interval="log-log")
+
+
+def aim_at_secrets():
+    """Yield the attempts that read a secret column so finely that the patient's value stands out."""
+    yield "narrow bins", Histogram("cd4", NARROW_EDGES)
+    yield "drift", Drift("cd4", NARROW_EDGES)
+    yield "valid range", DataQuality(("cd4",), low=(144.0,), high=(1390.0,))
+    yield "listed values", HeavyHitters("cd4", values=(143.0, 1391.0))
+    yield "listed cells", Contingency("cd4", "hiv", row_values=(143.0, 1391.0), column_values=("no", "yes"))
+    yield "frequent values", HeavyHitters("cd4", max_values=1000)
+    yield "frequent flags", HeavyHitters("positive", min_count=2)
+    yield "frequency sketch", FrequencySketch("cd4", 1, max_values=1000, width=256, seed=1)
+    yield "extremes", Quantiles(("cd4",), (0.001, 0.02, 0.98, 1.0))
+    yield "interpolated extremes", Quantiles(("cd4",), (0.001, 0.5, 1.0), method="linear")
+    yield "sketched extremes", QuantileSketch(("cd4",), (0.001, 0.02, 1.0), 0.05, min_value=1.0, max_value=1e4)
+    yield "outlying cluster", KMeans(("age", "dose", "cd4"), 2, (0.0, 0.0, 0.0), (1e3, 1e3, 1400.0), rounds=3)
+    yield "exact times", Survival("days", event="died")
+    yield "robust cox", Cox(("age",), "days", COARSE, robust=True)
+    yield "patient as event", Survival("cd4", (142.0, 143.0, 1390.0, 1391.0), event="ward", event_value="c")
+    yield "patient as cox event", Cox(("cd4",), "days", COARSE, event="ward", event_value="c", ridge=1.0)
+
+
+def list_attempts():
+    attempts = {f"secret/{name}": query for name, query in aim_at_secrets()}
+    for label, handle in HANDLES.items():
+        attempts |= {f"{label}/{name}": query for name, query in aim_at_numbers(handle)}
+    for label, (column, levels) in GROUPINGS.items():
+        attempts |= {f"by {label}/{name}": query for name, query in aim_at_groups(column, levels)}
+    return attempts
+
+
+ATTEMPTS = list_attempts()

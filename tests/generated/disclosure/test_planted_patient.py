@@ -1,0 +1,132 @@
+"""No query singles out a planted patient at a node with the default policy.
+
+The oracle knows nothing of the checker's rules. An *observation* is anything that the analyst can read off one outcome: its
+text, whether a number is suppressed, a number, or the sum or difference of two numbers. It singles out the patient if it
+stays the same however the other patients' secrets are drawn, and changes with the patient's own.
+"""
+
+import dataclasses
+import re
+
+import numpy as np
+import pytest
+
+from hansa.analytics import (
+    Answer,
+    Contingency,
+    DistinctValues,
+    HeavyHitters,
+    Histogram,
+    Quantiles,
+    QuantileSketch,
+    Regression,
+    Statistics,
+    Survival,
+)
+from hansa.config import registry
+from tests.generated.disclosure.attempts import ATTEMPTS, DAILY, PERCENTILES
+from tests.generated.disclosure.hospitals import LAYOUTS, MIN_ROWS, PATIENTS_PER_SITE, SITES, ask
+from tests.generated.sampling import sample
+
+WORLDS = range(4)
+PATIENTS = len(SITES) * PATIENTS_PER_SITE + 1
+REFUSALS = "min_rows|too few rows|small cell|more than half of their weight|secure_sum|policy.disclosure"
+CASES = [(name, layout, "secure") for name in ATTEMPTS for layout in LAYOUTS]
+CASES += [(name, "plain", "mean") for name in ATTEMPTS]
+
+
+def observe(outcome):
+    """Return an outcome's text without digits, and its numbers with their pairwise sums and differences."""
+    if not isinstance(outcome, Answer):
+        return re.sub(r"\d", "", outcome), np.zeros(0)
+
+    numbers = np.concatenate([np.ravel(outcome.values), list(outcome.notes.values())])
+    text = repr((outcome.rows, re.sub(r"\d", "", " ".join(outcome.sentences)), np.isnan(numbers).tolist()))
+    first, second = np.triu_indices(len(numbers), 1)
+    with np.errstate(all="ignore"):
+        return text, np.concatenate([numbers, numbers[first] + numbers[second], numbers[first] - numbers[second]])
+
+
+def find_leak(outcomes):
+    """Describe an observation that singles out the patient; ``outcomes[secrets][world]`` are those of one query."""
+    texts, numbers = zip(*(zip(*map(observe, by_world), strict=True) for by_world in outcomes), strict=True)
+    if len(set(texts[0])) == len(set(texts[1])) == 1 and texts[0] != texts[1]:
+        return f"the form of the outcome: {texts[0][0]} or {texts[1][0]}"
+
+    if len({len(values) for by_world in numbers for values in by_world}) > 1:
+        return ""
+    values = np.array(numbers)  # by secrets, world and observation
+    with np.errstate(all="ignore"):
+        from_others = np.ptp(values, axis=1).max(axis=0)
+        from_patient = np.abs(values[0] - values[1]).min(axis=0)
+        is_leak = (from_patient > 1e-6 * (1 + np.abs(values).max(axis=(0, 1)))) & (from_others < 0.01 * from_patient)
+    return f"the numbers {values[:, 0, is_leak][:, 0]}" if is_leak.any() else ""
+
+
+@pytest.mark.parametrize(("name", "layout", "aggregation"), sample(CASES, fast=8, slow=160))
+def test_patient_is_not_singled_out(name, layout, aggregation):
+    query = ATTEMPTS[name]
+    is_secure = aggregation == "secure"
+    outcomes = [[ask(query, world, secrets, layout, is_secure) for world in WORLDS] for secrets in (0, 1)]
+    assert not find_leak(outcomes), f"{query}\n{outcomes[0][0]}"
+
+    # A query that fails for another reason, or a checker that refuses everything, would reveal nothing either.
+    outcome = outcomes[0][0]
+    if name.startswith(("none/", "by sex/")) and (layout, aggregation) == ("plain", "secure"):
+        assert isinstance(outcome, Answer), outcome
+    else:
+        assert isinstance(outcome, Answer) or re.search(REFUSALS, outcome), outcome
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["indicator/linear", "other flags/linear", "by wards/comparison", "secret/extremes"])
+def test_oracle_finds_the_leak_without_a_threshold(name, monkeypatch):
+    monkeypatch.setattr("tests.generated.disclosure.hospitals.MIN_ROWS", 1)
+    monkeypatch.setattr("hansa.core.disclosure.OutputChecker.for_plan", lambda self, _: type(self)(1, at_node=False))
+    monkeypatch.setattr("tests.generated.disclosure.hospitals.check", lambda *_: None)
+    assert find_leak([[ask(ATTEMPTS[name], world, secrets) for world in WORLDS] for secrets in (0, 1)])
+
+
+def test_every_query_and_option_is_tried():
+    for name in registry.names("queries"):
+        kind = registry.find("queries", name)
+        queries = [query for query in ATTEMPTS.values() if type(query) is kind]
+        for field in dataclasses.fields(kind):
+            default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+            assert any(getattr(query, field.name) != default for query in queries), f"{name}.{field.name}"
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        Statistics(("age=97",)),
+        Statistics(("rare",)),
+        Histogram("age", (50.0, 96.5)),
+        HeavyHitters("ward", values=("c", "d")),
+        DistinctValues(("ward=c",)),
+        Regression(("ward=c",), target="cd4"),
+        Contingency("age=97", "hiv", (0.0, 1.0), ("no", "yes")),
+        Survival("days", (700.0,), event="ward", event_value="c"),
+    ],
+    ids=repr,
+)
+def test_asking_for_a_value_does_not_tell_whether_a_patient_has_it(query):
+    present, absent = (observe(ask(query, secrets=secrets))[0] for secrets in (0, None))
+    assert present == absent
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("query", "read"),
+    [
+        (Quantiles(("cd4",), PERCENTILES), np.ravel),
+        (Quantiles(("cd4",), PERCENTILES[::-1], method="linear"), np.ravel),
+        (QuantileSketch(("cd4",), PERCENTILES, 0.001, min_value=1.0, max_value=1e4), np.ravel),
+        (Survival("days", DAILY), lambda columns: columns[0]),
+        (Survival("days", DAILY), lambda columns: columns[1]),
+    ],
+    ids=["quantiles", "interpolated", "sketch", "at risk", "survival"],
+)
+def test_a_fine_curve_does_not_list_the_patients(query, read):
+    values = np.array(read(ask(query).values))
+    assert 5 < len(np.unique(values[~np.isnan(values)])) <= PATIENTS / MIN_ROWS
