@@ -9,7 +9,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, HeavyHitters, Histogram, RecordLevelDP, Statistics
 from hansa.data.memory_mapped import write
-from hansa.deployment.wire.plan_summary import _resolve_columns
+from hansa.deployment.wire.plan_summary import resolve_columns
 from hansa.deployment.worker import binding, loading, setup
 from hansa.errors import DataError
 from hansa.simulation.fingerprint import fingerprint
@@ -91,7 +91,7 @@ def test_owner_learns_why_a_column_cannot_be_queried(tmp_path):
     FRAME.to_csv(file := tmp_path / "a.csv", index=False)
     assert "'time'" in measure(file, Statistics(("tim",))).reason
     assert "no query may read" in measure(file, HeavyHitters("id"), "&split_by=group:id").reason
-    assert _resolve_columns(["ill=yes"], "ill") == _resolve_columns(["target"], "ill")
+    assert resolve_columns(["Ill =yes"], "ill") == resolve_columns(["target"], "ill")
 
 
 def test_one_row_changes_nothing_else_under_row_noise(tmp_path):

@@ -76,6 +76,7 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         "pending": Entry("federation.approvals.pending", "List the runs awaiting your approval."),
         "approve": Entry("federation.approvals.approve", "Approve your node's participation in a pending run."),
         "reject": Entry("federation.approvals.reject", "Reject your node's participation in a pending run."),
+        "budget": Entry("federation.budget.budget", "Show what your node's datasets have spent, and which are frozen."),
     },
     "Federated runs": {
         "data": Entry("federation.catalogue.list_data", "List the nodes and the datasets that they publish."),

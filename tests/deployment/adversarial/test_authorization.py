@@ -17,6 +17,7 @@ from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import ListNodes
+from hansa.deployment.wire.charges import ReadHistory
 from hansa.deployment.wire.health import ListHealth, ReportHealth
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
@@ -45,6 +46,7 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     api.ListMembers: lambda _: api.ListMembers(),
     ListNodes: lambda _: ListNodes(),
     SummarizeRuns: lambda run: SummarizeRuns((run,)),
+    ReadHistory: lambda _: ReadHistory(),
     api.ListCredentials: lambda _: api.ListCredentials(),
     api.Enrol: lambda _: api.Enrol(make_request("x", make_tls_key(), SealingKeys.make())),
     api.Renew: lambda _: api.Renew(b"no request"),
@@ -58,6 +60,7 @@ REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     api.Invite: ("invite", "invitation"), api.Revoke: ("revoke", "member"), api.ListMembers: ("see", "member"),
     api.RecordBackup: ("record", "audit"), api.ListCredentials: ("see", "invitation"),
     api.Enrol: ("enrol", "invitation"), api.Renew: ("renew", "member"),
+    ReadHistory: ("link", "link"),
     api.Attest: ("link", "link"), ListNodes: ("see", "catalogue"),
 }  # fmt: skip
 """The permission that each request needs. Other requests are open to all identities or checked separately."""

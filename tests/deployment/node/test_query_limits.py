@@ -12,7 +12,8 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, Histogram, RecordLevelDP, Statistics
 from hansa.deployment.audit_log.writer import AuditLog
-from hansa.deployment.machine.policy import Policy, RunRequest, check, check_question
+from hansa.deployment.machine.policy import Policy, RunRequest, check
+from hansa.deployment.machine.policy.query_checks import find_differencing, refuse_differencing, require_query_left
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.store import Database, QuestionTable
 from hansa.deployment.wire.packets import Offer, Start
@@ -26,6 +27,17 @@ OTHER = Answered("0" * 64, FOUR, whole=True)
 
 def query_summary(quorum: float = 1.0, column: str = "age") -> PlanSummary:
     return summary_of(hs.Plan(Analysis(query=Statistics((column,)), quorum=quorum), seed=3))
+
+
+def check_question(
+    policy: Policy, plan: PlanSummary, data: str, run: str, parties: Any, answered: list[tuple[str, Answered]]
+) -> None:
+    """Apply both checks of a query, as a node does while the members stay the same."""
+    require_query_left(policy, data, run, answered)
+    query = Answered(plan.question, tuple(parties), True, plan.columns)
+    finding = find_differencing(policy, query, run, answered, tolerates_dropouts=plan.terms.quorum < 1)
+    if finding is not None:
+        refuse_differencing(policy, finding)
 
 
 def past_answer(*parties: str, whole: bool = True) -> Answered:
@@ -81,7 +93,7 @@ def test_differencing_attack_is_refused(parties: tuple[str, ...], earlier: list[
 def test_plan_cannot_lower_minimum_row_count(settings: Any, refused: bool) -> None:
     plan = hs.Plan(Analysis(query=Histogram("age", (50.0,)), **settings))
     policy = Policy(protocols=("*",), learners=("*",), submitters=("*",), data=("*",))
-    with pytest.raises(PolicyRefused, match="min_rows = 5 does not allow") if refused else nullcontext():
+    with pytest.raises(PolicyRefused, match=r"min_rows = 5 .*does not allow") if refused else nullcontext():
         check(policy, plan, RunRequest("r1", plan.digest, "ada", DATA, FOUR))
 
 

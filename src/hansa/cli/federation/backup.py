@@ -98,6 +98,12 @@ def _print_next_steps(restored: Restored, home_option: str) -> None:
         show("its certificate has expired, and the hub renews only a member's newest one, within its grace period")
         show("if it refuses, ask the operator for a new invitation, then run in this home: hansa join -")
 
+    if restored.manifest.kind == "node":
+        show("it does not know what was spent since the backup, so every dataset with a privacy budget or a limit on")
+        show("queries or predictions is frozen. Start the node, review the runs that it has missed, and confirm them:")
+        show(f"      hansa budget{home_option}")
+        show(f"      hansa budget confirm DATA{home_option}")
+
     if restored.manifest.kind in ("hub", "node"):
         show("the old home must never run again: machines that have connected to the restored one will reject it")
         show(f"next: hansa {restored.manifest.kind}{home_option}")

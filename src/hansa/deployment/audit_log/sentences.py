@@ -42,7 +42,13 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "counted": (
         "Answer {answers} was charged to the budget of {data}; its budgeted runs now have epsilon {epsilon:g}, but {weakness}",
         "Answer {answers} was charged to the budget of {data}; its budgeted runs now have epsilon {epsilon:g}",
+        "The run is charged to the budget of {data} for {answers} answers",
     ),
+    "charged": ("The run was entered in the ledger of {data}",),
+    "served": ("The rows of {data} that were served in this hour now number {rows:,}",),
+    "ledger-gap": ("The ledger may lack runs ({evidence}), so limits are frozen until the owner confirms the spend",),
+    "gap-confirmed": ("{by} confirmed the spend on {data}", "The spend on {data} was confirmed earlier"),
+    "differencing": ("The owner is asked, because the query and earlier ones would reveal {reveals}",),
     "failed": ("The program of {party} failed with {error}",),
     "result": ("The result of {party} was stored, with the digest {sha256:.12}",),
     "database-lost": ("The node started with a new database, because the previous one was lost",),

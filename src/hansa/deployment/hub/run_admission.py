@@ -33,6 +33,7 @@ from hansa.deployment.hub.lifecycle.slots import (
     is_on_standby,
     needs_person,
 )
+from hansa.deployment.hub.node_history import NodeHistory
 from hansa.deployment.hub.placement import resolve_dataset
 from hansa.deployment.hub.resuming import history
 from hansa.deployment.hub.rosters import MachineRoster, RosterBuilder
@@ -55,7 +56,7 @@ from hansa.deployment.wire.packets import (
     Standby,
     Start,
 )
-from hansa.deployment.wire.reasons import CalledUp, OnStandby, is_occupied
+from hansa.deployment.wire.reasons import CalledUp, DataUnusable, OnStandby, is_occupied
 from hansa.deployment.wire.request_checks import MAX_NAME_LENGTH
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, DataError, MessageRefused
@@ -84,6 +85,7 @@ class Joining:
         end: called when a run cannot start.
         peers: each node's version at its last handshake.
         on_wait: called when a run may have begun to wait for a person, and so freed its slot at the hub.
+        node_history: records what each run costs its nodes.
     """
 
     def __init__(
@@ -100,7 +102,9 @@ class Joining:
         *,
         peers: Mapping[str, versions.Peer],
         on_wait: Callable[[], None],
+        node_history: NodeHistory,
     ) -> None:
+        self._node_history = node_history
         self._run_events = run_events
         self._table = run_events.table
         self._journal = journal
@@ -316,6 +320,9 @@ class Joining:
             self._table.set_answer(
                 record.run, node, answer.verdict, answer.reason, address, answer.shape, code=answer.code
             )
+
+        if isinstance(answer.code, DataUnusable) and answer.verdict == "refused":
+            self._node_history.record_refusal(record, node, answer.code.dataset)
 
         is_renewed_acceptance = seat.answer == answer.verdict == "accepted"
         if not is_renewed_acceptance:
@@ -602,6 +609,7 @@ class Joining:
 
         self._record_attempt(record, seats)
 
+        self._node_history.record_start(record, seats)
         starts = self._build_starts(record, seats)
         for machine in dict.fromkeys(seat.host for seat in self._table.seats(run)):
             if machine in starts:

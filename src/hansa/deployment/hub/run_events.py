@@ -11,8 +11,8 @@ from hansa.core.message import decode
 from hansa.core.protocol import Progress
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import BundleTable, Database, Mailbox, Record, RunTable, Seat
-from hansa.deployment.wire import packets
 from hansa.deployment.store.tables.attempts import AttemptTable
+from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Event, Submit
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.events import EventCode

@@ -30,6 +30,7 @@ from hansa.core.codes import encode_code
 from hansa.core.message import encode
 from hansa.deployment.hub.lifecycle.slots import awaits_approval
 from hansa.deployment.hub.model_upload import ModelUpload
+from hansa.deployment.hub.node_history import NodeHistory
 from hansa.deployment.hub.placement import place, require_enough
 from hansa.deployment.hub.published_variants import find_published_variant
 from hansa.deployment.hub.resuming.history import infer_attempt
@@ -90,6 +91,8 @@ class Runs:
         self.running = Running(
             self.run_events, mailbox, settings, connected, metrics, rounds, self._end, peers=self.peers
         )
+        self.node_history = NodeHistory(database, mailbox, self.table)
+        self.node_history.record_earlier_runs()
         self.joining = Joining(
             run_events=self.run_events,
             journal=journal,
@@ -102,6 +105,7 @@ class Runs:
             end=self._end,
             peers=self.peers,
             on_wait=self._begin_next,
+            node_history=self.node_history,
         )
         self._mailbox = mailbox
         self._journal = journal

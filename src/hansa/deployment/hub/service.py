@@ -46,6 +46,7 @@ from hansa.deployment.transport.idle_connections import IdleConnections
 from hansa.deployment.transport.tunnel import FILES_PER_TUNNEL, serve_tunnel
 from hansa.deployment.wire import api, packets, translation, versions
 from hansa.deployment.wire.catalogue import ListNodes
+from hansa.deployment.wire.charges import ReadHistory
 from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
@@ -267,6 +268,10 @@ class Service:
                 return await self._answer_about_identity(caller, who, request, address)
             case api.ListRuns() | ListResults() | SummarizeRuns():
                 return await self._read_runs(who, request)
+            case ReadHistory():
+                kind, name = who.identity.kind, who.identity.name
+                allow(kind, name, "link", Resource("link", (kind, name)))
+                return self._hub.runs.node_history.read(name, request)
             case api.StopRun() | api.ReleaseParty() | api.ResumeRun() | api.ForgetRun():
                 return self._control_run(who, request, through)
             case api.Invite() | api.Revoke() | api.RecordBackup():

@@ -34,6 +34,7 @@ from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database
 from hansa.deployment.store.inspection import Inspection
 from hansa.deployment.store.snapshot import RestoreSummary, find_damage, require_ours, reset_after_restore
+from hansa.deployment.store.tables.ledger_gaps import ALL_DATASETS, Gap, GapTable
 from hansa.errors import ConfigError, HansaError, StoreError
 
 _MAX_MANIFEST_BYTES: Final = 1 << 26
@@ -138,6 +139,14 @@ def _reset_machine(home: Path, credentials: Credentials, manifest: Manifest, now
         summary = reset_after_restore(database, Spool(home / "spool"), min(manifest.time, now), now)
     with AuditLog(home / "audit.log", lambda: now, key=credentials.sealing.sign) as audit:
         audit.restored(taken=manifest.time, software=manifest.software)
+
+        # A node may have answered runs since the backup, which neither copy of its ledger knows.
+        if credentials.identity.kind == "node":
+            gap = Gap(f"restored-{secrets.token_hex(8)}", ALL_DATASETS, "restored", now)
+            audit.append("ledger-gap", **gap.to_audit_fields())
+            with contextlib.closing(Database(path)) as database, database.transaction():
+                GapTable(database).add(gap)
+
     return summary
 
 

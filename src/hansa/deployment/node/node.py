@@ -47,6 +47,7 @@ from hansa.deployment.node.direct_links import PORT_FILE, DirectLinks
 from hansa.deployment.node.egress import ActiveRun, NodeEgress
 from hansa.deployment.node.examination import Examiner
 from hansa.deployment.node.hub_attestation import AttestedHub
+from hansa.deployment.node.ledger.recovery import LedgerRecovery
 from hansa.deployment.node.offer_checks import select_policy
 from hansa.deployment.node.offers import Offers
 from hansa.deployment.node.owner_requests import OwnerRequests
@@ -67,6 +68,7 @@ from hansa.deployment.transport.leader_discovery import find_leader
 from hansa.deployment.transport.link import Link
 from hansa.deployment.transport.reachability import diagnose_member
 from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire.charges import HISTORY_PROTOCOL, History, ReadHistory
 from hansa.deployment.wire.packets import (
     Absences,
     End,
@@ -165,6 +167,7 @@ class Node:
         # Each step uses the parts that the earlier ones have created.
         self._open_storage(home)
         self._create_execution(workers, add_span)
+        self._recover_ledger()
         self._create_links()
         self._create_run_lifecycle(home, workers)
         self._create_services(home, workers)
@@ -186,6 +189,7 @@ class Node:
         self.journal = Journal(self.database, self.mailbox)
         self.runs = NodeRunTable(self.database)
         self.audit = AuditLog(home / "audit.log", self.clock, key=self.credentials.sealing.sign)
+        self._has_lost_database = bool(loss)
         if loss:
             self.log.error("starting with a new database", reason=loss)
             self.audit.append("database-lost")
@@ -206,7 +210,10 @@ class Node:
             key=self.credentials.sealing.sign,
         )
         self.budgets = DataBudgets(
-            self.database, lambda: self.settings.policy, self.audit, self.clock, self._get_target
+            self.database, lambda: self.settings.policy, self.audit, self.clock, self._get_target, runs=self.runs
+        )
+        self.ledger_recovery = LedgerRecovery(
+            self.budgets.ledger, self.runs, lambda: self.settings.policy, self.log, self.clock
         )
 
         limits = self.settings.limits
@@ -227,6 +234,12 @@ class Node:
             count=self.budgets.count,
             spans=None if add_span is None else ProgramSpans(add_span),
         )
+
+    def _recover_ledger(self) -> None:
+        """Complete the ledger from the audit log and the stored runs, before any run is examined or continued."""
+        with self.database.transaction():
+            self.budgets.record_earlier_runs(self.runs, self.name)
+            self.ledger_recovery.recover(lost_database=self._has_lost_database, epoch=self.mailbox.epoch)
 
     def _create_links(self) -> None:
         """Create the link to the hub, and the direct links to other nodes."""
@@ -272,6 +285,7 @@ class Node:
             attested_hub=self.attested_hub,
             budgets=self.budgets,
             hub_version=self._hub_version,
+            have_members_changed=self._have_members_changed,
         )
         reviewer = DataReviewer(
             settings=lambda: self.settings,
@@ -563,6 +577,7 @@ class Node:
         has_new_database = self.link.greet(welcome.epoch)
         if has_new_database:
             self._on_hub_restored()
+        await self._compare_ledger(hub, welcome)
 
         skew = welcome.time - self.clock()
         if abs(skew) > MAX_CLOCK_SKEW:
@@ -580,6 +595,29 @@ class Node:
         """Tell the hub what the policy requires of every plan. It forgets this at each handshake."""
         if not self._hub.predates_0_4:
             self.egress.send_to_hub(packets.PlanRequirements(self.settings.policy.requires_published))
+
+    async def _compare_ledger(self, hub: Caller, welcome: Welcome) -> None:
+        """Find out from the hub whether this home was set back in time, and which runs its ledger then lacks."""
+        for lane in welcome.lanes:
+            if lane.received > self.mailbox.sent(HUB, lane.run):
+                self.ledger_recovery.note_rollback(f"{self.mailbox.epoch}-{lane.run}-{lane.received}")
+
+        def end_run(run: str) -> None:
+            self._control(End(run, self.runs.attempt(run), "failed", "this home was set back to an older copy"))
+
+        await self.ledger_recovery.compare_with_hub(hub, welcome.epoch, end_run)
+
+    async def _have_members_changed(self, since: float) -> bool:
+        """Ask the hub whether a node has joined or was revoked since a POSIX time; True if the hub cannot tell."""
+        if (await self._hub_version()).protocol < HISTORY_PROTOCOL:
+            return True
+
+        try:
+            async with self.attested_hub.calling(self.credentials, self.dialled) as hub:
+                history = await hub.ask(ReadHistory(), History)
+        except HansaError:
+            return True
+        return history.members_changed >= since
 
     async def _hub_version(self) -> versions.Peer:
         """Wait until the node is connected, and return the hub's version."""

@@ -17,6 +17,7 @@ from hansa.deployment.bundles.admission import require_acceptable
 from hansa.deployment.identity.names import HUB, party_name
 from hansa.deployment.machine.policy import Policy, RunRequest, check, check_peers
 from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.wire.charges import make_placeholders
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import IdentityError, MessageRefused
@@ -183,11 +184,6 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
     for server in servers or {""}:
         request = RunRequest(offer.run, offer.digest, offer.submitter, offer.data, data_owners, server)
         check(policy, plan.summary, request, claims=plan.statement.dp if plan.statement else ())
-
-
-def make_placeholders(roster: Offer | Start) -> list[str]:
-    """Return a name for each party that a roster only counts, so that a policy counts it too. None is a valid party name."""
-    return [f"({number})" for number in range(sum(roster.others.values()))]
 
 
 def _list_data_owners(plan: Described, roster: Offer | Start) -> list[str]:

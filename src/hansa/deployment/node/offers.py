@@ -164,7 +164,6 @@ class Offers:
         # until a change of the settings file that was just saved is in force.
         self.on_pending: Callable[[str], None] = lambda _: None
         self.settle_settings: Callable[[], Awaitable[None]] | None = None
-        budgets.record_earlier_runs(runs, name)
 
     def add(self, offer: Offer) -> None:
         """Queue an offer from the hub for evaluation.
@@ -427,7 +426,10 @@ class Offers:
             self._runs.set_state(run, "approved")
 
     def _needs_approval(self, offer: Offer, settings: NodeSettings) -> bool:
-        """Return whether the policy or the offer's code bundle requires the owner's approval; audit the latter."""
+        """Return whether the policy, differencing or the offer's code bundle requires the owner's approval; audit the last."""
+        if self._budgets.query_history.get_request(offer) is not None:
+            return True  # a query has no code bundle
+
         policy = self._policy_for(offer)
         # The approval of the previous attempt carries over only if the policy names no approvers.
         is_manual = policy.approval == "manual" and (bool(policy.approvers) or not self._runs.is_preapproved(offer))

@@ -7,6 +7,8 @@ from msgspec.structs import asdict
 from hansa.core.message import Message
 from hansa.deployment.bundles.review import PendingBundle, ShowBundle, find_pending_bundle
 from hansa.deployment.machine.policy import importable
+from hansa.deployment.node.budget_handlers import confirm_budget, list_budgets
+from hansa.deployment.node.ledger.owner_messages import ConfirmBudget, ShowBudgets
 from hansa.deployment.node.node import Node
 from hansa.deployment.node.offers import PendingOffer
 from hansa.deployment.node.owner_messages import (
@@ -42,6 +44,9 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
             node.audit.append("fetched", run=request.run, by="owner")
         return stored
 
+    if isinstance(request, ShowBudgets):
+        return list_budgets(node)
+
     if isinstance(request, ShowBundle):
         return _show_bundle(node, request.run)
 
@@ -67,6 +72,9 @@ def _apply_change(node: Node, request: Message) -> Message:
     """Carry out a request that changes the node's state, and return the response. The caller commits the change."""
     if isinstance(request, Approve):
         return Approved(node.offers.approve(request.run, request.signature))
+
+    if isinstance(request, ConfirmBudget):
+        return confirm_budget(node, request)
 
     if isinstance(request, RecordBackup):
         node.audit.append("backed-up", by="owner")

@@ -14,6 +14,7 @@ from hansa.core.message import Message
 from hansa.deployment.bundles.review import ShowBundle
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.node.approvals import Approval
+from hansa.deployment.node.ledger.owner_messages import ConfirmBudget, ShowBudgets
 from hansa.deployment.node.run_facts import RunFacts
 from hansa.deployment.wire.api import RecordBackup
 from hansa.deployment.wire.worker_messages import Body
@@ -199,5 +200,16 @@ class ProgramAnswer(Message, frozen=True):
     frame: bytes
 
 
-OWNER_REQUESTS: Final = (ListAsked, Approve, Refuse, Decide, ShowKept, RecordBackup, AskProgram, ShowBundle)
+OWNER_REQUESTS: Final = (
+    ShowBudgets,
+    ConfirmBudget,
+    ListAsked,
+    Approve,
+    Refuse,
+    Decide,
+    ShowKept,
+    RecordBackup,
+    AskProgram,
+    ShowBundle,
+)
 """Every request that a node accepts from its owner."""

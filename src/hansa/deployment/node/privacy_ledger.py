@@ -5,6 +5,8 @@ the same transaction that releases it, so after a crash every released answer ha
 part of a reservation is refunded when the run ends, unless it started and its epsilon relies on secret cohorts. Runs
 without a budget are recorded too: no epsilon covers them, and every total says so.
 
+The package :mod:`hansa.deployment.node.ledger` keeps these counts true after a restore or the loss of a file.
+
 The node calls :class:`DataBudgets` in this order: ``require_budget`` when it examines an offer, ``reserve`` when it accepts,
 ``begin`` when the run starts, and ``count`` before each *answer*, a message that its party releases in the run. Privacy
 loss is passed around as pairs of a run's ``Expense`` and the number of answers for which the run is charged.
@@ -14,19 +16,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import chain
 from typing import final
+
+from msgspec.structs import replace
 
 from hansa.core.privacy.claim import format_scope
 from hansa.core.privacy.relation import Relation
 from hansa.core.privacy.strength import describe_weakness
 from hansa.deployment.audit_log.writer import AuditLog
-from hansa.deployment.machine.policy import Policy, check_privacy, check_question
+from hansa.deployment.machine.policy import Policy, check_privacy
 from hansa.deployment.machine.supervisor import RunSpec
-from hansa.deployment.node.offer_checks import make_placeholders
-from hansa.deployment.store import Database, ExpenseTable, NodeRunTable, QuestionTable, ServedRowsTable
+from hansa.deployment.node.ledger.copies import Ledger
+from hansa.deployment.node.ledger.freezing import list_frozen_settings, require_not_frozen
+from hansa.deployment.node.ledger.query_history import QueryHistory
+from hansa.deployment.store import Database, NodeRunTable
+from hansa.deployment.wire.charges import HISTORY_PROTOCOL, make_charge, make_refusal_charge
 from hansa.deployment.wire.packets import Offer, Start
-from hansa.deployment.wire.plan_summary import Answered, PlanSummary
+from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.privacy.renyi_filter import RELATIONS, Expense, compose_deltas, find_relation, lifetime, list_charges
 from hansa.privacy.statement import Statement
 
@@ -95,6 +101,11 @@ class DataBudgets:
         audit: records each counted answer.
         clock: returns the POSIX time.
         get_target: maps a dataset's name to its target column.
+        runs: the runs that were offered to the node, if the caller has that table open.
+
+    Attributes:
+        ledger: holds the counts.
+        query_history: checks queries against the earlier ones.
     """
 
     def __init__(
@@ -104,11 +115,13 @@ class DataBudgets:
         audit: AuditLog,
         clock: Callable[[], float],
         get_target: Callable[[str], str] = lambda _: "",
+        *,
+        runs: NodeRunTable | None = None,
     ) -> None:
-        self._get_target = get_target
-        self._table = ExpenseTable(database)
-        self._questions = QuestionTable(database)
-        self._served = ServedRowsTable(database)
+        self._runs = runs or NodeRunTable(database)
+        self.ledger = Ledger(database, audit)
+        self.query_history = QueryHistory(self.ledger, self._runs, policy, audit, get_target)
+        self._table = self.ledger.expenses
         self._policy = policy
         self._audit = audit
         self._clock = clock
@@ -127,47 +140,41 @@ class DataBudgets:
             if statement is not None and statement.has_former_replace_one_claim:
                 self._table.mark_replace_one(run)
 
+        self.query_history.resolve_earlier_queries()
+
+    def list_frozen(self, data: str) -> tuple[str, ...]:
+        """Return the limits of a dataset that the node cannot enforce until its owner confirms the spend."""
+        gaps = self.ledger.gaps.list_open(data)
+        hub_lists_runs = self._runs.hub_protocol() >= HISTORY_PROTOCOL
+        return list_frozen_settings(self._policy(), data, gaps, self._clock(), hub_lists_runs=hub_lists_runs)
+
+    def require_thawed(self, offer: Offer, plan: PlanSummary) -> None:
+        """Raise ``PolicyRefused`` if a limit that applies to the run is frozen."""
+        policy = self._policy().select(offer.data, offer.submitter, plan.protocol)
+        require_not_frozen(policy, self.list_frozen(offer.data), offer, plan)
+
     def require_budget(self, offer: Offer, plan: PlanSummary) -> None:
         """Check that the dataset's remaining privacy budget covers the run, and that the run's query may be answered.
 
         Raises:
-            PolicyRefused: the budget would be exceeded, or the query is not allowed.
+            PolicyRefused: the dataset is frozen, the budget would be exceeded, or the query is not allowed.
         """
+        self.require_thawed(offer, plan)
         check_privacy(self._policy(), plan, offer.data, self._table.of(offer.data, but=offer.run))
-        self._require_query_allowed(offer, roster=offer, plan=plan)
+        self.query_history.admit(offer, offer, plan)
 
     def begin(self, offer: Offer, start: Start, plan: PlanSummary) -> None:
-        """Record a starting run's query and its actual parties, which may be fewer than were offered.
+        """Charge a starting run, and record its query with the actual parties, which may be fewer than were offered.
 
         Raises:
-            PolicyRefused: combined with earlier answers, this one would reveal too much.
+            PolicyRefused: the dataset is frozen or, combined with earlier answers, this one would reveal too much.
         """
-        self._require_query_allowed(offer, roster=start, plan=plan)
-        self._table.mark_started(offer.run)
-        if plan.expense is None:
-            self._table.add_unbudgeted(offer.run, offer.data)
-
-        if plan.question:
-            all_named = not any(start.others.values())
-            exact_cohort = all_named and plan.terms.quorum == 1
-            answered = Answered(plan.question, _party_names(start), exact_cohort, plan.columns)
-            self._questions.add(offer.run, offer.data, answered)
+        self.require_thawed(offer, plan)
+        query = self.query_history.admit(offer, start, plan)
+        self.ledger.charge(offer.run, replace(make_charge(offer.data, plan, start), query=query))
 
         if plan.terms.rows_a_day is not None:
             self._daily_row_limits[offer.run] = offer.data, plan.terms.rows_a_day
-
-    def _require_query_allowed(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> None:
-        """Check a query against the earlier ones on its dataset, given the parties that ``roster`` lists."""
-        answered = self._questions.about(offer.data)
-        check_question(
-            policy=self._policy().select(offer.data, offer.submitter, plan.protocol),
-            plan=plan,
-            data=offer.data,
-            run=offer.run,
-            parties=_party_names(roster),
-            answered=answered,
-            target=self._get_target(offer.data),
-        )
 
     def reserve(self, offer: Offer, plan: PlanSummary) -> None:
         """Reserve the privacy cost of a run that the node is about to accept.
@@ -181,8 +188,7 @@ class DataBudgets:
 
     def count_refusal(self, offer: Offer) -> None:
         """Count a run that is refused because of the rows towards ``max_queries``, since the refusal is an answer too."""
-        # It releases no sum, so it has no question or column that a later query could be differenced with.
-        self._questions.add(offer.run, offer.data, Answered(question="", parties=(), whole=False))
+        self.ledger.charge(offer.run, make_refusal_charge(offer.data))
 
     def counts(self, run: str) -> bool:
         """Return whether the answers of this node's party in a run are counted."""
@@ -204,12 +210,12 @@ class DataBudgets:
         """Charge an answer's rows to the dataset's daily quota, or return why the answer must be withheld."""
         data, daily_limit = self._daily_row_limits[run]
         now = self._clock()
-        served = self._served.of(data, now)
+        served = self.ledger.served_rows.of(data, now)
         if served + rows > daily_limit:
             usage = f"served {served:,} of at most {daily_limit:,} rows of this dataset in 24 hours"
             return f"daily row quota exceeded: {usage}"
 
-        self._served.add(data, now, rows)
+        self.ledger.add_served_rows(data, now, rows)
         return ""
 
     def _count_privacy(self, spec: RunSpec, round: int) -> str:
@@ -282,9 +288,3 @@ class DataBudgets:
     def spent(self, data: str) -> float:
         """Return the epsilon of :meth:`balance`, to three significant digits."""
         return float(f"{self.balance(data).epsilon:.3g}")
-
-
-def _party_names(roster: Offer | Start) -> tuple[str, ...]:
-    """Return a run's party names, followed by placeholders for the parties that are only counted."""
-    named = sorted(chain.from_iterable(roster.roles.values()))
-    return (*named, *make_placeholders(roster))

@@ -11,6 +11,7 @@ import msgspec
 from hansa.config.source_strings import redact, split_source
 from hansa.deployment.machine.policy.comparison import WeakerSetting, list_weaker_settings
 from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.node.ledger.freezing import describe_gaps
 from hansa.deployment.node.offer_checks import select_policy
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.store import NodeRunTable
@@ -82,6 +83,8 @@ class BudgetFacts(msgspec.Struct, frozen=True):
         scope: the delta, unit, adjacency and assumptions of ``after``.
         unbudgeted: the number of runs that used the dataset without a budget.
         weakness: why ``after`` protects little or nothing; empty if it is strong.
+        gap: why the ledger may lack runs, so that ``before`` may be too low; empty if it is complete.
+        differencing: what the query would reveal together with earlier ones, if the owner must decide on that.
     """
 
     cost: float | None
@@ -91,6 +94,8 @@ class BudgetFacts(msgspec.Struct, frozen=True):
     scope: str
     unbudgeted: int
     weakness: str = ""
+    gap: str = ""
+    differencing: str = ""
 
 
 class RelatedRun(msgspec.Struct, frozen=True):
@@ -204,6 +209,9 @@ def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRu
 def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, limit: float | None) -> BudgetFacts:
     """Return the state of the dataset's privacy budget without the offered run, and with it."""
     before, after, cost = budgets.forecast(offer, summary)
+    gaps = budgets.ledger.gaps.list_open(offer.data)
+    finding = budgets.query_history.get_request(offer)
+
     # A frame that holds an int for a float is not canonical, and would be rejected.
     return BudgetFacts(
         cost=_to_float(cost),
@@ -213,6 +221,8 @@ def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, l
         scope=after.describe_scope(),
         unbudgeted=after.unbudgeted,
         weakness=after.weakness,
+        gap=describe_gaps(gaps) if gaps else "",
+        differencing="" if finding is None else finding.describe(),
     )
 
 

@@ -14,6 +14,7 @@ import msgspec
 from hansa.core.codes import Code, decode_code
 from hansa.core.message import Message
 from hansa.deployment.wire.catalogue import ListNodes, NodeList
+from hansa.deployment.wire.charges import History, ReadHistory
 from hansa.deployment.wire.events import EVENT_CODES, EventCode
 from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
 from hansa.deployment.wire.packets import Count, Name, RunName
@@ -664,6 +665,7 @@ REQUESTS: Final[tuple[type[Message], ...]] = (
     ListHealth,
     ListResults,
     SummarizeRuns,
+    ReadHistory,
 )
 DELEGABLE: Final = (
     Greet,
@@ -701,4 +703,5 @@ ANSWERS: Final[tuple[type[Message], ...]] = (
     HealthList,
     ResultList,
     RunSummaries,
+    History,
 )

@@ -103,6 +103,20 @@ class DataUnusable(Code, frozen=True, tag="data-unusable"):
         )
 
 
+@final
+class DatasetFrozen(Code, frozen=True, tag="dataset-frozen"):
+    """The node may have lost its count of what was spent under the limit `setting`, and waits for its owner."""
+
+    dataset: str
+    setting: str
+
+    def __str__(self) -> str:
+        return (
+            f"its dataset {self.dataset!r} is frozen: the node may have lost records of earlier runs, and so cannot"
+            f" enforce [policy] {self.setting}; ask its owner to run: hansa budget confirm {self.dataset}"
+        )
+
+
 ANSWER_CODES: Final[tuple[type[Code], ...]] = (
     Busy,
     LoadingData,
@@ -112,6 +126,7 @@ ANSWER_CODES: Final[tuple[type[Code], ...]] = (
     PolicyViolation,
     DatasetNotBound,
     DataUnusable,
+    DatasetFrozen,
 )
 
 
@@ -195,7 +210,11 @@ class TooFewToResume(Code, frozen=True, tag="too-few-to-resume"):
         return f"run {self.run} cannot continue with {self.min_parties} of the {self.needed} parties that it needs for {self.reason}; {remedy}"
 
 
-PROBLEM_CODES: Final[tuple[type[Code], ...]] = (PartiesFixed, TooFewToResume, TooFewParties,)
+PROBLEM_CODES: Final[tuple[type[Code], ...]] = (
+    PartiesFixed,
+    TooFewToResume,
+    TooFewParties,
+)
 
 
 # Why a program failed.

@@ -25,6 +25,7 @@ SHAPE = {
 }
 Fields = dict[str, Any]
 
+PARTICIPATION = {"number": 4, "run": RUN, "attempt": 1, "charge": b"\x81\xa4data\xa1x", "ended": None}
 LANE = {"run": RUN, "received": 3, "partial": 4, "offset": 1 << 20}
 PARTY = {"party": "hospital-a", "host": "hospital-a", "answer": "accepted", "reason": "", "connected": True}
 VIEW = {
@@ -139,10 +140,12 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.attest/1", {"nonce": bytes(32), "run": RUN}),
         ("hansa.api.list-nodes/1", {"after": "hospital-a"}),
         ("hansa.api.summarize-runs/1", {"runs": [RUN]}),
+        ("hansa.api.read-history/1", {"after": 3, "under_way": [RUN]}),
     ],
     "fetch": [("hansa.api.fetch/1", {"run": RUN, "model": True})],
     "answer": [
         ("hansa.api.submitted/1", {"run": RUN}),
+        ("hansa.api.history/1", {"entries": [PARTICIPATION], "over": [RUN], "members_changed": 1.5}),
         ("hansa.api.run-list/1", {"runs": [VIEW], "more": 7}),
         ("hansa.api.run-list/2", {"runs": [VIEW | {"participants": [PARTY | {"detail": DETAIL}]}], "more": 7}),
         ("hansa.api.result-list/1", {"roles": [{"role": "guest", "hosts": ["bank"], "data": "loans", "holds": "model part",

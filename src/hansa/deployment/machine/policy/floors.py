@@ -9,9 +9,7 @@ which :mod:`.checks` turns into refusals. A reason continues a sentence that beg
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import chain
+from collections.abc import Iterator, Mapping
 from math import isfinite
 from typing import Protocol
 
@@ -226,19 +224,6 @@ def find_unlisted_peer(floors: Floors, fingerprints: Mapping[str, str]) -> str:
         if _normalize(floors.peers[name]) != _normalize(fingerprint):
             return f"lists another key for {name} than the offered one, {fingerprint}; verify it with its owner"
     return ""
-
-
-def min_isolated_group(party_sets: Sequence[Collection[str]]) -> int:
-    """Return the size of the smallest group of parties that belong to exactly the same of these sets.
-
-    >>> min_isolated_group(["abcd", "abcdef"]), min_isolated_group(["abcd", "abce"])
-    (2, 1)
-    """
-    group_sizes: Counter[tuple[bool, ...]] = Counter()
-    for party in set(chain(*party_sets)):
-        membership = tuple(party in party_set for party_set in party_sets)
-        group_sizes[membership] += 1
-    return min(group_sizes.values())
 
 
 def _normalize(fingerprint: str) -> str:

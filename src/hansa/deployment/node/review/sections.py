@@ -17,6 +17,7 @@ from hansa.core.escaping import unmistakable
 from hansa.deployment.node.audit_fields import format_query
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import findings, flows, guarantee
+from hansa.deployment.node.review.history import describe_history
 from hansa.deployment.node.review.model import Item, Section, as_sentence
 from hansa.deployment.node.run_facts import RunFacts
 from hansa.privacy.statement import Statement
@@ -49,6 +50,7 @@ def review_run(request: PendingRun) -> list[Section]:
     sections += [
         _describe_data(request, statement, facts),
         *findings.describe_findings(facts.data),
+        *describe_history(facts.budget, request.data),
         flows.describe_outflow(statement, facts),
         flows.describe_audience(statement, facts, unmistakable(request.submitter)),
         guarantee.describe_guarantee(statement, facts),

@@ -52,7 +52,8 @@ class MemberTable:
         self._db.write(
             "INSERT INTO members (name, kind, serial, certificate, since) VALUES (?, ?, ?, ?, ?)"
             " ON CONFLICT (name) DO UPDATE SET kind = excluded.kind, serial = excluded.serial,"
-            " certificate = excluded.certificate, revoked = NULL",
+            " certificate = excluded.certificate, revoked = NULL,"
+            " since = CASE WHEN members.revoked IS NULL THEN members.since ELSE excluded.since END",
             name,
             kind,
             serial_hex,

@@ -251,7 +251,7 @@ class NodeRunTable:
     def forget(self, run: str) -> None:
         """Delete a run, leaving a tombstone with its ID. The caller must have released its result blobs."""
         self._offers.pop(run, None)
-        for table in ("node_runs", "results", "recalls", "approvals"):
+        for table in ("node_runs", "results", "recalls", "approvals", "differencing_requests"):
             self._db.write(f"DELETE FROM {table} WHERE run = ?", run)  # noqa: S608 - our own names
         self._db.write("INSERT INTO forgotten VALUES (?) ON CONFLICT (run) DO NOTHING", run)
 

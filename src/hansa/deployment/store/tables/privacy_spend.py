@@ -26,6 +26,8 @@ _SPEND_QUERY: Final = """
     WHERE data = ? AND e.run != ? AND (attempt >= 0 OR answers > 0 OR n.run IS NOT NULL) ORDER BY e.run
 """
 """Selects each run's spend and the answers to charge: those given, or all that are reserved while the run is active."""
+_IS_CHARGED: Final = "(attempt >= 0 OR answers > 0)"
+"""Selects the runs that have started, or that a restore has charged because they may have."""
 _UNBUDGETED_QUERY: Final = "SELECT count(*) FROM unbudgeted_runs WHERE data = ?"
 
 
@@ -57,6 +59,30 @@ class ExpenseTable:
     def of(self, data: str, but: str = "") -> list[tuple[Expense, int]]:
         """Return (spend, answers) for each run on ``data`` except ``but``. An active run is charged its full reservation."""
         return _decode_expenses(self._db.read(_SPEND_QUERY, data, but))
+
+    def get_started(self, run: str) -> Expense | None:
+        """Return the privacy loss of a run that is charged for good; None if it has none, or only a reservation."""
+        rows = self._db.read(f"SELECT expense FROM expenses WHERE run = ? AND {_IS_CHARGED}", run)  # noqa: S608
+        return msgspec.msgpack.decode(rows[0][0], type=Expense) if rows else None
+
+    def list_charged(self) -> list[tuple[str, str, Expense, int]]:
+        """Return the ID, dataset, privacy loss and number of answers of each run that is charged for good."""
+        rows = self._db.read(f"SELECT run, data, expense, answers FROM expenses WHERE {_IS_CHARGED}")  # noqa: S608
+        return [
+            (run, data, msgspec.msgpack.decode(expense, type=Expense), answers) for run, data, expense, answers in rows
+        ]
+
+    def raise_answers(self, run: str, answers: int) -> None:
+        """Charge a run for at least this many answers."""
+        self._db.write("UPDATE expenses SET answers = ? WHERE run = ? AND answers < ?", answers, run, answers)
+
+    def is_unbudgeted(self, run: str) -> bool:
+        """Return whether a run is recorded as having used data without a privacy budget."""
+        return bool(self._db.read("SELECT 1 FROM unbudgeted_runs WHERE run = ?", run))
+
+    def list_unbudgeted(self) -> list[tuple[str, str]]:
+        """Return the ID and dataset of each run without a privacy budget."""
+        return [(str(run), str(data)) for run, data in self._db.read("SELECT run, data FROM unbudgeted_runs")]
 
     def add_unbudgeted(self, run: str, data: str) -> None:
         """Record that a run without a privacy budget used ``data``."""
@@ -116,15 +142,16 @@ def stored_expenses(file: Path, data: str) -> list[tuple[Expense, int]]:
     Raises:
         StoreError: the file cannot be read.
     """
-    return _decode_expenses(_read_stored(file, "expenses", _SPEND_QUERY, data, ""))
+    return _decode_expenses(read_stored(file, "expenses", _SPEND_QUERY, data, ""))
 
 
 def count_stored_unbudgeted(file: Path, data: str) -> int:
     """Return what :meth:`ExpenseTable.count_unbudgeted` returns. Reads and raises as :func:`stored_expenses`."""
-    return sum(int(count) for (count,) in _read_stored(file, "unbudgeted_runs", _UNBUDGETED_QUERY, data))
+    return sum(int(count) for (count,) in read_stored(file, "unbudgeted_runs", _UNBUDGETED_QUERY, data))
 
 
-def _read_stored(file: Path, table: str, query: str, *values: str) -> list[tuple[Any, ...]]:
+def read_stored(file: Path, table: str, query: str, *values: str) -> list[tuple[Any, ...]]:
+    """Return the rows of a query on ``table`` from a database that may be in use; none if it lacks the table."""
     try:
         with contextlib.closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True)) as connection:
             if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (table,)).fetchall():

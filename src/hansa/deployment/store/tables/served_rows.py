@@ -7,6 +7,8 @@ from typing import Final, final
 from hansa.deployment.store.database import Database
 
 _WINDOW_HOURS: Final = 24
+WINDOW_SECONDS: Final = (_WINDOW_HOURS + 1) * 3600
+"""The longest time for which served rows count."""
 
 
 @final
@@ -35,6 +37,28 @@ class ServedRowsTable:
             _hour(now),
             rows,
         )
+
+    def get_current_hour(self, data: str, now: float) -> tuple[int, int]:
+        """Return the number of the hour at ``now``, and the rows of ``data`` that were served in it."""
+        hour = _hour(now)
+        rows = self._db.read("SELECT answered FROM served_rows WHERE data = ? AND hour = ?", data, hour)
+        return hour, int(rows[0][0]) if rows else 0
+
+    def raise_total(self, data: str, hour: int, rows: int) -> None:
+        """Count at least ``rows`` rows of ``data`` in an hour."""
+        self._db.write(
+            "INSERT INTO served_rows (data, hour, answered) VALUES (?, ?, ?) ON CONFLICT (data, hour)"
+            " DO UPDATE SET answered = excluded.answered WHERE excluded.answered > served_rows.answered",
+            data,
+            hour,
+            rows,
+        )
+
+    def all(self) -> list[tuple[str, int, int]]:
+        """Return the dataset, the hour and the rows of every count."""
+        return [
+            (data, hour, rows) for data, hour, rows in self._db.read("SELECT data, hour, answered FROM served_rows")
+        ]
 
 
 def _hour(now: float) -> int:
