@@ -150,6 +150,10 @@ def _render_data(run: SavedRun) -> list[str]:
     if source:
         lines.append(f"Source: {_escape_markdown(source)}.\n")
 
+    versions = facts.describe_data_versions(run)
+    if versions and not _hides_participation(run):
+        lines.append(f"Data versions: {_escape_markdown(versions)}.\n")
+
     contributors = facts.list_contributors(run)
     joined = [name for name, absence_reason in run.table("members").items() if not absence_reason]
     members = contributors or joined

@@ -40,6 +40,7 @@ from hansa.plan import Plan, plain
 from hansa.privacy import phrases
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.claims import list_claims, needs_client_metrics
+from hansa.privacy.data_versions import is_data_version
 from hansa.privacy.extra_tensors import describe_extras, describe_message, find_payload
 from hansa.privacy.guarantee_text import describe_guarantee, describe_visibility, qualify_claims
 from hansa.privacy.lineage import (
@@ -221,11 +222,16 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             name, key: this run's name and :attr:`Ancestor.key`.
             fingerprints: identify this run's data if the statement is of 0.2.0, which has none.
         """
+        # The data versions name the sites, and a model file is passed on to others.
+        own_fingerprints = self.fingerprints
+        if self.hides_participation:
+            own_fingerprints = tuple(item for item in own_fingerprints if not is_data_version(item))
+
         own = Ancestor(
             name=f"run {name}",
             key=key,
             claims=self._claims,
-            fingerprints=self.fingerprints or tuple(fingerprints),
+            fingerprints=own_fingerprints or tuple(fingerprints),
             code=self.code,
         )
         return (*self.ancestors, own)

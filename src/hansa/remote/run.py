@@ -26,6 +26,7 @@ from hansa.errors import ConfigError, RunError
 from hansa.monitoring.display import render_summary
 from hansa.monitoring.run_folder import numbered
 from hansa.plan import Plan
+from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.statement import Statement
 from hansa.remote.download import Download
 from hansa.reporting.svg_charts import text
@@ -141,6 +142,11 @@ class RemoteRun(Run):
         )
         if plan is not None:
             vars(self)["plan"] = plan  # This fills the cached property.
+
+    @property
+    def data_versions(self) -> dict[str, list[str]]:
+        """The versions of each machine's data that the run used, in order. A node before release 0.4.0 reports none."""
+        return list_data_versions(self.provenance.fingerprints)
 
     @cached_property
     def plan(self) -> Plan:

@@ -16,6 +16,7 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.config import catalog, registry
 from hansa.config.toml import tables_of
 from hansa.errors import ConfigError
+from hansa.privacy.data_versions import list_data_versions
 
 ENDED: Final = frozenset({"completed", "stopped", "interrupted", "failed"})
 """The statuses of a run that has ended."""
@@ -185,6 +186,12 @@ def describe_data(run: SavedRun) -> str:
     if named:
         return f"{named} (as requested from the nodes)"
     return "the nodes' own; the hub did not record its name"
+
+
+def describe_data_versions(run: SavedRun) -> str:
+    """Name the version of each machine's data in a networked run; empty if none was recorded."""
+    versions = list_data_versions(run.statement.fingerprints) if run.statement else {}
+    return "; ".join(f"{machine} {', then '.join(used)}" for machine, used in versions.items())
 
 
 def list_contributors(run: SavedRun, recent: int | None = None) -> list[str] | None:

@@ -364,6 +364,7 @@ def _render_configuration(run: SavedRun) -> str:
     if query:  # `least_rows` is the canonical spelling of `min_rows`
         rows["Minimum cell size"] = protocol.get("least_rows", protocol.get("min_rows"))
     rows["Data"] = facts.describe_data(run)
+    rows["Data versions"] = facts.describe_data_versions(run)
     rows["Rounds"] = _describe_rounds(run, protocol, query_settings)
     rows["Submitted by"] = run.table("settings").get("owner")
     rows["Run ID"] = run.table("settings").get("run")

@@ -25,6 +25,11 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
         "The node read the dataset {data}, which the plan {usability} use: {rows:,} rows, with the columns {columns}",
         "The node read the dataset {data}, which the plan {usability} use",
     ),
+    "data-used": ("The run uses version {data_version} of this machine's data",),
+    "data-changed": (
+        "The data changed from version {previous} to {data_version}; outcome: {outcome}",
+        "The data changed; outcome: {outcome}",
+    ),
     "code-judged": (
         "The code bundle {code:.12} needs approval: {needs_approval}",
         "The code bundle {code:.12} needs no approval",

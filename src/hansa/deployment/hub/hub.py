@@ -40,6 +40,7 @@ from hansa.deployment.identity.invitation import make_invitation
 from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.identity.names import HUB, member_kind, party_name
 from hansa.deployment.identity.oidc_users import Actor, describe_actor
+from hansa.deployment.machine.data_guard import DataGuard
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.retention import Retention
 from hansa.deployment.machine.settings import HubSettings
@@ -221,6 +222,12 @@ class Hub:
         # The runs and the supervisor refer to each other, so one of the two references is set afterwards.
         self.runs.running.supervisor = self.supervisor
         self.runs.on_end = self._run_ended
+        self.supervisor.data_guard = DataGuard(
+            self.runs.run_events.data_versions,
+            self.credentials.sealing.sign.sign,
+            self.audit,
+            on_new_version=self.runs.running.record_own_version,
+        )
 
         self.retention = Retention(
             database=self.database,

@@ -24,6 +24,7 @@ from typing import Final, final
 from msgspec.structs import asdict, replace
 
 from hansa.core.message import encode
+from hansa.deployment.hub import data_lineage
 from hansa.deployment.hub.lifecycle.causes import explain_missing
 from hansa.deployment.hub.lifecycle.slots import (
     find_busy,
@@ -43,6 +44,7 @@ from hansa.deployment.machine.policy import submitter_name
 from hansa.deployment.machine.settings import HubLimits
 from hansa.deployment.process.address import Address
 from hansa.deployment.store import Journal, MemberTable, Record, Seat
+from hansa.deployment.store.tables.data_versions import ReportedData
 from hansa.deployment.wire import events, versions
 from hansa.deployment.wire.api import Submit
 from hansa.deployment.wire.data_shape import DataShape
@@ -316,6 +318,8 @@ class Joining:
 
         if answer.verdict == "accepted":
             self._table.set_answer(record.run, node, "accepted", "", address, answer.shape)
+            report = ReportedData(answer.data_version, answer.column_ranks)
+            self._run_events.data_versions.keep_report(record.run, node, report)
         else:
             self._table.set_answer(
                 record.run, node, answer.verdict, answer.reason, address, answer.shape, code=answer.code
@@ -610,6 +614,8 @@ class Joining:
         self._record_attempt(record, seats)
 
         self._node_history.record_start(record, seats)
+        data_lineage.record_accepted_versions(self._run_events, run)
+
         starts = self._build_starts(record, seats)
         for machine in dict.fromkeys(seat.host for seat in self._table.seats(run)):
             if machine in starts:

@@ -12,6 +12,7 @@ from hansa.core.protocol import Progress
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import BundleTable, Database, Mailbox, Record, RunTable, Seat
 from hansa.deployment.store.tables.attempts import AttemptTable
+from hansa.deployment.store.tables.data_versions import DataVersionTable
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Event, Submit
 from hansa.deployment.wire.data_shape import DataShape
@@ -55,6 +56,7 @@ class RunEvents:
     def __init__(self, database: Database, mailbox: Mailbox, log: Log, clock: Callable[[], float]) -> None:
         self.table = RunTable(database, mailbox)
         self.bundles = BundleTable(database)
+        self.data_versions = DataVersionTable(database)
         self.attempts = AttemptTable(database)
         self.log = log
         self.clock = clock
@@ -110,6 +112,7 @@ class RunEvents:
         self.unschedule(run)
         self.table.forget(run)
         self.bundles.forget(run)
+        self.data_versions.forget(run)
         news = self._wakeups.pop(run, None)
         if news is not None:
             self._db.after_commit(news.set)

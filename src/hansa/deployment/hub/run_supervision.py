@@ -21,20 +21,23 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final, final
+from typing import Any, Final, final
 
 import msgspec
 
 from hansa.artifacts.round_timing import RoundClock
+from hansa.core.codes import decode_code
 from hansa.core.message import encode
 from hansa.core.patterns.progress import decode_progress
 from hansa.core.protocol import OWNER, Progress, Release, Withdraw
+from hansa.deployment.hub import data_lineage
 from hansa.deployment.hub.lifecycle import causes
 from hansa.deployment.hub.lifecycle.absences import Absentees
 from hansa.deployment.hub.lifecycle.failures import Failures
 from hansa.deployment.hub.round_records import RoundRecords
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of, shape_of
 from hansa.deployment.identity.names import HUB
+from hansa.deployment.machine.data_guard import has_test_set
 from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor
 from hansa.deployment.process.metrics import Metrics
@@ -42,8 +45,10 @@ from hansa.deployment.store import ACTIVE, LEFT, Mailbox, Record, Seat
 from hansa.deployment.store.tables.runs import FAILED, SUCCEEDED
 from hansa.deployment.wire import events, translation
 from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, Report, Trouble
+from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.versions import Peer
-from hansa.deployment.wire.worker_messages import Body, Failed
+from hansa.deployment.wire.worker_messages import Body, Failed, Ready
+from hansa.deployment.worker import server_alignment
 from hansa.errors import ConfigError, MessageError, MessageRefused, nearest
 
 LOST_AFTER: Final = 600.0
@@ -222,7 +227,7 @@ class Running:
             roles=plan.by_role(hosts),
             starting=frozenset(name for name, role in plan.roles.items() if role.starts),
             hosts=hosts,
-            data={} if binding is None else binding.plain(plan.codebook),
+            data={} if binding is None else binding.plain(plan.codebook) | self._make_data_checks(record, seats),
             shape=shape_of(plan, seats.values()),
             vouched=plan.vouched,
             inputs=inputs,
@@ -231,6 +236,23 @@ class Running:
             secret=plan.summary.secret,
             outdated=tuple(sorted(outdated)),
         )
+
+    def _make_data_checks(self, record: Record, seats: Mapping[str, Seat]) -> dict[str, Any]:
+        """Return the entries with which a worker aligns the hub's test set to the parties' data, and verifies its version."""
+        assert self.supervisor is not None
+        guard = self.supervisor.data_guard
+        if guard is None or not has_test_set(record.described):
+            return {}
+
+        name = request_of(record).data
+        shape, ranks = data_lineage.find_encoding(self._run_events, record, seats.values())
+        return guard.make_entries(record.run, name, self.settings.data[name]) | server_alignment.make_entries(
+            shape, ranks
+        )
+
+    def record_own_version(self, spec: RunSpec, party: str, ready: Ready, is_change: bool) -> None:
+        """Add the version of the hub's own data to a run's lineage."""
+        data_lineage.record_versions(self._run_events, spec.run, {HUB: str(ready.data_version)})
 
     async def rehearse(self, record: Record, seats: Collection[Seat]) -> Ending | None:
         """Dry-run the start of the hub's programs before any party is started. Return the failure, or None on success."""
@@ -620,6 +642,11 @@ class Running:
         """Record a program's failure, and end the run or drop the party if the failure is final."""
         run = trouble.run
         party = trouble.party
+        change = decode_code(trouble.detail, [DataChanged])
+        if change is not None and not trouble.fatal:  # the party continues on other rows
+            data_lineage.record_versions(self._run_events, run, {self.seat_of(run, party): change.version})
+            return
+
         raised = events.ProgramRaised(trouble.kind, trouble.cause, trouble.remedy)
         self._run_events.record(run, raised, party=party, round=trouble.round)
         if trouble.kind in causes.TRANSIENT_ERRORS and not trouble.fatal:

@@ -20,7 +20,8 @@ from hansa.core.protocol import Withdraw
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
 from hansa.deployment.identity.names import HUB
-from hansa.deployment.machine.policy import importable
+from hansa.deployment.machine.data_guard import DATA_CHANGED, has_test_set
+from hansa.deployment.machine.policy import check_local_data, importable
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor
 from hansa.deployment.node.direct_links import DirectLinks
@@ -39,8 +40,9 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.store import Journal, NodeRunTable
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import Absences, End, Offer, Start, Trouble
-from hansa.deployment.wire.worker_messages import Described, Failed
-from hansa.deployment.worker import output_checks, signatures
+from hansa.deployment.wire.reasons import DataChanged
+from hansa.deployment.wire.worker_messages import Described, Failed, Ready
+from hansa.deployment.worker import output_checks, server_alignment, signatures
 from hansa.deployment.worker.binding import PROGRAMS, SPLIT_SECRET
 from hansa.errors import HansaError, StoreError, VersionMismatch
 
@@ -201,7 +203,7 @@ class ActiveRuns:
             roles=start.roles,
             starting=frozenset(name for name, role in described.roles.items() if role.starts),
             hosts={party: host for party, host in offer.hosts.items() if party in parties},
-            data=self.serialize_binding(offer, described.codebook),
+            data=self.serialize_binding(offer, described.codebook) | self._make_data_checks(offer, start, described),
             shape=start.shape,
             vouched=described.vouched,
             inputs=self._find_input_runs(offer),
@@ -209,6 +211,42 @@ class ActiveRuns:
             withdraws=Withdraw.tag in described.classes,
             counted=find_data_owner(offer, described, self._name) if self._budgets.counts(offer.run) else "",
             secret=described.summary.secret,
+        )
+
+    def _make_data_checks(self, offer: Offer, start: Start, described: Described) -> dict[str, Any]:
+        """Return the entries with which a worker verifies the data's version, and a server aligns its test set."""
+        binding = self._settings().data.get(offer.data)
+        guard = self._supervisor.data_guard
+        if binding is None or guard is None:
+            return {}
+
+        shape = self._runs.shape(offer.run)
+        if shape is not None:  # a party on this node owns the data
+            columns = described.data_use.columns if described.data_use else ()
+            return guard.make_entries(offer.run, offer.data, binding, shape=shape, columns=columns)
+        if not has_test_set(described):
+            return {}
+        return guard.make_entries(offer.run, offer.data, binding) | server_alignment.make_entries(start.shape, ranks=())
+
+    def admit_version(self, spec: RunSpec, party: str, ready: Ready, is_change: bool) -> None:
+        """Check changed data on which a run continues against the policy's floors, and tell the hub its version.
+
+        Raises:
+            PolicyRefused: too few rows are left.
+        """
+        described = self._runs.described(spec.run)
+        version = ready.data_version
+        if not is_change or described is None or not version:
+            return
+
+        if described.owns_data(party) and version.scope == "rows" and not described.summary.question:
+            offer = self._runs.offer(spec.run)
+            policy = select_policy(self._settings(), offer, described)
+            check_local_data(policy, described.summary, offer.data, ready.examples, labelled=False)
+
+        code = DataChanged(str(version))
+        self._egress.send_to_hub(
+            Trouble(spec.run, spec.attempt, party, DATA_CHANGED, str(code), detail=packets.detail(code))
         )
 
     def _connect_to_peers(self, offer: Offer, start: Start) -> None:

@@ -1,6 +1,6 @@
 """Multi-person approval: a run is accepted only after every approver has signed the same text with an SSH key.
 
-The text names the node, run, attempt, plan, submitter and dataset, and includes the hash of the whole offer, so a
+The text names the node, run, attempt, plan, submitter, dataset and its version, and includes the hash of the whole offer, so a
 signature cannot be replayed for another run, plan, node or attempt. Signatures are stored in the database, and are
 verified against the keys in ``node.toml`` on every read.
 """
@@ -73,10 +73,18 @@ class Approvals:
             f"approval of a run by {self._node}\n"
             f"run: {offer.run}, attempt {offer.attempt}\n"
             f"submitter: {unmistakable(offer.submitter)}\n"
-            f"data: {unmistakable(offer.data)}\n"
+            f"data: {unmistakable(offer.data)}\n{self._describe_version(offer)}"
             f"plan: {offer.digest}\n{code}"
             f"offer: {hashlib.sha256(encode(offer)).hexdigest()}\n"
         )
+
+    def _describe_version(self, offer: Offer) -> str:
+        """Return the line of the signed text that names the data's version; empty if the node has read no data."""
+        review = self._runs.review(offer.run)
+        if review is None or review.version is None:
+            return ""
+        later = ", and later versions" if review.may_change else ""
+        return f"data version: {review.version}{later}\n"
 
     def valid(self, offer: Offer) -> list[Approval]:
         """Return an offer's valid approvals: those signed by a currently configured approver with the configured key."""

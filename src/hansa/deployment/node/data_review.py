@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from hansa.core.examples import require_independent_rows
 from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.machine.data_guard import DataGuard, audit_change
 from hansa.deployment.machine.policy import Policy, check_lazy_batches, check_local_data, importable
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
@@ -46,6 +47,7 @@ class DataReviewer:
         audit, log: receive the findings.
         hub_version: returns the hub's version, once the node is connected.
         home: the node's home, which holds the model signatures of earlier runs.
+        data_guard: has the key of the data's version.
     """
 
     def __init__(
@@ -57,7 +59,9 @@ class DataReviewer:
         log: Log,
         hub_version: Callable[[], Awaitable[versions.Peer]],
         home: Path,
+        data_guard: DataGuard,
     ) -> None:
+        self._data_guard = data_guard
         self._settings = settings
         self._workers = workers
         self._runs = runs
@@ -66,21 +70,26 @@ class DataReviewer:
         self._hub_version = hub_version
         self._home = home
 
-    async def review(self, offer: Offer, *, is_approved: bool) -> None:
+    async def review(self, offer: Offer, *, is_approved: bool) -> bool:
         """Load the dataset of an examined offer, and store the review, the data's shape and what the run reads of it.
 
         The caller cancels this if the offer is withdrawn or its terms change, and then nothing is stored.
+
+        Returns:
+            Whether an approval that was given on the run's previous review covers this data too.
         """
         described = self._runs.described(offer.run)
         assert described is not None
         settings = self._settings()
         policy = select_policy(settings, offer, described)
+        earlier = self._runs.review(offer.run)
+        earlier_shape = self._runs.shape(offer.run)
 
         try:
             measured = await self._measure(self._build_binding(offer, described, settings, policy), is_approved)
         except HansaError as error:
             self._record(offer, DataReview(problem=str(error)), shape=None)
-            return
+            return self._is_covered(offer, earlier, has_same_shape=False)
 
         shape = await self._adapt_to_hub(measured.shape)
         self._runs.keep_shape(offer.run, shape)
@@ -90,10 +99,33 @@ class DataReviewer:
         self._record(
             offer,
             DataReview(
-                problem=problem, warnings=measured.warnings, people=measured.people, most_rows=measured.most_rows
+                problem=problem,
+                version=measured.version or None,
+                may_change=settings.data[offer.data].on_change == "continue",
+                column_ranks=measured.column_ranks or (),
+                warnings=measured.warnings,
+                people=measured.people,
+                most_rows=measured.most_rows,
             ),
             shape,
         )
+
+        if earlier is None and earlier_shape is not None:  # a release without data versions examined the run
+            return _matches_former_review(described, earlier_shape, measured)
+        return self._is_covered(offer, earlier, has_same_shape=shape == earlier_shape)
+
+    def _is_covered(self, offer: Offer, earlier: DataReview | None, *, has_same_shape: bool) -> bool:
+        """Return whether an approval of the ``earlier`` review covers the one that was just stored, and audit any change."""
+        current = self._runs.review(offer.run)
+        assert current is not None
+        if earlier is None or str(earlier.version) == str(current.version):
+            return True
+
+        has_same_settings = earlier.version and current.version and earlier.version.settings == current.version.settings
+        continues = bool(earlier.may_change and current.may_change and has_same_settings and has_same_shape)
+        outcome = "continued" if continues else "examined-again"
+        audit_change(self._audit, offer.run, earlier.version, current.version, outcome)
+        return continues
 
     def _build_binding(
         self, offer: Offer, described: Described, settings: NodeSettings, policy: Policy
@@ -105,6 +137,10 @@ class DataReviewer:
             binding |= {SCREEN: described.dp_unit, DECLARED_ONLY: has_budget}
         binding |= signatures.make_entries(self._home, offer.run, offer.inputs)
         binding |= output_checks.make_entries(policy.output_checker)
+
+        # The columns keep the order of the first review, also if a release without data versions made that.
+        columns = described.data_use.columns if described.data_use else ()
+        binding |= self._data_guard.make_entries(offer.run, offer.data, settings.data[offer.data], columns=columns)
         binding[PLAN] = [offer.plan, list(importable(policy))]
         return binding
 
@@ -134,6 +170,8 @@ class DataReviewer:
     def _record(self, offer: Offer, review: DataReview, shape: DataShape | None) -> None:
         """Store a review, and write it to the node's logs. The audit log has the shape, which an acceptance sends."""
         self._runs.keep_review(offer.run, review)
+        if review.version is not None:
+            self._runs.data_versions.bind(offer.run, offer.attempt, review.version)
 
         if review.problem:
             self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=review.problem)
@@ -146,9 +184,17 @@ class DataReviewer:
             run=offer.run,
             data=offer.data,
             usable=not review.problem,
+            data_version=str(review.version or ""),
             shape=None if review.problem else str(shape),
             **describe_data_use(self._runs.described(offer.run)),
         )
+
+
+def _matches_former_review(described: Described, shape: DataShape, measured: Measured) -> bool:
+    """Return whether the data has the shape and the number of rows that a release without data versions showed the owner."""
+    if described.data_use and measured.use and described.data_use.rows != measured.use.rows:
+        return False
+    return measured.shape.is_query or shape.without_spelling() == measured.shape.without_spelling()
 
 
 def _find_problem(policy: Policy, offer: Offer, described: Described, measured: Measured) -> str:

@@ -53,6 +53,7 @@ _DATA_FREE_ERRORS: Final = frozenset(
         "WorkerLost",
         "StoreError",
         "Overdue",
+        "DataChanged",
         "OversizedMessage",
     )
 )

@@ -32,12 +32,13 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.identity.names import HUB
+from hansa.deployment.machine.data_guard import DataGuard
 from hansa.deployment.machine.policy.comparison import list_relaxed_settings
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.retention import Retention
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.signatures import Signatures
-from hansa.deployment.machine.supervisor import Supervisor, Workers
+from hansa.deployment.machine.supervisor import RunSpec, Supervisor, Workers
 from hansa.deployment.machine.tracing import ProgramSpans
 from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.node.active_runs import ActiveRuns
@@ -82,6 +83,7 @@ from hansa.deployment.wire.packets import (
     Start,
     Welcome,
 )
+from hansa.deployment.wire.worker_messages import Ready
 from hansa.errors import (
     HansaError,
     IdentityError,
@@ -287,7 +289,15 @@ class Node:
             hub_version=self._hub_version,
             have_members_changed=self._have_members_changed,
         )
+        data_guard = DataGuard(
+            self.runs.data_versions,
+            self.credentials.sealing.sign.sign,
+            self.audit,
+            on_new_version=self._admit_data_version,
+        )
+        self.supervisor.data_guard = data_guard
         reviewer = DataReviewer(
+            data_guard=data_guard,
             settings=lambda: self.settings,
             workers=workers,
             runs=self.runs,
@@ -366,6 +376,9 @@ class Node:
             hub_version=self._hub_version,
             clock=self.clock,
         )
+
+    def _admit_data_version(self, spec: RunSpec, party: str, ready: Ready, is_change: bool) -> None:
+        self.active_runs.admit_version(spec, party, ready, is_change)
 
     def _get_target(self, data: str) -> str:
         """Return a dataset's target column; empty if the node does not bind the dataset."""

@@ -59,6 +59,8 @@ from hansa.privacy.statement import Statement
 
 READING_NOTICE: Final = 20.0
 """Seconds after which a node tells the hub that it is still loading its data; below the hub's default join window."""
+_APPROVAL_PATIENCE: Final = 15.0
+"""Seconds for which the answer to an approval waits for the data review; below the timeout of the owner's socket."""
 _MAX_AUDITED_HOSTS: Final = 16
 """Maximum number of parties whose machine the audit record of an offer names."""
 
@@ -263,6 +265,11 @@ class Offers:
             self._mark_approved(run)
             return ()
 
+        if self._needs_review(run):
+            raise ConfigError(
+                f"the node is still reading the data, whose version approvers sign; see: hansa pending {run}"
+            )
+
         approval = self._approvals.add(offer, signature)
         missing = tuple(self._approvals.missing(offer))
         self._audit.append(
@@ -360,7 +367,7 @@ class Offers:
         if run.state == "offered":
             self._runs.set_state(run.run, "examined")
             self._spawn(self._consider(run.run))
-        elif self._needs_review(run.run):
+        elif self._uses_data(run.run):  # the data may have changed since any earlier review
             self._runs.set_state(run.run, "approved")  # it no longer waits for a slot
             self._start_review(offer, is_approved=True)
         else:
@@ -450,8 +457,12 @@ class Offers:
 
     def _needs_review(self, run: str) -> bool:
         """Return whether an examined run uses this node's data, and that has not been reviewed yet."""
+        return self._runs.review(run) is None and self._uses_data(run)
+
+    def _uses_data(self, run: str) -> bool:
+        """Return whether a party on this node owns data in an examined run."""
         described = self._runs.described(run)
-        if described is None or self._runs.review(run) is not None:
+        if described is None:
             return False
         return bool(find_data_owner(self._runs.offer(run), described, self._name))
 
@@ -474,12 +485,33 @@ class Offers:
         """Review a run's data, and then move on with the waiting runs."""
         notice = asyncio.get_running_loop().call_later(READING_NOTICE, self._report_loading, offer.run)
         try:
-            await self._reviewer.review(offer, is_approved=is_approved)
+            is_covered = await self._reviewer.review(offer, is_approved=is_approved)
         finally:
             notice.cancel()
 
         del self._reviews[offer.run]
+        if self._runs.state(offer.run) == "approved":
+            if not is_covered:
+                self._runs.discard_approvals(offer.run)
+                self._runs.reopen(offer.run)
+            elif is_approved:  # it began after the approval, and holds a slot
+                self._conclude(offer)
         self.consider_next()
+
+    async def require_approval_stands(self, run: str) -> None:
+        """Wait briefly for the data review that follows an approval, so that the owner learns at once if it is void.
+
+        Raises:
+            ConfigError: the data has changed since it was shown.
+        """
+        if self._runs.state(run) != "approved" or run not in self._reviews:
+            return
+
+        await asyncio.wait([self._reviews[run].task], timeout=_APPROVAL_PATIENCE)
+        if self._runs.state(run) in ("offered", "examined", "pending"):
+            raise ConfigError(
+                f"the data has changed since it was shown, so the approval is void; see: hansa pending {run}"
+            )
 
     def _cancel_obsolete_reviews(self) -> None:
         """Stop the reviews of the runs that have ended, were refused, or are to be examined again."""
@@ -549,6 +581,7 @@ class Offers:
         address = self._address()
         advertised = "" if address is None else str(address)
         shape = self._runs.shape(offer.run) if verdict == "accepted" else None
+        review = self._runs.review(offer.run) if verdict == "accepted" else None
         self._egress.send_to_hub(
             Answer(
                 run=offer.run,
@@ -557,6 +590,8 @@ class Offers:
                 reason=packets.sentence(str(reason)),
                 address=advertised,
                 shape=shape,
+                data_version=str(review.version or "") if review else "",
+                column_ranks=review.column_ranks if review else (),
                 detail=packets.detail(reason) if isinstance(reason, Code) else b"",
             )
         )

@@ -56,6 +56,9 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
     response = _apply_change(node, request)
     # Make the effect durable before acknowledging it.
     node.database.commit()
+
+    if isinstance(request, Approve) or (isinstance(request, Decide) and request.approve):
+        await node.offers.require_approval_stands(request.run)
     return response
 
 

@@ -15,6 +15,7 @@ from hansa.deployment.node.ledger.freezing import describe_gaps
 from hansa.deployment.node.offer_checks import select_policy
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.store import NodeRunTable
+from hansa.deployment.store.tables.data_versions import BoundVersion
 from hansa.deployment.store.tables.node_runs import DataReview, NodeRun
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import PlanSummary
@@ -54,6 +55,9 @@ class DataFacts(msgspec.Struct, frozen=True):
         columns: the feature columns, or those that a query reads.
         unnamed: the number of further columns.
         options: the columns that the binding names, by option: ``target``, ``ids`` and so on.
+        version, scope: the data's version, and how much of the data it covers; empty until the data is read.
+        previous_version: the version that the run had before; empty if it has not changed.
+        may_change: whether the run goes on if the rows change.
         is_loading: whether the node has yet to read the data, so that the rows, columns and findings are still unknown.
         problem: why the plan cannot use the data; empty if it can.
         warnings: the values that the plan would clip, blank or leave out, and other doubts about the data.
@@ -66,6 +70,10 @@ class DataFacts(msgspec.Struct, frozen=True):
     columns: tuple[str, ...]
     unnamed: int
     options: dict[str, str]
+    version: str = ""
+    scope: str = ""
+    previous_version: str = ""
+    may_change: bool = False
     is_loading: bool = False
     problem: str = ""
     warnings: tuple[str, ...] = ()
@@ -162,6 +170,7 @@ def collect_facts(
     owns_data = any(facts.here and plan.roles[role].owns for role, facts in roles.items())
     if owns_data and offer.data in settings.data:
         data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse(), runs.review(run.run))
+        data = _add_version(data, runs.review(run.run), runs.data_versions.get(run.run))
         budget = _describe_budget(budgets, offer, summary, settings.policy.limit_of(offer.data))
 
     reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
@@ -204,6 +213,19 @@ def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRu
             best_score = score
 
     return best
+
+
+def _add_version(data: DataFacts, review: DataReview | None, bound: BoundVersion | None) -> DataFacts:
+    """Return the facts of a dataset with the version that its review found."""
+    if review is None or review.version is None or bound is None:
+        return data
+    return msgspec.structs.replace(
+        data,
+        version=str(review.version),
+        scope=review.version.scope,
+        previous_version=bound.previous,
+        may_change=review.may_change,
+    )
 
 
 def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, limit: float | None) -> BudgetFacts:

@@ -15,6 +15,8 @@ from hansa.deployment.wire.data_shape import DataShape
 
 MAX_LABEL_CHARS: Final = 64
 """Maximum length of the ``version`` that an owner writes into a binding."""
+MAX_VERSION_CHARS: Final = MAX_LABEL_CHARS + 32
+"""Maximum length of a version as text."""
 MAX_RANKS: Final = 1 << 16
 """Maximum number of columns whose order a node reports."""
 
@@ -25,7 +27,7 @@ Scope: TypeAlias = Literal["rows", "file", "listing", "settings"]
 ``file``: the bytes of its file. ``listing``: the names and sizes of the files in its folder. ``settings``: only its
 location, and its number of examples if it has one.
 """
-VersionText = Annotated[str, msgspec.Meta(max_length=MAX_LABEL_CHARS + 32)]
+VersionText = Annotated[str, msgspec.Meta(max_length=MAX_VERSION_CHARS)]
 """A :class:`DataVersion` as text, which is all that leaves a node."""
 ColumnRanks = Annotated[
     tuple[Annotated[int, msgspec.Meta(ge=0, lt=MAX_RANKS)], ...], msgspec.Meta(max_length=MAX_RANKS)

@@ -210,6 +210,20 @@ class NodeReconnected(EventCode, frozen=True, tag="node-reconnected"):
 
 
 @final
+class DataVersionChanged(EventCode, frozen=True, tag="data-version-changed"):
+    """A machine continues the run on another version of its data."""
+
+    machine: str
+    previous: str
+    version: str
+
+    def __str__(self) -> str:
+        return (
+            f"the data of {self.machine} changed: the run continues with version {self.version}, after {self.previous}"
+        )
+
+
+@final
 class ProgramRaised(EventCode, frozen=True, tag="program-raised"):
     """A party's program or worker failed with an error of the class `error`."""
 
@@ -329,6 +343,7 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     NodeOffline,
     NodeSkipped,
     NodeReconnected,
+    DataVersionChanged,
     ProgramRaised,
     PartyDropped,
     NoFinalModel,

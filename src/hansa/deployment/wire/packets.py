@@ -20,6 +20,7 @@ from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import Message, encode
 from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.data_version import ColumnRanks, VersionText
 from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import MalformedMessage
@@ -381,11 +382,16 @@ class Answer(AnswerV1, frozen=True):
 
     Args:
         detail: the code of ``reason``; empty if it has none.
+        data_version: with an acceptance, the keyed fingerprint of the node's data and its owner's label for it.
+        column_ranks: with an acceptance, the position of each feature column in alphabetical order.
     """
 
     tag = "hansa.control.answer/2"
+    discloses = f"{AnswerV1.discloses}; a keyed version of the data, and the order of its columns"
 
     detail: Detail = b""
+    data_version: VersionText = ""
+    column_ranks: ColumnRanks = ()
 
     @property
     def code(self) -> Code | None:

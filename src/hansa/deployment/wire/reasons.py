@@ -231,4 +231,19 @@ class PartiesMissing(Code, frozen=True, tag="parties-missing"):
     failed: tuple[str, ...]
 
 
-TROUBLE_CODES: Final[tuple[type[Code], ...]] = (PartiesMissing,)
+@final
+class DataChanged(Code, frozen=True, tag="data-changed"):
+    """A party's data is no longer the one that it joined the run with. It continues on `version`, or withdraws if that is empty."""
+
+    version: str = ""
+
+    def __str__(self) -> str:
+        if self.version:
+            return f"its data changed, and it continues with version {self.version}"
+        return "its data changed since it joined the run, so it withdraws"
+
+
+TROUBLE_CODES: Final[tuple[type[Code], ...]] = (
+    PartiesMissing,
+    DataChanged,
+)

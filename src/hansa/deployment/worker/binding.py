@@ -53,8 +53,6 @@ PLAN: Final = "@plan"
 """The entry with a plan's text and the code that it may import, from which a worker derives the two forms."""
 VERSION_CHECK: Final = "@version_check"
 """The entry with a :class:`~hansa.deployment.wire.data_version.VersionCheck`."""
-VERSION_ONLY: Final = "@version_only"
-"""The entry that asks a worker to measure only the data's version, for a node whose roles in the run own no data."""
 SCHEMA: Final = "@schema"
 """The entry that asks a worker for the dataset's catalogue entry instead of its shape."""
 

@@ -25,7 +25,6 @@ from hansa.deployment.worker.binding import (
     FORM,
     LAZY_FORM,
     SCREEN,
-    VERSION_ONLY,
     Binding,
     read_serialized,
 )
@@ -81,9 +80,6 @@ def measure(
     """
     bound = read_bound_data(binding, read_check(entries), screen=screen, lazy=lazy, form=form, keep=True)
     version = bound.version or UNSET
-    if entries.get(VERSION_ONLY):
-        return Measured(shape_of_reading(Reading()), version=version)
-
     data = bound.federated
     require_form(data, form)
     if admit is not None:

@@ -99,7 +99,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.control.answer/1", {"run": RUN, "attempt": 1, "verdict": "refused", "reason": "node.toml:9: no", "address": "",
                                     "shape": None}),
         ("hansa.control.answer/2", {"run": RUN, "attempt": 1, "verdict": "pending", "reason": "busy", "address": "",
-                                    "shape": None, "detail": DETAIL}),
+                                    "shape": None, "detail": DETAIL, "data_version": "", "column_ranks": []}),
         ("hansa.control.report/1", {"run": RUN, "party": "server", "progress": b"HNSA"}),
         ("hansa.control.trouble/1", {"run": RUN, "attempt": 1, "party": "hospital-a", "kind": "DataError", "cause": "no rows",
                                      "round": 3, "remedy": "", "fatal": True}),

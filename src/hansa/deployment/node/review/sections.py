@@ -17,6 +17,7 @@ from hansa.core.escaping import unmistakable
 from hansa.deployment.node.audit_fields import format_query
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import findings, flows, guarantee
+from hansa.deployment.node.review.data_version import describe_version
 from hansa.deployment.node.review.history import describe_history
 from hansa.deployment.node.review.model import Item, Section, as_sentence
 from hansa.deployment.node.run_facts import RunFacts
@@ -139,6 +140,7 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
     if data.description:
         items.append(Item("Description", data.description))
     items.append(Item("Source", names=(data.source,)))
+    items += describe_version(data)
 
     if data.columns:
         more = f"and {data.unnamed:,} more" if data.unnamed else ""

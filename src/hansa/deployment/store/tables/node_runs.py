@@ -14,8 +14,10 @@ from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.store.tables.bundles import BundleTable
+from hansa.deployment.store.tables.data_versions import DataVersionTable
 from hansa.deployment.wire import translation
 from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.data_version import DataVersion
 from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, OLDEST, Offer, Start
 from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body, Described
@@ -55,11 +57,17 @@ class DataReview(msgspec.Struct, frozen=True):
     Args:
         problem: why the run's plan cannot use the dataset; empty if it can.
         warnings: the values that the run would clip, blank or leave out.
+        version: the version of the data; None if it could not be read.
+        may_change: whether the binding lets an approved run go on with other rows.
+        column_ranks: the order of the feature columns, which an acceptance reports.
         people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
     """
 
     problem: str = ""
     warnings: tuple[str, ...] = ()
+    version: DataVersion | None = None
+    may_change: bool = False
+    column_ranks: tuple[int, ...] = ()
     people: int = 0
     most_rows: int = 0
 
@@ -71,6 +79,7 @@ class NodeRunTable:
     def __init__(self, database: Database) -> None:
         self._db = database
         self.bundles = BundleTable(database)
+        self.data_versions = DataVersionTable(database)
         self._offers: OrderedDict[str, Offer] = OrderedDict()
 
         # An offer that was being examined when the node stopped is examined again.
@@ -251,6 +260,7 @@ class NodeRunTable:
     def forget(self, run: str) -> None:
         """Delete a run, leaving a tombstone with its ID. The caller must have released its result blobs."""
         self._offers.pop(run, None)
+        self.data_versions.forget(run)
         for table in ("node_runs", "results", "recalls", "approvals", "differencing_requests"):
             self._db.write(f"DELETE FROM {table} WHERE run = ?", run)  # noqa: S608 - our own names
         self._db.write("INSERT INTO forgotten VALUES (?) ON CONFLICT (run) DO NOTHING", run)
@@ -269,6 +279,10 @@ class NodeRunTable:
             signature,
             now,
         )
+
+    def discard_approvals(self, run: str) -> None:
+        """Delete a run's signatures, and any approval that carried over from its previous attempt."""
+        self._db.write("DELETE FROM approvals WHERE run = ?", run)
 
     def preapprove_next_attempt(self, run: str, now: float) -> None:
         """Extend the owner's approval of a run to its next offer, if that has the same plan, data and parties."""

@@ -1,0 +1,161 @@
+"""Binds the programs of a hub or node to one version of its data.
+
+A node's data review fixes the version before the node accepts a run. The hub reviews nothing, so its test set is bound to
+the version that an attempt's first worker reads; so is the data of a run that a release before 0.4.0 accepted. Every later
+worker verifies that version before its program starts; see :mod:`hansa.deployment.worker.bound_data`.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+from collections.abc import Callable, Sequence
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, final
+
+import msgspec
+from msgspec import UNSET
+
+from hansa.config import schema
+from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, redact
+from hansa.core.codes import encode_code
+from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.store.tables.data_versions import BoundVersion, DataVersionTable
+from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.data_version import DataVersion, VersionCheck
+from hansa.deployment.wire.reasons import DataChanged
+from hansa.deployment.wire.worker_messages import Described, Failed, Ready
+from hansa.deployment.worker.binding import VERSION_CHECK, Binding
+from hansa.errors import HansaError
+
+if TYPE_CHECKING:
+    from hansa.deployment.machine.supervisor import RunSpec
+
+DATA_CHANGED: Final = "DataChanged"
+"""The ``kind`` of the report that a party's data has changed."""
+_NOT_READING: Final = frozenset(
+    {"source", "train", "public", "options", "publish", "description", "version", "on_change"}
+)
+"""The settings of a binding that the digest of its settings omits, or holds in another form."""
+
+
+@final
+class DataGuard:
+    """Tells each worker of a machine which version to verify, and records what it found.
+
+    Args:
+        table: stores the versions.
+        sign: signs deterministically with the machine's key.
+        audit: receives each change.
+        on_new_version: called with a program's run, its party and a version that the run has not used before, and whether
+            that is a change in mid-run. It raises a ``HansaError`` to refuse a change.
+    """
+
+    def __init__(
+        self,
+        table: DataVersionTable,
+        sign: Callable[[bytes], bytes],
+        audit: AuditLog,
+        on_new_version: Callable[[RunSpec, str, Ready, bool], None],
+    ) -> None:
+        self._table = table
+        self._sign = sign
+        self._audit = audit
+        self._on_new_version = on_new_version
+
+    def make_entries(
+        self, run: str, name: str, binding: Binding, *, shape: DataShape | None = None, columns: Sequence[str] = ()
+    ) -> dict[str, Any]:
+        """Return the entry of a serialized binding with which a worker computes the version of the dataset ``name``.
+
+        ``shape`` is the one that the node has reported, and ``columns`` the order to use if the run has none yet.
+        """
+        # The secret derives from a signature that never leaves the machine, so a version is the same in every run.
+        secret = sha256(self._sign(b"hansa.data-version/1")).digest()
+        key = hmac.digest(secret, name.encode(), "sha256").hex()
+
+        bound = self._table.get(run)
+        order = tuple(columns) if bound is None else bound.version.columns
+        check = VersionCheck(key, _digest_settings(binding), order, shape=shape)
+        return {VERSION_CHECK: msgspec.to_builtins(check)}
+
+    def require_version(self, spec: RunSpec) -> dict[str, Any]:
+        """Return a run's serialized binding for a worker that is about to start, with the version that it must find."""
+        bound = self._get_bound(spec)
+        if bound is None or VERSION_CHECK not in spec.data:
+            return dict(spec.data)
+
+        check = msgspec.convert(spec.data[VERSION_CHECK], VersionCheck)
+        check = msgspec.structs.replace(check, approved=bound.version, columns=bound.version.columns)
+        return {**spec.data, VERSION_CHECK: msgspec.to_builtins(check)}
+
+    def admit(self, spec: RunSpec, party: str, ready: Ready) -> Failed | None:
+        """Record the version that a worker has loaded. Return why its party must withdraw, or None if it may go on."""
+        version = ready.data_version
+        if version is UNSET:
+            return None
+
+        bound = self._get_bound(spec)
+        if bound is not None and bound.version.fingerprint == version.fingerprint:
+            return None
+
+        try:
+            self._on_new_version(spec, party, ready, bound is not None)
+        except HansaError:
+            return self.withdraw(spec, version)
+
+        self._table.bind(spec.run, spec.attempt, version)
+        if bound is None:
+            self._audit.append("data-used", run=spec.run, data_version=str(version))
+        else:
+            audit_change(self._audit, spec.run, bound.version, version, "continued")
+        return None
+
+    def withdraw(self, spec: RunSpec, found: DataVersion) -> Failed:
+        """Record that a worker found another version, and return the report with which its party leaves the run."""
+        bound = self._get_bound(spec)
+        audit_change(self._audit, spec.run, None if bound is None else bound.version, found, "withdrew")
+
+        # Nobody has approved the new version, so the report does not name it.
+        code = DataChanged()
+        remedy = f"to go on with the new data, stop the run if it is still running, then: hansa resume {spec.run}"
+        return Failed(DATA_CHANGED, str(code), traceback="", time=0.0, remedy=remedy, detail=encode_code(code))
+
+    def _get_bound(self, spec: RunSpec) -> BoundVersion | None:
+        bound = self._table.get(spec.run)
+        return bound if bound is not None and bound.attempt == spec.attempt else None
+
+
+def audit_change(
+    audit: AuditLog, run: str, previous: DataVersion | None, found: DataVersion | None, outcome: str
+) -> None:
+    """Record a change of a run's data. ``outcome`` is "examined-again", "withdrew" or "continued"."""
+    audit.append("data-changed", run=run, previous=str(previous or ""), data_version=str(found or ""), outcome=outcome)
+
+
+def has_test_set(plan: Described) -> bool:
+    """Return whether a plan's roles without data of their own evaluate or train on their machine's binding."""
+    is_horizontal = sum(role.owns for role in plan.roles.values()) == 1
+    return is_horizontal and not plan.summary.question
+
+
+def _digest_settings(binding: Binding) -> str:
+    """Return a digest of how a binding reads its data. It omits where the data is, because the content is hashed."""
+    # Only settings that differ from their defaults are written, so a release that adds a setting changes no digest.
+    settings = {key: value for key, value in schema.write(binding).items() if key not in _NOT_READING}
+
+    for setting in ("source", "train", "public"):
+        source = redact(getattr(binding, setting))  # a new password is no new data
+        if not source:
+            continue
+
+        options = Binding(source, options=binding.options if setting == "source" else {}).source_options
+        if source.partition(":")[0] in TABLE_SCHEMES:
+            options = {key: value for key, value in options.items() if not _is_path(key, value)}
+        settings[setting] = schema.write(options)
+
+    return sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
+
+
+def _is_path(option: str, value: object) -> bool:
+    return option in FILE_OPTIONS and isinstance(value, str)
