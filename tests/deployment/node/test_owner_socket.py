@@ -63,6 +63,9 @@ class FakeNode:
         )
         return ("jan",) if signature else ()
 
+    async def require_approval_stands(self, run: str) -> None:
+        """Its data never changes."""
+
     def refuse(self, run: str, reason: str) -> None:
         self.calls.append(("refused", run, reason))
 

@@ -11,7 +11,7 @@ import hmac
 import json
 from collections.abc import Callable, Sequence
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 
 import msgspec
 from msgspec import UNSET
@@ -20,6 +20,7 @@ from hansa.config import schema
 from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, redact
 from hansa.core.codes import encode_code
 from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.machine.supervisor import RunSpec
 from hansa.deployment.store.tables.data_versions import BoundVersion, DataVersionTable
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion, VersionCheck
@@ -27,9 +28,6 @@ from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
 from hansa.deployment.worker.binding import VERSION_CHECK, Binding
 from hansa.errors import HansaError
-
-if TYPE_CHECKING:
-    from hansa.deployment.machine.supervisor import RunSpec
 
 DATA_CHANGED: Final = "DataChanged"
 """The ``kind`` of the report that a party's data has changed."""

@@ -244,7 +244,11 @@ class ActiveRuns:
             policy = select_policy(self._settings(), offer, described)
             check_local_data(policy, described.summary, offer.data, ready.examples, labelled=False)
 
-        code = DataChanged(str(version))
+        disclosed = version.disclose(under_dp=bool(described.dp_unit))
+        if described.dp_unit:  # the label may be the same as before, and the hub records only a version that differs
+            disclosed += ", changed"
+
+        code = DataChanged(disclosed)
         self._egress.send_to_hub(
             Trouble(spec.run, spec.attempt, party, DATA_CHANGED, str(code), detail=packets.detail(code))
         )

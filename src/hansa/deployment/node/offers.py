@@ -571,6 +571,14 @@ class Offers:
                 return _to_reason(error)
         return ""
 
+    def _disclose_version(self, run: str) -> str:
+        """Return the version of a run's data as the hub may see it; empty if the node holds no data for the run."""
+        review = self._runs.review(run)
+        described = self._runs.described(run)
+        if review is None or review.version is None or described is None:
+            return ""
+        return review.version.disclose(under_dp=bool(described.dp_unit))
+
     def _answer(self, offer: Offer, verdict: str, reason: Code | str) -> None:
         """Store a verdict and send it to the hub."""
         self._set_state(offer.run, verdict, reason)
@@ -590,7 +598,7 @@ class Offers:
                 reason=packets.sentence(str(reason)),
                 address=advertised,
                 shape=shape,
-                data_version=str(review.version or "") if review else "",
+                data_version=self._disclose_version(offer.run) if verdict == "accepted" else "",
                 column_ranks=review.column_ranks if review else (),
                 detail=packets.detail(reason) if isinstance(reason, Code) else b"",
             )

@@ -28,7 +28,7 @@ Scope: TypeAlias = Literal["rows", "file", "listing", "settings"]
 location, and its number of examples if it has one.
 """
 VersionText = Annotated[str, msgspec.Meta(max_length=MAX_VERSION_CHARS)]
-"""A :class:`DataVersion` as text, which is all that leaves a node."""
+"""A :class:`DataVersion` as :meth:`~DataVersion.disclose` words it."""
 ColumnRanks = Annotated[
     tuple[Annotated[int, msgspec.Meta(ge=0, lt=MAX_RANKS)], ...], msgspec.Meta(max_length=MAX_RANKS)
 ]
@@ -55,6 +55,16 @@ class DataVersion(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.fingerprint} ({self.label})" if self.label else self.fingerprint
+
+    def disclose(self, *, under_dp: bool) -> str:
+        """Return the version as the hub may see it.
+
+        Comparing two fingerprints shows whether one row has changed, and no noise covers that. A run with differential
+        privacy therefore discloses only the owner's label.
+        """
+        if under_dp:
+            return self.label or "withheld under DP"
+        return str(self)
 
 
 @final
