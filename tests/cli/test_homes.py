@@ -52,7 +52,9 @@ def run_invalid(capfd: pytest.CaptureFixture[str], *arguments: str) -> str:
     return capfd.readouterr().err
 
 
-@pytest.mark.parametrize("command", [("pending",), ("approve", "ab12"), ("reject", "ab12")])
+@pytest.mark.parametrize(
+    "command", [("pending",), ("approve", "ab12"), ("reject", "ab12"), ("release",), ("withhold", "ab12")]
+)
 @pytest.mark.parametrize(
     ("home", "whose"), [("ada", "submitter 'ada' of federation 'hearts'"), ("hub", "hub 'hub' of federation 'hearts'")]
 )

@@ -43,6 +43,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from hansa.console import pages, routing, run_routes
 from hansa.console.approval import page as approval_page
+from hansa.console.approval import release_page
 from hansa.console.audit import log_page, outflow_page
 from hansa.console.feed import Source
 from hansa.console.member import Member
@@ -73,6 +74,7 @@ ROUTES: Final = (
     *data_page.ROUTES,
     *run_controls.ROUTES,
     *approval_page.ROUTES,
+    *release_page.ROUTES,
     *outflow_page.ROUTES,
     *log_page.ROUTES,
     *run_routes.ROUTES,

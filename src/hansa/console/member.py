@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from hansa.deployment.identity.credentials import Credentials
     from hansa.deployment.identity.oidc_users import OidcUser
     from hansa.deployment.node.owner_messages import PendingList
+    from hansa.deployment.node.release.owner_messages import PendingRelease
 
 M = TypeVar("M", bound=Message)
 
@@ -88,6 +89,7 @@ class Member:
         owns_node = owner and kind == "node"
         if owns_node:
             links["Requests"] = "/requests"
+            links["Results"] = "/results"
         if owns_node and self._files.exists:
             links["Sent"] = "/sent"
         if self._files.exists and (owner or _may(kind, "see", "audit")):
@@ -200,6 +202,24 @@ class Member:
             owner_socket.ask(self._home, owner_messages.Approve(run), owner_messages.Approved)
         else:
             owner_socket.ask(self._home, owner_messages.Refuse(run, reason), api.Done)
+
+    def list_releases(self, prefix: str = "") -> tuple[PendingRelease, ...]:
+        """Return the results that wait for the owner. Raises as :meth:`list_requests` does."""
+        from hansa.deployment.node import owner_socket
+        from hansa.deployment.node.release.owner_messages import ListReleases, ReleaseList
+
+        self._require_owner()
+        return owner_socket.ask(self._home, ListReleases(prefix), ReleaseList).releases
+
+    def answer_release(self, run: str, *, release: bool, reason: str = "") -> None:
+        """Release a result, or withhold it with a reason that its submitter sees. Raises as :meth:`answer` does."""
+        from hansa.deployment.node import owner_messages, owner_socket
+        from hansa.deployment.node.release.owner_messages import AnswerRelease
+
+        self._require_owner()
+        if not self.may_decide:
+            raise NotAuthorized("an auditor may read results, but not release or withhold them")
+        owner_socket.ask(self._home, AnswerRelease(run, release, reason, user=self._officer), owner_messages.Approved)
 
     def _require_owner(self) -> None:
         if self._is_guest:

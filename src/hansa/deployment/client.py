@@ -318,7 +318,8 @@ def watch(
 ) -> None:
     """Call ``each`` with a run's events, in order and exactly once, until the run ends.
 
-    Reconnects if the hub becomes unreachable.
+    Reconnects if the hub becomes unreachable. If the result needs a release, this also waits for the owners' decisions,
+    and the rounds come only after the release.
 
     Args:
         credentials: the caller's credentials.
@@ -365,7 +366,7 @@ async def _stream_events(
             async with hub_client.calling(credentials) as hub:
                 connected_at = clock()
                 async for event in hub.events(run, last_number, follow):
-                    last_number = event.number
+                    last_number = max(last_number, event.number)
                     backoff = _INITIAL_BACKOFF
                     outage_start = None
                     on_event(event)

@@ -21,7 +21,7 @@ from hansa.deployment.catalogue.listing import render_table
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.results import describe_remainder, locate_results
 from hansa.deployment.wire import api
-from hansa.deployment.wire.waiting import describe_wait
+from hansa.deployment.wire.waiting import describe_wait, find_waits
 from hansa.errors import ConfigError
 from hansa.monitoring.display import progress_trackers
 from hansa.monitoring.run_folder import numbered
@@ -120,6 +120,8 @@ class Job:
     ) -> str:
         """Follow the run until it ends, and return its status. Neither an interrupt nor the timeout stops the run.
 
+        If the result needs a release, this also waits until the nodes' owners have released or withheld it.
+
         Args:
             timeout: the maximum seconds to wait; None for no limit.
             trackers: trackers, or the names "mlflow", "tensorboard" and "wandb". They receive every round from the
@@ -133,8 +135,7 @@ class Job:
         """
         try:
             # The events of a run that has ended are replayed only if somebody listens to them.
-            has_ended = self.refresh().status in ENDINGS
-            if not has_ended or trackers or on_event:
+            if not self._is_over() or trackers or on_event:
                 self._follow(timeout, trackers, on_event, progress)
         except KeyboardInterrupt:
             notify(self._explain_reattaching())
@@ -143,6 +144,11 @@ class Job:
             state = self.waiting_for or f"the run is {self.view.status}"
             raise TimeoutError(f"timed out after {timeout or 0:g} s, {state}; {self._explain_reattaching()}") from None
         return self.view.status
+
+    def _is_over(self) -> bool:
+        """Return whether the run has ended, and its result waits for no release."""
+        view = self.refresh()
+        return view.status in ENDINGS and not find_waits(view)
 
     def _explain_reattaching(self) -> str:
         job = f"hansa.connect({str(self._home)!r}).job({self.id!r})"
@@ -182,7 +188,7 @@ class Job:
     def _poll(self, timeout: float | None) -> None:
         """Wait for the run to end by asking for its status repeatedly."""
         started = time.monotonic()
-        while self.status not in ENDINGS:
+        while not self._is_over():
             if timeout is not None and time.monotonic() - started >= timeout:
                 raise TimeoutError
             time.sleep(_POLL_INTERVAL)
@@ -235,6 +241,7 @@ class Job:
         Raises:
             RunError: the run failed or was stopped; it has the cause, the party and the remedy. :meth:`fetch` still
                 returns the rounds so far.
+            NotAuthorized: a node's owner has withheld the result.
             TimeoutError, Unreachable: as for :meth:`wait`.
         """
         status = self.wait(timeout=timeout, trackers=trackers, on_event=on_event, progress=progress)
@@ -309,7 +316,7 @@ class _Display:
             return
 
         if event.progress is None:
-            if event.kind in ("status", "answer") and self._job.view.status not in ENDINGS:
+            if event.kind in ("status", "answer") and (self._job.view.status not in ENDINGS or self._job.view.holds):
                 self._show(self._job.waiting_for)
             return
 

@@ -19,6 +19,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.charges import ReadHistory
 from hansa.deployment.wire.health import ListHealth, ReportHealth
+from hansa.deployment.wire.releases import DecideRelease, ListHeld
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
 from hansa.errors import HansaError, NotAuthorized
@@ -39,6 +40,8 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     ReportHealth: lambda _: ReportHealth(0.0, 0, None, (), ()),
     api.ResumeWithParties: api.ResumeWithParties,
     api.ForgetRun: api.ForgetRun,
+    ListHeld: lambda _: ListHeld(),
+    DecideRelease: lambda _: DecideRelease(ABSENT, release=True),
     api.ReadEvents: api.ReadEvents,
     api.Invite: lambda _: api.Invite("somebody-new"),
     api.Revoke: lambda _: api.Revoke("nobody-known"),
@@ -60,7 +63,7 @@ REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     api.Invite: ("invite", "invitation"), api.Revoke: ("revoke", "member"), api.ListMembers: ("see", "member"),
     api.RecordBackup: ("record", "audit"), api.ListCredentials: ("see", "invitation"),
     api.Enrol: ("enrol", "invitation"), api.Renew: ("renew", "member"),
-    ReadHistory: ("link", "link"),
+    ReadHistory: ("link", "link"), ListHeld: ("link", "link"), DecideRelease: ("link", "link"),
     api.Attest: ("link", "link"), ListNodes: ("see", "catalogue"),
 }  # fmt: skip
 """The permission that each request needs. Other requests are open to all identities or checked separately."""

@@ -183,7 +183,7 @@ def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: P
     if signature is not None:
         signed = read_text(signature)
     elif key is not None:
-        signed = _sign_with_ssh(request.text, key)
+        signed = sign_with_ssh(request.text, key)
 
     reply = owner_socket.ask(home_dir, owner_messages.Approve(request.run, signed), owner_messages.Approved)
     missing = reply.missing  # the approvers who have yet to sign
@@ -198,7 +198,7 @@ def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: P
         hint(f"the node will refuse the run, whose plan cannot use the data: {printable(request.problem, 2000)}")
 
 
-def _sign_with_ssh(text: str, key: Path) -> str:
+def sign_with_ssh(text: str, key: Path) -> str:
     """Sign with an SSH key; ``ssh-keygen`` prompts for its passphrase or uses the agent."""
     from hansa.deployment.node.approvals import NAMESPACE
 
@@ -266,11 +266,11 @@ def _list_pending(home_dir: Path) -> list[PendingRun]:
     try:
         return list(owner_socket.list_pending(home_dir).runs)
     except Unreachable:
-        _require_node(home_dir)
+        require_node(home_dir)
         raise
 
 
-def _require_node(home_dir: Path) -> None:
+def require_node(home_dir: Path) -> None:
     """Check that the home belongs to a node: only nodes have pending runs."""
     from hansa.deployment.identity import Credentials
     from hansa.deployment.identity.credentials import has_identity

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 import typer
 
 from hansa.cli.home import Home, date, hint, home_of, same_home, table, terminal
@@ -82,7 +83,10 @@ def _run_to_json(run: RunView) -> dict[str, object]:
     """Return a run as plain data."""
     from hansa.deployment.wire.waiting import find_waits
 
-    data: dict[str, object] = {name: getattr(run, name) for name in run.__struct_fields__}
+    data: dict[str, object] = {name: getattr(run, name) for name in run.__struct_fields__ if name != "holds"}
+    if run.holds:
+        data["holds"] = msgspec.to_builtins(run.holds)
+
     keys = ("party", "host", "answer", "reason", "connected")
     participants = [{key: getattr(participant, key) for key in keys} for participant in run.participants]
     return {**data, "participants": participants, "waiting": [wait._asdict() for wait in find_waits(run)]}
@@ -111,7 +115,9 @@ def resume(
     *,
     parties: Annotated[
         str | None,
-        typer.Option(metavar="NAMES", help="The nodes to invite, separated by commas. Default: as before, unless revoked."),
+        typer.Option(
+            metavar="NAMES", help="The nodes to invite, separated by commas. Default: as before, unless revoked."
+        ),
     ] = None,
     min_parties: Annotated[
         int | None, typer.Option(metavar="N", help="The minimum number of nodes that must accept; 0 for all invited.")

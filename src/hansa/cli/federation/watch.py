@@ -34,7 +34,7 @@ Trackers = Annotated[
 def watch(run: Run, home: Home = None, json: Json = False, *, tracker: Trackers = None) -> None:
     """Follow a run's progress until it ends.
 
-    Exits with 0 if the run completed.
+    If its result needs a release, waits for that too. Exits with 0 if the run completed and was not withheld.
     """
     home_dir = home_of(home, "hansa watch")
     from hansa.deployment import client
@@ -62,6 +62,8 @@ def follow(
         trackers: the values of ``--tracker``.
         download: whether to fetch the run once it has completed.
     """
+    from hansa.deployment.wire.waiting import describe_holds
+
     try:
         view, _ = watch_until_end(credentials, view, json, trackers=trackers)
     except KeyboardInterrupt:
@@ -73,6 +75,11 @@ def follow(
 
     if json:
         _emit_end_event(view)
+
+    unavailable = describe_holds(view.holds) if view.status == "completed" else ""
+    if unavailable:
+        hint(f"the result is {printable(unavailable, _MAX_TEXT_LENGTH)}")
+        raise typer.Exit(1)
 
     if view.status == "completed" and download:
         fetch(view.run, home=home, json=json)

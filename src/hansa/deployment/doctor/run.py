@@ -30,6 +30,7 @@ def _check_participants(run: api.RunView) -> Iterator[Diagnostic]:
 
     advice = {
         "approval": f"its owner has not answered; on that node, run: hansa approve {run.run}",
+        "release": f"its owner has not released the result; on that node, run: hansa release {run.run}",
         "offline": "it is not connected; on that node, run: hansa doctor",
     }
     for wait in find_waits(run):

@@ -67,7 +67,8 @@ def _redact_for_node(view: RunView, node: str) -> RunView:
         return view
     # Clients are named after their hosts. Servers are not, and the offer reveals them anyway.
     visible = tuple(seat for seat in view.participants if seat.host == node or seat.party != seat.host)
-    return replace(view, participants=visible, cause="", party="", remedy="")
+    own_holds = tuple(hold for hold in view.holds if hold.node == node)
+    return replace(view, participants=visible, cause="", party="", remedy="", holds=own_holds)
 
 
 def truncate_to_fit(view: RunView) -> RunView:

@@ -36,6 +36,7 @@ from hansa.deployment.hub.lifecycle.slots import (
 )
 from hansa.deployment.hub.node_history import NodeHistory
 from hansa.deployment.hub.placement import resolve_dataset
+from hansa.deployment.hub.result_holds import ResultHolds
 from hansa.deployment.hub.resuming import history
 from hansa.deployment.hub.rosters import MachineRoster, RosterBuilder
 from hansa.deployment.hub.run_events import Ending, RunEvents, request_of, shape_of
@@ -318,7 +319,7 @@ class Joining:
 
         if answer.verdict == "accepted":
             self._table.set_answer(record.run, node, "accepted", "", address, answer.shape)
-            report = ReportedData(answer.data_version, answer.column_ranks)
+            report = ReportedData(answer.data_version, answer.column_ranks, answer.holds_result)
             self._run_events.data_versions.keep_report(record.run, node, report)
         else:
             self._table.set_answer(
@@ -615,6 +616,7 @@ class Joining:
 
         self._node_history.record_start(record, seats)
         data_lineage.record_accepted_versions(self._run_events, run)
+        ResultHolds(self._run_events).begin_attempt(run)
 
         starts = self._build_starts(record, seats)
         for machine in dict.fromkeys(seat.host for seat in self._table.seats(run)):

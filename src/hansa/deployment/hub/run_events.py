@@ -13,6 +13,7 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.store import BundleTable, Database, Mailbox, Record, RunTable, Seat
 from hansa.deployment.store.tables.attempts import AttemptTable
 from hansa.deployment.store.tables.data_versions import DataVersionTable
+from hansa.deployment.store.tables.result_holds import HoldTable
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Event, Submit
 from hansa.deployment.wire.data_shape import DataShape
@@ -58,6 +59,7 @@ class RunEvents:
         self.bundles = BundleTable(database)
         self.data_versions = DataVersionTable(database)
         self.attempts = AttemptTable(database)
+        self.holds = HoldTable(database)
         self.log = log
         self.clock = clock
         self._db = database
@@ -113,6 +115,7 @@ class RunEvents:
         self.table.forget(run)
         self.bundles.forget(run)
         self.data_versions.forget(run)
+        self.holds.forget(run)
         news = self._wakeups.pop(run, None)
         if news is not None:
             self._db.after_commit(news.set)

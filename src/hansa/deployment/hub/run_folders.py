@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, final
 
@@ -14,6 +15,7 @@ from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.resuming.history import add_former_parties
 from hansa.deployment.hub.run_events import shape_of
 from hansa.deployment.hub.run_files import write_run
+from hansa.deployment.identity.names import Identity
 from hansa.deployment.store import TERMINAL, Record
 from hansa.deployment.store.digests import Stored, list_bundles, list_results, require_intact
 from hansa.deployment.wire import api
@@ -21,10 +23,11 @@ from hansa.errors import ConfigError, StoreError
 
 
 class _FinalFolder(NamedTuple):
-    """A folder that was written after its run ended: the time of that end, and the digests of the files."""
+    """A folder that was written after its run ended: the time of that end, the files' digests, and whether they omit held results."""
 
     ended: float
     digests: dict[str, str]
+    omits_results: bool
 
     def is_intact(self, folder: Path, *, with_models: bool) -> bool:
         """Return whether the folder's files are unchanged. The models may be large, so they are read only if asked."""
@@ -48,18 +51,24 @@ class RunFolders:
         self.lock = asyncio.Lock()
         self._final_folders: dict[str, _FinalFolder] = {}  # by run
 
-    async def write(self, record: Record, *, with_models: bool = True) -> Path:
+    async def write(self, record: Record, *, with_models: bool = True, reader: Identity | None = None) -> Path:
         """Write a run's folder and return it, reusing one that was written after the run ended and is still intact.
 
         If the caller is cancelled, this still waits for the write to finish, so that two writes never overlap.
-        ``with_models`` says whether the caller reads the folder's model files.
+        ``with_models`` says whether the caller reads the folder's model files. If a hold hides the run's results from
+        ``reader``, the folder has neither them nor any round.
 
         Raises:
             StoreError: the run's stored result or bundle is damaged.
         """
         folder = self._hub.home / "runs" / record.run
+        is_hidden = self._hub.runs.holds.hides(record.run, reader)
+        if is_hidden:
+            record = replace(record, result=None)
+
         written = self._final_folders.pop(record.run, None)
-        if written is not None and record.status in TERMINAL and written.ended == record.ended:
+        is_final = record.status in TERMINAL
+        if written is not None and is_final and (written.ended, written.omits_results) == (record.ended, is_hidden):
             is_intact = await asyncio.to_thread(written.is_intact, folder, with_models=with_models)
             if is_intact:
                 self._final_folders[record.run] = written
@@ -71,7 +80,7 @@ class RunFolders:
         ]
 
         # The files are written on a thread. The database is read only on the event loop.
-        rounds = self._stream_events(record.run, asyncio.get_running_loop())
+        rounds = self._stream_events(record.run, reader, asyncio.get_running_loop())
         view = add_former_parties(self._hub.runs.view(record), self._hub.runs.run_events.attempts.of(record.run))
         traffic = self._hub.runs.table.traffic(record.run)
         accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
@@ -88,8 +97,8 @@ class RunFolders:
         writing = asyncio.ensure_future(asyncio.to_thread(write_files))
         await self._await_folder(writing, record.run, folder)
 
-        if record.status in TERMINAL and record.ended is not None:
-            self._final_folders[record.run] = _FinalFolder(record.ended, writing.result())
+        if is_final and record.ended is not None:
+            self._final_folders[record.run] = _FinalFolder(record.ended, writing.result(), is_hidden)
 
         return folder
 
@@ -121,11 +130,13 @@ class RunFolders:
         if deleted:
             raise ConfigError(f"run {run} was forgotten while its files were written")
 
-    def _stream_events(self, run: str, loop: asyncio.AbstractEventLoop) -> Iterator[api.Event]:
-        """Yield a run's events to a worker thread, loading one page at a time on the event loop."""
+    def _stream_events(self, run: str, reader: Identity | None, loop: asyncio.AbstractEventLoop) -> Iterator[api.Event]:
+        """Yield the events that ``reader`` may see to a worker thread, loading one page at a time on the event loop."""
 
         async def read_page(after: int) -> list[api.Event]:
-            return self._hub.runs.table.events(run, after)
+            # The hold is checked for each page, because the run may start while its folder is written.
+            kind = "status" if self._hub.runs.holds.hides(run, reader) else ""
+            return self._hub.runs.table.events(run, after, kind=kind)
 
         after = 0
         while events := asyncio.run_coroutine_threadsafe(read_page(after), loop).result():

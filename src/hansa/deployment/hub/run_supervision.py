@@ -582,6 +582,10 @@ class Running:
         """Handle a failure of one of the hub's own programs."""
         record = self._table.get(spec.run)
         if record is not None and record.status in ACTIVE:
+            if failed.private and self._run_events.holds.of(spec.run):
+                cause = "see the hub's log: the message may quote a result that waits for release"
+                failed = msgspec.structs.replace(failed, what=cause, remedy="", detail=b"")
+
             # Attribute the failure to the program's party, so that a crashed server worker is named as the cause.
             self._apply_trouble(
                 Trouble(

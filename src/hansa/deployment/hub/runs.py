@@ -33,6 +33,7 @@ from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.node_history import NodeHistory
 from hansa.deployment.hub.placement import place, require_enough
 from hansa.deployment.hub.published_variants import find_published_variant
+from hansa.deployment.hub.result_holds import ResultHolds
 from hansa.deployment.hub.resuming.history import infer_attempt
 from hansa.deployment.hub.resuming.next_attempt import choose_parties
 from hansa.deployment.hub.round_records import RoundRecords
@@ -86,6 +87,7 @@ class Runs:
     ) -> None:
         self.run_events = RunEvents(database, mailbox, log, clock)
         self.table = self.run_events.table
+        self.holds = ResultHolds(self.run_events)
         self.peers: dict[str, versions.Peer] = {}  # from each node's last handshake with this process
         self.requirements: dict[str, packets.PlanRequirements] = {}  # announced by each node since that handshake
         self.running = Running(
@@ -273,7 +275,7 @@ class Runs:
         """Return a plan's inputs, with each earlier run as its ID. A name refers to the owner's newest completed run of that name.
 
         Raises:
-            ConfigError: no completed run matches an input.
+            ConfigError: no completed run matches an input, or its result has not been released.
         """
         inputs = plan.files  # a new dict, with the inputs that are model files
         for name, reference in plan.earlier.items():
@@ -284,7 +286,10 @@ class Runs:
                     f"[inputs] {name}: you have no completed run named {reference!r}; see: hansa runs --all"
                 )
 
-            inputs[name] = runs[-1]  # the newest
+            newest = runs[-1]
+            if self.holds.hides(newest):
+                raise ConfigError(f"[inputs] {name}: {self.holds.explain(newest)}")
+            inputs[name] = newest
 
         return inputs
 
@@ -427,6 +432,7 @@ class Runs:
             ended=record.ended,
             digest=plan.summary.digest,
             participants=seats,
+            holds=self.run_events.holds.of(record.run),
         )
 
     def _view_seat(self, record: Record, seat: Seat) -> Participant:
@@ -706,6 +712,8 @@ class Runs:
         self.run_events.record(record.run, ended, party=ending.party)
         if ending.status == "failed":
             self._metrics.failures.add(ending.kind)
+        elif ending.status == "completed":
+            self.holds.announce_wait(record.run)
 
     def _notify_nodes(self, record: Record, ending: Ending) -> None:
         """Tell every invited node that the run has ended, in place of any offer or start that it has not received."""

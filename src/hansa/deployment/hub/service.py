@@ -26,6 +26,7 @@ from hansa.crypto.attestation import bound_data
 from hansa.deployment.hub import membership
 from hansa.deployment.hub.authentication import INTERNAL_ERROR, Authenticator, Context, Interrupter
 from hansa.deployment.hub.authorization import Resource, allow, may, refuse
+from hansa.deployment.hub.event_stream import stream_events
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.pagination import page
@@ -38,7 +39,7 @@ from hansa.deployment.machine.attestation import evidence_from
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.listeners import require_free
 from hansa.deployment.process.rate_limit import Rates
-from hansa.deployment.store import TERMINAL, Record
+from hansa.deployment.store import Record
 from hansa.deployment.store.tables.health_reports import HealthTable
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import lanes_received, read_hello, welcome
@@ -48,9 +49,10 @@ from hansa.deployment.wire import api, packets, translation, versions
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.charges import ReadHistory
 from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
+from hansa.deployment.wire.releases import DecideRelease, ListHeld
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
-from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage
+from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage, NotAuthorized
 
 MAX_ATTESTATIONS_PER_MINUTE: Final = 30
 """Rate limit on attestation requests per node and minute; each spawns a process."""
@@ -58,6 +60,8 @@ MAX_RENEWALS_PER_MINUTE: Final = 10
 """Rate limit on certificate renewals per member and minute. An honest member renews days apart."""
 MAX_HEALTH_REPORTS_PER_MINUTE: Final = 10
 """Rate limit on health reports per node and minute; each is written to the disk."""
+MAX_DECISIONS_PER_MINUTE: Final = 120
+"""Rate limit on decisions about held results per node and minute; each is written to the disk."""
 MAX_FETCHES_PER_MINUTE: Final = 60
 """Rate limit on fetches per member and minute, counted separately per console. Each blocks the hub on an audit write."""
 
@@ -80,6 +84,7 @@ class Service:
         self._renewals = Rates(MAX_RENEWALS_PER_MINUTE, hub.clock, "member")
         self._attestations = Rates(MAX_ATTESTATIONS_PER_MINUTE, hub.clock, "member")
         self._health_reports = Rates(MAX_HEALTH_REPORTS_PER_MINUTE, hub.clock, "member")
+        self._decisions = Rates(MAX_DECISIONS_PER_MINUTE, hub.clock, "member")
         self._fetches = Rates(MAX_FETCHES_PER_MINUTE, hub.clock, "member")
 
     def handlers(self) -> grpc.GenericRpcHandler:
@@ -188,21 +193,9 @@ class Service:
             # The other kinds of event are the run's logs, which may quote a party's errors.
             may_see_logs = may(who.identity.kind, who.identity.name, "see", Resource("logs", record.owner))
             protocol = _read_protocol(context)
-            after = request.after
-            while True:
-                # Subscribe before reading, so that no event is missed that occurs while others are sent.
-                news = self._hub.runs.run_events.news(request.run)
-                while events := self._hub.runs.table.events(request.run, after):
-                    for event in events:
-                        after = event.number
-                        if may_see_logs or event.kind in ("status", "round"):
-                            yield encode(translation.downgrade(event, protocol))
-
-                current = self._hub.runs.table.get(request.run)
-                if not request.follow or current is None or current.status in TERMINAL:
-                    return
-
-                await news.wait()
+            async for event in stream_events(self._hub.runs, request, who.identity):
+                if may_see_logs or event.kind in ("status", "round"):
+                    yield encode(translation.downgrade(event, protocol))
 
     async def fetch(self, frame: bytes, context: Context) -> AsyncIterator[bytes]:
         """Stream a run's files in sequence."""
@@ -213,13 +206,19 @@ class Service:
             record = self._get_authorized_run(who, request.run, "fetch", "metrics")
             access = Access.of(who.identity.kind, who.identity.name, self._to_resource(record, "model"))
             with_model = request.model and access.result
+            holds = self._hub.runs.holds
+            if holds.hides(record.run, who.identity):
+                if with_model and record.status == "completed":
+                    raise NotAuthorized(holds.explain(record.run))
+                with_model = False
+
             self._fetches.count(f"{caller.identity.name} {who.identity.name}", "fetches")
             self._hub.record("fetched", who, run=record.run, model=with_model, through=_name_console(caller, who))
 
             with contextlib.ExitStack() as stack:
                 # Every fetch of an active run rewrites its folder; files that are already open are unaffected.
                 async with self._folders.lock:
-                    folder = await self._folders.write(record, with_models=with_model)
+                    folder = await self._folders.write(record, with_models=with_model, reader=who.identity)
                     files = [
                         (path.name, stack.enter_context(path.open("rb")))
                         for path in select_files(folder, record, access, with_model)
@@ -272,6 +271,8 @@ class Service:
                 kind, name = who.identity.kind, who.identity.name
                 allow(kind, name, "link", Resource("link", (kind, name)))
                 return self._hub.runs.node_history.read(name, request)
+            case ListHeld() | DecideRelease():
+                return self._answer_about_holds(who, request)
             case api.StopRun() | api.ReleaseParty() | api.ResumeRun() | api.ForgetRun():
                 return self._control_run(who, request, through)
             case api.Invite() | api.Revoke() | api.RecordBackup():
@@ -281,6 +282,22 @@ class Service:
             case ReportHealth() | ListHealth():
                 return self._answer_about_health(who, request)
         raise ConfigError(f"{type(request).__name__} is not a unary request")
+
+    def _answer_about_holds(self, who: Actor, request: ListHeld | DecideRelease) -> Message:
+        """List the results that wait for a node's owner, or apply that owner's decision on one."""
+        kind = who.identity.kind
+        name = who.identity.name
+        allow(kind, name, "link", Resource("link", (kind, name)))
+
+        holds = self._hub.runs.holds
+        if isinstance(request, ListHeld):
+            return holds.list_held(name, request)
+
+        self._decisions.count(name, "decisions on results")
+        result = holds.decide(name, request)
+        outcome = "result-released" if request.release else "result-withheld"
+        self._hub.record(outcome, who, run=result.run, sha256=result.digest, reason=request.reason or None)
+        return api.Done()
 
     def _answer_about_health(self, who: Actor, request: ReportHealth | ListHealth) -> Message:
         """Store a node's health report, or list the reports of all nodes."""
@@ -348,7 +365,9 @@ class Service:
                 return list_results(record, self._hub.runs.table.seats(record.run), access)
             case SummarizeRuns():
                 return await self._summaries.answer(
-                    request, may_see=lambda run: may(kind, name, "see", self._to_resource(run, "metrics"))
+                    request,
+                    may_see=lambda run: may(kind, name, "see", self._to_resource(run, "metrics")),
+                    is_hidden=lambda run: self._hub.runs.holds.hides(run, who.identity),
                 )
 
     def _control_run(
@@ -450,6 +469,9 @@ class Service:
             parties = frozenset(seat.host for seat in seats)
         else:
             parties = frozenset(seat.host for seat in seats if seat.answer == "accepted")
+
+        # A node that has left a resumed run must still see the result that it holds.
+        parties |= frozenset(self._hub.runs.holds.list_holders(record.run))
         return Resource(thing, record.owner, parties)
 
 

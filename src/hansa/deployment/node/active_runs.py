@@ -35,6 +35,7 @@ from hansa.deployment.node.offer_checks import (
     select_policy,
 )
 from hansa.deployment.node.privacy_ledger import DataBudgets
+from hansa.deployment.node.release.checks import needs_hold, require_announced, require_holdable
 from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import Journal, NodeRunTable
@@ -192,6 +193,11 @@ class ActiveRuns:
         require_allowed(settings.policy, offer, described, start)
         require_bundle_allowed(settings, offer, described)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
+
+        policy = select_policy(settings, offer, described)
+        if needs_hold(policy, offer, described, self._name):
+            require_holdable(policy, offer, described, self._runs.hub_protocol())
+            require_announced(policy, is_announced=bool(self._runs.holds.of(offer.run)))
 
     def _build_spec(self, offer: Offer, start: Start, described: Described) -> RunSpec:
         """Return what the supervisor needs to execute this node's programs in a run."""

@@ -89,15 +89,11 @@ class Approvals:
     def valid(self, offer: Offer) -> list[Approval]:
         """Return an offer's valid approvals: those signed by a currently configured approver with the configured key."""
         approvers = self._approvers(offer)
-        text = self.text(offer).encode()
+        text = self.text(offer)
         approvals = []
         for name, signature, time in self._runs.approvals(offer.run):
-            try:
-                key = verify_ssh_signature(signature, text, NAMESPACE)
-            except TrustError:
-                continue
-            if name in approvers and read_key(approvers[name]) == key:
-                approvals.append(Approval(name, fingerprint(key), time))
+            if name in approvers and is_signed_by(approvers[name], signature, text):
+                approvals.append(Approval(name, fingerprint(read_key(approvers[name])), time))
 
         return approvals
 
@@ -119,18 +115,35 @@ class Approvals:
                 "--key FILE"
             )
 
-        try:
-            key = verify_ssh_signature(signature, self.text(offer).encode(), NAMESPACE)
-        except TrustError as error:
-            raise ConfigError(f"invalid approval signature for run {offer.run}: {error}") from None
-
-        name = next((name for name, line in approvers.items() if read_key(line) == key), None)
-        if name is None:
-            raise ConfigError(f"key {fingerprint(key)} does not belong to an approver ({', '.join(approvers)})")
-
+        name = find_signer(approvers, signature, self.text(offer), offer.run)
         missing = self.missing(offer)
         if missing and name not in missing:
             raise ConfigError(f"{name} has already approved run {offer.run}; waiting for {' and '.join(missing)}")
 
         self._runs.keep_approval(offer.run, name, signature, self._clock())
-        return Approval(name, fingerprint(key), self._clock())
+        return Approval(name, fingerprint(read_key(approvers[name])), self._clock())
+
+
+def is_signed_by(public_key: str, signature: str, text: str) -> bool:
+    """Return whether ``signature`` is a valid one of ``text`` by a key, given as the line of its ``.pub`` file."""
+    try:
+        return verify_ssh_signature(signature, text.encode(), NAMESPACE) == read_key(public_key)
+    except TrustError:
+        return False
+
+
+def find_signer(approvers: Mapping[str, str], signature: str, text: str, run: str) -> str:
+    """Return the approver who has signed a text about a run.
+
+    Raises:
+        ConfigError: the signature is not one of this text, or not an approver's.
+    """
+    try:
+        key = verify_ssh_signature(signature, text.encode(), NAMESPACE)
+    except TrustError as error:
+        raise ConfigError(f"invalid approval signature for run {run}: {error}") from None
+
+    name = next((name for name, line in approvers.items() if read_key(line) == key), None)
+    if name is None:
+        raise ConfigError(f"key {fingerprint(key)} does not belong to an approver ({', '.join(approvers)})")
+    return name

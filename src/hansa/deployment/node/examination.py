@@ -21,8 +21,10 @@ from hansa.deployment.node.offer_checks import (
     require_bundle_allowed,
     require_consistent,
     require_listed_peers,
+    select_policy,
 )
 from hansa.deployment.node.privacy_ledger import DataBudgets
+from hansa.deployment.node.release.checks import needs_hold, require_holdable
 from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire import packets, versions
@@ -94,6 +96,10 @@ class Examiner:
         require_bundle_allowed(settings, offer, described)
         require_allowed(settings.policy, offer, plan=described, roster=offer)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
+
+        policy = select_policy(settings, offer, described)
+        if needs_hold(policy, offer, described, self._name):
+            require_holdable(policy, offer, described, (await self._hub_version()).protocol)
 
         owns_data = bool(find_data_owner(offer, described, self._name))
         if owns_data:

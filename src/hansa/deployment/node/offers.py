@@ -46,6 +46,7 @@ from hansa.deployment.node.egress import NodeEgress
 from hansa.deployment.node.examination import Examiner
 from hansa.deployment.node.offer_checks import find_data_owner, require_new, select_policy
 from hansa.deployment.node.privacy_ledger import DataBudgets
+from hansa.deployment.node.release.checks import needs_hold
 from hansa.deployment.node.run_facts import RunFacts, collect_facts
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
@@ -54,6 +55,7 @@ from hansa.deployment.store.tables.node_runs import NodeRun
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import Answer, Offer, Standby
 from hansa.deployment.wire.reasons import AwaitingApproval, Busy, DataUnusable, LoadingData, OnStandby
+from hansa.deployment.wire.releases import Hold
 from hansa.errors import ConfigError, HansaError, PolicyRefused
 from hansa.privacy.statement import Statement
 
@@ -579,6 +581,16 @@ class Offers:
             return ""
         return review.version.disclose(under_dp=bool(described.dp_unit))
 
+    def _record_hold(self, offer: Offer) -> bool:
+        """Return whether a run that is being accepted needs a hold on its result, and remember that it is announced."""
+        described = self._runs.described(offer.run)
+        if described is None or not needs_hold(self._policy_for(offer), offer, described, self._name):
+            self._runs.holds.forget(offer.run)
+            return False
+
+        self._runs.holds.put(offer.run, Hold(self._name))
+        return True
+
     def _answer(self, offer: Offer, verdict: str, reason: Code | str) -> None:
         """Store a verdict and send it to the hub."""
         self._set_state(offer.run, verdict, reason)
@@ -590,6 +602,7 @@ class Offers:
         advertised = "" if address is None else str(address)
         shape = self._runs.shape(offer.run) if verdict == "accepted" else None
         review = self._runs.review(offer.run) if verdict == "accepted" else None
+        holds_result = verdict == "accepted" and self._record_hold(offer)
         self._egress.send_to_hub(
             Answer(
                 run=offer.run,
@@ -600,6 +613,7 @@ class Offers:
                 shape=shape,
                 data_version=self._disclose_version(offer.run) if verdict == "accepted" else "",
                 column_ranks=review.column_ranks if review else (),
+                holds_result=holds_result,
                 detail=packets.detail(reason) if isinstance(reason, Code) else b"",
             )
         )

@@ -28,6 +28,8 @@ from hansa.deployment.node.owner_messages import (
     Spent,
     Waiting,
 )
+from hansa.deployment.node.release.handlers import answer_release, list_releases
+from hansa.deployment.node.release.owner_messages import AnswerRelease, ListReleases
 from hansa.deployment.store.digests import list_results, list_states, require_intact
 from hansa.deployment.wire.api import Done, RecordBackup
 from hansa.privacy.statement import Statement
@@ -49,6 +51,12 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
 
     if isinstance(request, ShowBundle):
         return _show_bundle(node, request.run)
+
+    if isinstance(request, ListReleases):
+        return await list_releases(node, request)
+
+    if isinstance(request, AnswerRelease):
+        return await answer_release(node, request)
 
     if isinstance(request, AskProgram):
         return ProgramAnswer(await node.owner_requests.ask(request.run, request.kind, request.frame))

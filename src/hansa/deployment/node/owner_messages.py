@@ -15,6 +15,7 @@ from hansa.deployment.bundles.review import ShowBundle
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.node.approvals import Approval
 from hansa.deployment.node.ledger.owner_messages import ConfirmBudget, ShowBudgets
+from hansa.deployment.node.release.owner_messages import AnswerRelease, ListReleases
 from hansa.deployment.node.run_facts import RunFacts
 from hansa.deployment.wire.api import RecordBackup
 from hansa.deployment.wire.worker_messages import Body
@@ -211,5 +212,7 @@ OWNER_REQUESTS: Final = (
     RecordBackup,
     AskProgram,
     ShowBundle,
+    ListReleases,
+    AnswerRelease,
 )
 """Every request that a node accepts from its owner."""

@@ -173,14 +173,18 @@ class Notifier:
     def _report_node_end(self, end: End) -> None:
         assert isinstance(self._machine, Node)
         offer = self._machine.runs.offer(end.run)
-        self._report_end(_RunSummary(end.run, end.attempt, offer.name, _get_submitter(offer)), end.status)
+        is_held = bool(self._machine.runs.holds.of(end.run))
+        self._report_end(
+            _RunSummary(end.run, end.attempt, offer.name, _get_submitter(offer)), end.status, is_held=is_held
+        )
 
-    def _report_end(self, summary: _RunSummary, status: str) -> None:
+    def _report_end(self, summary: _RunSummary, status: str, *, is_held: bool = False) -> None:
         if status not in TERMINAL:
             return
 
         self._machine.metrics.run_finished.set(self._machine.clock(), status)
-        command = "fetch" if status == "completed" else "doctor"
+        next_step = "release" if is_held else "fetch"
+        command = next_step if status == "completed" else "doctor"
         self._send(
             "run.finished",
             key=f"{summary.run} {summary.attempt}",

@@ -19,6 +19,7 @@ from hansa.deployment.wire.events import EVENT_CODES, EventCode
 from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
 from hansa.deployment.wire.packets import Count, Name, RunName
 from hansa.deployment.wire.reasons import ANSWER_CODES, PROBLEM_CODES
+from hansa.deployment.wire.releases import DecideRelease, HeldList, Hold, ListHeld
 from hansa.deployment.wire.results import ListResults, ResultList
 from hansa.deployment.wire.summaries import RunSummaries, SummarizeRuns
 
@@ -167,9 +168,14 @@ class RunViewV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RunView(RunViewV1, frozen=True):
-    """A run's status, as shown to an authorized caller."""
+    """A run's status, as shown to an authorized caller.
+
+    Args:
+        holds: the nodes whose owners must release the result, with their decisions.
+    """
 
     participants: tuple[Participant, ...]
+    holds: tuple[Hold, ...] = ()
 
 
 class RunListV1(Message, frozen=True):
@@ -666,6 +672,8 @@ REQUESTS: Final[tuple[type[Message], ...]] = (
     ListResults,
     SummarizeRuns,
     ReadHistory,
+    ListHeld,
+    DecideRelease,
 )
 DELEGABLE: Final = (
     Greet,
@@ -704,4 +712,5 @@ ANSWERS: Final[tuple[type[Message], ...]] = (
     ResultList,
     RunSummaries,
     History,
+    HeldList,
 )

@@ -173,6 +173,16 @@ class PartiesChanged(EventCode, frozen=True, tag="parties-changed"):
         return f"the parties changed after round {self.after_round or 0}: {', and '.join(changes)}"
 
 
+@final
+class ResultHeld(EventCode, frozen=True, tag="result-held"):
+    """The hub hides the run's result and its rounds' reports until the owners of these nodes release them."""
+
+    nodes: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"the result needs a release by {join_names(self.nodes)}, and no metrics are shown until then"
+
+
 # While it runs.
 
 
@@ -329,6 +339,19 @@ class Ended(EventCode, frozen=True, tag="ended"):
         return f"{self.status}: {self.explain()}"
 
 
+@final
+class ReleaseDecided(EventCode, frozen=True, tag="release-decided"):
+    """A node's owner has `released` the result of a completed run, or else has withheld it for this `reason`."""
+
+    node: str
+    released: bool
+    reason: str = ""
+
+    def __str__(self) -> str:
+        sentence = f"{self.node} {'released' if self.released else 'withheld'} the result"
+        return f"{sentence}: {self.reason}" if self.reason else sentence
+
+
 EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     Queued,
     PublishedSelected,
@@ -351,4 +374,6 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     Released,
     Guarantee,
     Ended,
+    ResultHeld,
+    ReleaseDecided,
 )

@@ -384,6 +384,7 @@ class Answer(AnswerV1, frozen=True):
         detail: the code of ``reason``; empty if it has none.
         data_version: with an acceptance, the keyed fingerprint of the node's data and its owner's label for it.
         column_ranks: with an acceptance, the position of each feature column in alphabetical order.
+        holds_result: with an acceptance, whether the hub must hold the run's result until this node releases it.
     """
 
     tag = "hansa.control.answer/2"
@@ -392,6 +393,7 @@ class Answer(AnswerV1, frozen=True):
     detail: Detail = b""
     data_version: VersionText = ""
     column_ranks: ColumnRanks = ()
+    holds_result: bool = False
 
     @property
     def code(self) -> Code | None:

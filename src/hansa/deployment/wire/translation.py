@@ -118,7 +118,7 @@ def _upgrade_view(view: api.RunViewV1) -> api.RunView:
         api.Participant(**asdict(participant), detail=upgrade_reason(participant.answer, participant.reason))
         for participant in view.participants
     )
-    return _convert(view, api.RunView, participants=participants)
+    return _convert(view, api.RunView, participants=participants, holds=())
 
 
 def downgrade(message: Message, protocol: int) -> Message:
@@ -170,5 +170,5 @@ def _downgrade_progress(frame: bytes) -> bytes:
 
 def _convert(value: msgspec.Struct, kind: type[S], **changes: Any) -> S:
     """Copy the fields of ``kind`` from another version of the same struct, and apply ``changes``."""
-    fields = {name: getattr(value, name) for name in kind.__struct_fields__}
+    fields = {name: getattr(value, name) for name in kind.__struct_fields__ if name not in changes}
     return kind(**(fields | changes))

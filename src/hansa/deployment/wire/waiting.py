@@ -1,14 +1,16 @@
-"""Whom an unfinished run is waiting for, and why, derived from its :class:`~hansa.deployment.wire.api.RunView`."""
+"""Whom a run is waiting for, and why, derived from its :class:`~hansa.deployment.wire.api.RunView`."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
 from hansa.deployment.wire.api import Participant, RunView
 from hansa.deployment.wire.events import join_names
 from hansa.deployment.wire.reasons import Busy, CalledUp, LoadingData, OnStandby
+from hansa.deployment.wire.releases import Hold
 
-Reason = Literal["approval", "offline", "busy", "loading", "checking", "queued"]
+Reason = Literal["approval", "offline", "busy", "loading", "checking", "queued", "release"]
 
 _TEXTS: Final[dict[Reason, tuple[str, str]]] = {  # singular and plural
     "approval": ("approval by the owner of {}", "approval by the owners of {}"),
@@ -16,6 +18,7 @@ _TEXTS: Final[dict[Reason, tuple[str, str]]] = {  # singular and plural
     "busy": ("{}, which is busy with another run", "{}, which are busy with other runs"),
     "loading": ("{}, which is loading its data", "{}, which are loading their data"),
     "checking": ("{}, which is checking the plan", "{}, which are checking the plan"),
+    "release": ("release by the owner of {}", "release by the owners of {}"),
 }
 
 
@@ -35,12 +38,16 @@ class Wait(NamedTuple):
 
 
 def find_waits(view: RunView) -> list[Wait]:
-    """Return what a run is waiting for, approvals first. Empty if it has ended, or runs with all its nodes online.
+    """Return what a run is waiting for, approvals first. Empty if it runs with all its nodes online.
 
-    For a running run, these are its offline nodes; its rounds continue without them if the quorum allows it.
+    For a running run, these are its offline nodes; its rounds continue without them if the quorum allows it. A run
+    that has ended waits for nothing but the release of its result.
     """
     if view.status == "queued":
         return [Wait("queued")]
+    if view.status == "completed":
+        undecided = list_undecided(view.holds)
+        return [Wait("release", undecided)] if undecided else []
 
     reason_by_node = {participant.host: _find_reason(view.status, participant) for participant in view.participants}
     waits = []
@@ -52,7 +59,13 @@ def find_waits(view: RunView) -> list[Wait]:
 
 
 def describe_wait(view: RunView) -> str:
-    """Return one line such as "waiting for approval by the owner of south", or "" if the run is not waiting."""
+    """Return one line such as "waiting for approval by the owner of south", or "" if the run is not waiting.
+
+    For a completed run whose result was withheld, the line says that instead.
+    """
+    if view.status == "completed":
+        return describe_holds(view.holds)
+
     waits = find_waits(view)
     if not waits:
         return "waiting to start" if view.status == "joining" else ""
@@ -61,6 +74,30 @@ def describe_wait(view: RunView) -> str:
         verb = "is" if len(offline.nodes) == 1 else "are"
         return f"{join_names(offline.nodes)} {verb} offline"
     return "waiting for " + "; and for ".join(map(str, waits))
+
+
+def list_undecided(holds: Sequence[Hold]) -> tuple[str, ...]:
+    """Return the nodes whose release a result waits for; none once it is withheld, since they cannot change that."""
+    if any(hold.state == "withheld" for hold in holds):
+        return ()
+    return tuple(hold.node for hold in holds if hold.state == "held")
+
+
+def describe_holds(holds: Sequence[Hold]) -> str:
+    """Return why the result of a completed run is not available, or "" if it is.
+
+    >>> describe_holds([Hold("north", "released"), Hold("south")])
+    'waiting for release by the owner of south'
+    >>> describe_holds([Hold("north", "withheld", "too few patients"), Hold("south")])
+    'withheld by the owner of north: too few patients'
+    """
+    for hold in holds:
+        if hold.state == "withheld":
+            sentence = f"withheld by the owner of {hold.node}"
+            return f"{sentence}: {hold.reason}" if hold.reason else sentence
+
+    undecided = list_undecided(holds)
+    return f"waiting for {Wait('release', undecided)}" if undecided else ""
 
 
 def name_party(view: RunView, party: str) -> str:

@@ -33,6 +33,7 @@ VIEW = {
     "rounds": None, "created": 1.75e9, "started": 1.75e9 + 0.5, "ended": None, "digest": "ab" * 32, "participants": [PARTY],
 }  # fmt: skip
 DETAIL = b'{"code":"busy"}'
+HOLD = {"node": "hospital-a", "state": "withheld", "reason": "too few patients"}
 MEMBER = {
     "name": "hospital-a", "kind": "node", "state": "connected", "fingerprint": "ab" * 32, "since": 1.75e9,
     "expires": 1.75e9 + 604800.0, "seen": None, "software": "0.1.0", "waiting": 3,
@@ -99,7 +100,8 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.control.answer/1", {"run": RUN, "attempt": 1, "verdict": "refused", "reason": "node.toml:9: no", "address": "",
                                     "shape": None}),
         ("hansa.control.answer/2", {"run": RUN, "attempt": 1, "verdict": "pending", "reason": "busy", "address": "",
-                                    "shape": None, "detail": DETAIL, "data_version": "", "column_ranks": []}),
+                                    "shape": None, "detail": DETAIL, "data_version": "", "column_ranks": [],
+                                    "holds_result": False}),
         ("hansa.control.report/1", {"run": RUN, "party": "server", "progress": b"HNSA"}),
         ("hansa.control.trouble/1", {"run": RUN, "attempt": 1, "party": "hospital-a", "kind": "DataError", "cause": "no rows",
                                      "round": 3, "remedy": "", "fatal": True}),
@@ -140,14 +142,18 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.attest/1", {"nonce": bytes(32), "run": RUN}),
         ("hansa.api.list-nodes/1", {"after": "hospital-a"}),
         ("hansa.api.summarize-runs/1", {"runs": [RUN]}),
+        ("hansa.api.list-held/1", {"prefix": "00"}),
+        ("hansa.api.decide-release/1", {"run": RUN, "release": False, "reason": "too few patients"}),
         ("hansa.api.read-history/1", {"after": 3, "under_way": [RUN]}),
     ],
     "fetch": [("hansa.api.fetch/1", {"run": RUN, "model": True})],
     "answer": [
         ("hansa.api.submitted/1", {"run": RUN}),
         ("hansa.api.history/1", {"entries": [PARTICIPATION], "over": [RUN], "members_changed": 1.5}),
+        ("hansa.api.held-list/1", {"results": [{"run": RUN, "name": "hearts", "submitter": "ada", "data": "hearts",
+                                                "digest": "ab" * 32, "state": "held"}]}),
         ("hansa.api.run-list/1", {"runs": [VIEW], "more": 7}),
-        ("hansa.api.run-list/2", {"runs": [VIEW | {"participants": [PARTY | {"detail": DETAIL}]}], "more": 7}),
+        ("hansa.api.run-list/2", {"runs": [VIEW | {"participants": [PARTY | {"detail": DETAIL}], "holds": [HOLD]}], "more": 7}),
         ("hansa.api.result-list/1", {"roles": [{"role": "guest", "hosts": ["bank"], "data": "loans", "holds": "model part",
                                                 "fetchable": False}]}),
         ("hansa.api.run-summaries/1", {"runs": [{"run": RUN, "settings": b"{}", "datasets": ["hearts"],

@@ -72,11 +72,13 @@ class Summaries:
         # This returns the same tally for a run every time, or an empty one if the cache has evicted it.
         self._get_tally = lru_cache(_CACHED_RUNS)(lambda _run: _Tally())
 
-    async def answer(self, request: SummarizeRuns, may_see: Callable[[Record], bool]) -> RunSummaries:
+    async def answer(
+        self, request: SummarizeRuns, may_see: Callable[[Record], bool], is_hidden: Callable[[str], bool]
+    ) -> RunSummaries:
         """Summarize those of the requested runs whose metrics the caller may see.
 
         The response is limited in size and in time. It says how many of the requested runs it covers, so that the caller
-        can ask again for the rest.
+        can ask again for the rest. A run that ``is_hidden`` until its release is summarized without metrics.
         """
         summaries = list[RunSummary]()
         size = 0
@@ -86,6 +88,8 @@ class Summaries:
             record = self._table.get(run)
             if record is not None and may_see(record):
                 summary = await self._summarize(record)
+                if is_hidden(run):
+                    summary = msgspec.structs.replace(summary, metrics={})
                 size += len(msgspec.msgpack.encode(summary))
                 if summaries and size > _MAX_RESPONSE_BYTES:
                     break

@@ -121,7 +121,7 @@ _OTHER_SETTINGS: Final[Mapping[str, Callable[[Any, Any], bool]]] = {
     **dict.fromkeys(("epsilon_unit", "epsilon_adjacency"), lambda old, new: old != new),
     "peers": lambda old, new: _lifts_restriction(old.items(), new.items()),
     "approvers": lambda old, new: _drops_requirement(old.items(), new.items()),
-    "approval": lambda old, new: (old, new) == ("manual", "automatic"),
+    **dict.fromkeys(("approval", "release"), lambda old, new: (old, new) == ("manual", "automatic")),
     "disclosure.scope": lambda old, new: (old, new) == ("site", "pooled"),
 }
 """The settings that every owner chooses, and that can therefore be weaker only than they were before."""

@@ -61,7 +61,7 @@ class PolicyRule:
         submitters, data: the runs to which the rule applies; ``"*"`` matches any name.
         protocols, learners, allowed_imports, aggregators, require_stages, forbid_stages, plan_digests: as in the policy; None inherits.
         min_parties, min_rows, min_intersection, min_quorum, min_batch_size, min_key_level: likewise.
-        max_rounds, max_deadline, published_constructions_only, approval, approvers, allowed_models: likewise.
+        max_rounds, max_deadline, published_constructions_only, approval, approvers, allowed_models, release: likewise.
         disclosure: replaces the policy's whole table; a rule that it omits has its safe default.
     """
 
@@ -87,6 +87,7 @@ class PolicyRule:
     approvers: Mapping[str, str] | None = None
     allowed_models: tuple[str, ...] | None = None
     disclosure: DisclosureRules | None = None
+    release: Literal["automatic", "manual"] | None = None
 
     def __post_init__(self) -> None:
         for setting, names in (("submitters", self.submitters), ("data", self.data)):

@@ -105,6 +105,7 @@ class Policy:
             fingerprint. The hub then cannot invent parties.
         trust_hub: whether ``max_epsilon`` credits noise that the hub could remove or omit. If false, distributed noise
             needs ``peers``, and central noise needs a server among them and cohorts that are not secret.
+        release: ``"manual"`` makes the hub hold each run's result and metrics until this node's owner releases them.
         rules: grants of datasets to submitters, with settings of their own. Among the rules for a run's submitter and
             dataset, the first that lists its protocol applies. Only without such rules do the other settings decide alone.
     """
@@ -145,6 +146,7 @@ class Policy:
     allowed_models: tuple[str, ...] = field(default=(), kw_only=True)
     disclosure: DisclosureRules = field(default=MIN_ROWS_ONLY, kw_only=True)
     check_every_delta: bool = field(default=False, kw_only=True)
+    release: Literal["automatic", "manual"] = field(default="automatic", kw_only=True)
 
     def __post_init__(self) -> None:
         errors = [

@@ -167,6 +167,10 @@ MIGRATIONS: Final[Sequence[str]] = (
     ALTER TABLE results ADD COLUMN digest TEXT;
     CREATE TABLE in_flight (run TEXT PRIMARY KEY, digest TEXT NOT NULL);
     """,
+    """
+    CREATE TABLE result_holds (
+        run TEXT NOT NULL, node TEXT NOT NULL, state TEXT NOT NULL, reason TEXT NOT NULL, PRIMARY KEY (run, node));
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

@@ -31,6 +31,7 @@ class ReportedData(msgspec.Struct, frozen=True):
 
     version: str = ""
     column_ranks: tuple[int, ...] = ()
+    holds_result: bool = False
 
 
 @final

@@ -15,6 +15,7 @@ from hansa.deployment.store.database import Database
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.store.tables.bundles import BundleTable
 from hansa.deployment.store.tables.data_versions import DataVersionTable
+from hansa.deployment.store.tables.result_holds import HoldTable
 from hansa.deployment.wire import translation
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion
@@ -80,6 +81,7 @@ class NodeRunTable:
         self._db = database
         self.bundles = BundleTable(database)
         self.data_versions = DataVersionTable(database)
+        self.holds = HoldTable(database)
         self._offers: OrderedDict[str, Offer] = OrderedDict()
 
         # An offer that was being examined when the node stopped is examined again.
@@ -261,6 +263,7 @@ class NodeRunTable:
         """Delete a run, leaving a tombstone with its ID. The caller must have released its result blobs."""
         self._offers.pop(run, None)
         self.data_versions.forget(run)
+        self.holds.forget(run)
         for table in ("node_runs", "results", "recalls", "approvals", "differencing_requests"):
             self._db.write(f"DELETE FROM {table} WHERE run = ?", run)  # noqa: S608 - our own names
         self._db.write("INSERT INTO forgotten VALUES (?) ON CONFLICT (run) DO NOTHING", run)

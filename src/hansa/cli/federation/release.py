@@ -1,0 +1,197 @@
+"""``hansa release`` and ``hansa withhold``: a node's owner decides on the results that wait for release."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import typer
+
+from hansa.cli.federation.approvals import Run, require_node, sign_with_ssh
+from hansa.cli.home import Home, hint, home_of, read_text, same_home, table
+from hansa.cli.output import Json, emit, show
+from hansa.core.escaping import unmistakable
+from hansa.errors import ConfigError, Unreachable
+
+if TYPE_CHECKING:
+    from hansa.deployment.node.release.owner_messages import PendingRelease
+    from hansa.deployment.node.release.preview import Preview
+
+
+def release(
+    run: Annotated[
+        str, typer.Argument(metavar="RUN", help="A run ID, or a unique prefix. Without it, list the waiting results.")
+    ] = "",
+    *,
+    yes: Annotated[bool, typer.Option("--yes", help="Release the result without asking.")] = False,
+    text: Annotated[bool, typer.Option("--text", help="Print the statement that approvers of RUN sign.")] = False,
+    key: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Sign the release with this SSH key, if the policy names approvers."),
+    ] = None,
+    signature: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="An SSH signature, made elsewhere, of 'hansa release RUN --text'."),
+    ] = None,
+    home: Home = None,
+    json: Json = False,
+) -> None:
+    """Show a result that waits for you, and release it.
+
+    Results wait if the node's policy has release = "manual". A release cannot be undone, so the command asks first.
+    Outside a terminal it only shows the result, unless --yes is given.
+    """
+    home_dir = home_of(home, "hansa release")
+    if not run:
+        if yes or text or key or signature:
+            raise ConfigError("name the run whose result to release; see: hansa release")
+        _print_list(_list_waiting(home_dir, ""), home, json)
+        return
+
+    pending = _select(home_dir, run)
+    if (text or key or signature) and not pending.text:
+        raise ConfigError("this node has no [policy] approvers, so no release is signed; use: hansa release RUN")
+    if text:
+        show(pending.text.rstrip("\n"))
+        return
+
+    if not yes:
+        _show_result(home_dir, pending, home, json)
+        if json or not _confirm(pending, home):
+            return
+
+    signed = ""
+    if signature is not None:
+        signed = read_text(signature)
+    elif key is not None:
+        signed = sign_with_ssh(pending.text, key)
+    _release(home_dir, pending, signed, json)
+
+
+def withhold(
+    run: Run,
+    *,
+    reason: Annotated[str, typer.Option(metavar="TEXT", help="The reason shown to the run's submitter.")] = "",
+    home: Home = None,
+    json: Json = False,
+) -> None:
+    """Withhold a result that waits for you from its submitter.
+
+    It stays at the hub until the run is deleted, so you can still release it later.
+    """
+    home_dir = home_of(home, "hansa withhold")
+    from hansa.deployment.node import owner_messages, owner_socket
+    from hansa.deployment.node.release.owner_messages import AnswerRelease
+
+    pending = _select(home_dir, run)
+    decision = AnswerRelease(pending.result.run, release=False, reason=reason)
+    owner_socket.ask(home_dir, decision, owner_messages.Approved)
+
+    if json:
+        emit({"withheld": pending.result.run})
+    else:
+        show(f"withheld the result of {_name(pending)}")
+
+
+def _release(home_dir: Path, pending: PendingRelease, signature: str, json: bool) -> None:
+    from hansa.deployment.node import owner_messages, owner_socket
+    from hansa.deployment.node.release.owner_messages import AnswerRelease
+
+    decision = AnswerRelease(pending.result.run, release=True, signature=signature)
+    missing = owner_socket.ask(home_dir, decision, owner_messages.Approved).missing
+
+    if json:
+        emit({"run": pending.result.run, "released": not missing, "missing": missing})
+    elif missing:
+        show(f"signed the release of {_name(pending)}; it waits for {' and '.join(missing)}")
+    else:
+        show(f"released the result of {_name(pending)}")
+
+
+def _print_list(waiting: tuple[PendingRelease, ...], home: Path | None, json: bool) -> None:
+    if json:
+        emit(msgspec.to_builtins(waiting))
+        return
+    if not waiting:
+        show("no result waits for your release")
+        return
+
+    results = [pending.result for pending in waiting]
+    rows = [(held.run, *map(unmistakable, (held.name, held.submitter, held.data))) for held in results]
+    show(table(rows, ("run", "name", "submitter", "data")))
+    show(f"see a result and decide: hansa release RUN{same_home(home)}")
+
+
+def _show_result(home_dir: Path, pending: PendingRelease, home: Path | None, json: bool) -> None:
+    from hansa.deployment import client
+    from hansa.deployment.node.release.preview import read_preview
+
+    run = pending.result.run
+    preview = read_preview(client.credentials_at(home_dir), run)
+    if json:
+        emit(msgspec.to_builtins(pending) | msgspec.to_builtins(preview))
+        return
+
+    show(f"the result of {_name(pending)}, on the dataset {unmistakable(pending.result.data)}")
+    if pending.result.state == "withheld":
+        show("you have withheld it")
+    if pending.missing:
+        show(f"signatures missing: {', '.join(pending.missing)}")
+    _print_preview(preview)
+    show(f"a release covers all files of the run; read them with: hansa fetch {run}{same_home(home)}")
+
+
+def _print_preview(preview: Preview) -> None:
+    for label, fact in preview.facts.items():
+        show(f"{label}: {fact}")
+    for note in preview.notes:
+        show(f"note: {note}")
+
+    blocks = ["\n".join(preview.answer)] if preview.answer else []
+    if preview.metrics:
+        rows = [(name, f"{value:.6g}") for name, value in preview.metrics.items()]
+        blocks.append(table(rows, ("metric", "last value")))
+    for block in blocks:
+        show(f"\n{block}")
+    show("")
+
+
+def _confirm(pending: PendingRelease, home: Path | None) -> bool:
+    """Ask whether to release a result that was shown. If the answer is not yes, say how to decide later."""
+    if sys.stdin.isatty():
+        hint("release this result? Type yes, or nothing to decide later")
+        if sys.stdin.readline().strip().lower() in ("y", "yes"):
+            return True
+
+    run = f"{pending.result.run[:6]}{same_home(home)}"
+    options = "--yes --key FILE" if pending.text else "--yes"
+    hint(f"nothing was released; decide with: hansa release {run} {options}, or: hansa withhold {run}")
+    return False
+
+
+def _name(pending: PendingRelease) -> str:
+    result = pending.result
+    return f"{result.run} ('{unmistakable(result.name)}' of {unmistakable(result.submitter)})"
+
+
+def _select(home_dir: Path, prefix: str) -> PendingRelease:
+    """Return the only unreleased result whose run ID starts with ``prefix``."""
+    matching = _list_waiting(home_dir, prefix) if prefix else ()
+    if len(matching) != 1:
+        problem = f"{len(matching)} results that wait" if matching else "no result that waits"
+        verb = "have" if matching else "has"
+        raise ConfigError(f"{problem} for release {verb} a run ID that starts with {prefix!r}; see: hansa release")
+    return matching[0]
+
+
+def _list_waiting(home_dir: Path, prefix: str) -> tuple[PendingRelease, ...]:
+    from hansa.deployment.node import owner_socket
+    from hansa.deployment.node.release.owner_messages import ListReleases, ReleaseList
+
+    try:
+        return owner_socket.ask(home_dir, ListReleases(prefix), ReleaseList).releases
+    except Unreachable:
+        require_node(home_dir)
+        raise
