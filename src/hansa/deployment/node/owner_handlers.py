@@ -28,8 +28,8 @@ from hansa.deployment.node.owner_messages import (
     Spent,
     Waiting,
 )
-from hansa.deployment.node.release.handlers import answer_release, list_releases
 from hansa.deployment.node.release.owner_messages import AnswerRelease, ListReleases
+from hansa.deployment.node.release_handlers import answer_release, list_releases
 from hansa.deployment.store.digests import list_results, list_states, require_intact
 from hansa.deployment.wire.api import Done, RecordBackup
 from hansa.privacy.statement import Statement

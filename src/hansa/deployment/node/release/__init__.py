@@ -1,1 +1,1 @@
-"""A node's part in ``release = "manual"``: which runs it can hold, what its owner is shown, and the owner's decision."""
+"""For ``release = "manual"``: the runs whose results a node can have held, and its owner's requests about them."""
