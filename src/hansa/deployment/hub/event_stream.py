@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 
+from hansa.deployment.hub.result_holds import Reader
 from hansa.deployment.hub.runs import Runs
-from hansa.deployment.identity.names import Identity
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire.api import Event, ReadEvents
 
 
-async def stream_events(runs: Runs, request: ReadEvents, reader: Identity) -> AsyncIterator[Event]:
+async def stream_events(runs: Runs, request: ReadEvents, reader: Reader) -> AsyncIterator[Event]:
     """Yield a run's events. If the request follows the run, end once the run has ended and waits for no release.
 
     A round's event carries metrics, so it is skipped while a hold hides the run's results from ``reader``. The skipped

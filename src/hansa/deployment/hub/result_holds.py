@@ -14,6 +14,7 @@ from typing import final
 
 from hansa.deployment.hub.run_events import RunEvents, request_of
 from hansa.deployment.identity.names import Identity
+from hansa.deployment.identity.oidc_users import DelegateIdentity
 from hansa.deployment.machine.policy import submitter_name
 from hansa.deployment.store import Record
 from hansa.deployment.store.digests import compute_digest
@@ -21,6 +22,9 @@ from hansa.deployment.wire import events
 from hansa.deployment.wire.releases import MAX_LISTED, DecideRelease, HeldList, HeldResult, Hold, ListHeld
 from hansa.deployment.wire.waiting import describe_holds, list_undecided
 from hansa.errors import ConfigError
+
+Reader = Identity | DelegateIdentity
+"""Who asks for a result: a member, or the user for whom a console acts."""
 
 
 @final
@@ -56,7 +60,7 @@ class ResultHolds:
         """Return whether a run has completed, and the owners have yet to decide on its result."""
         return record.status == "completed" and bool(list_undecided(self._table.of(record.run)))
 
-    def hides(self, run: str, reader: Identity | None = None) -> bool:
+    def hides(self, run: str, reader: Reader | None = None) -> bool:
         """Return whether a run's results are hidden from ``reader``, or by default from a member without a hold."""
         holds = self._table.of(run)
         if reader is not None and reader.kind == "node" and any(hold.node == reader.name for hold in holds):

@@ -12,10 +12,10 @@ from typing import NamedTuple, final
 from hansa.config.bundles.format import FILE as BUNDLE_FILE
 from hansa.core.folder_digests import hash_file, hash_files
 from hansa.deployment.hub.hub import Hub
+from hansa.deployment.hub.result_holds import Reader
 from hansa.deployment.hub.resuming.history import add_former_parties
 from hansa.deployment.hub.run_events import shape_of
 from hansa.deployment.hub.run_files import write_run
-from hansa.deployment.identity.names import Identity
 from hansa.deployment.store import TERMINAL, Record
 from hansa.deployment.store.digests import Stored, list_bundles, list_results, require_intact
 from hansa.deployment.wire import api
@@ -51,7 +51,7 @@ class RunFolders:
         self.lock = asyncio.Lock()
         self._final_folders: dict[str, _FinalFolder] = {}  # by run
 
-    async def write(self, record: Record, *, with_models: bool = True, reader: Identity | None = None) -> Path:
+    async def write(self, record: Record, *, with_models: bool = True, reader: Reader | None = None) -> Path:
         """Write a run's folder and return it, reusing one that was written after the run ended and is still intact.
 
         If the caller is cancelled, this still waits for the write to finish, so that two writes never overlap.
@@ -130,7 +130,7 @@ class RunFolders:
         if deleted:
             raise ConfigError(f"run {run} was forgotten while its files were written")
 
-    def _stream_events(self, run: str, reader: Identity | None, loop: asyncio.AbstractEventLoop) -> Iterator[api.Event]:
+    def _stream_events(self, run: str, reader: Reader | None, loop: asyncio.AbstractEventLoop) -> Iterator[api.Event]:
         """Yield the events that ``reader`` may see to a worker thread, loading one page at a time on the event loop."""
 
         async def read_page(after: int) -> list[api.Event]:
