@@ -328,6 +328,9 @@ class _Workers:
             return Measured(shape_of_reading(Reading()))
         return Measured(shape_of(self._data), self._data.mixed_by)
 
+    async def measure_in_isolation(self, data: Mapping[str, Any]) -> Measured:
+        return await self.measure(data)
+
     async def start(self, setup: Setup, receive: Receiver) -> InlineWorker:
         return await self._inline.start(setup, receive)
 

@@ -40,6 +40,12 @@ def test_resumed_run_shows_what_changed_and_keeps_its_approvers():
     assert [row for row in rows if row[0].startswith("later")] == [("later, data version", "v2")]
 
 
+def test_change_that_a_review_allows_keeps_the_number_of_rows():
+    changed = ("data-changed", {"previous": "v1", "data_version": "v2", "outcome": "continued"})
+    terms = dict(describe(judge("automatic"), review("v1", 100), review("v2", 120), changed, SENT))
+    assert (terms["data version"], terms["rows"]) == ("v2", "120")
+
+
 def test_log_of_an_earlier_release_shows_the_approval():
     judged = ("judged", {"refused": False, "shape": "3 features"})
     assert describe(judged, SENT) == [("approved", "automatically, by the policy")]

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace as replace_fields
 
 import hansa as hs
 from hansa.analytics import Analysis, Histogram, RecordLevelDP
@@ -16,8 +17,9 @@ from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.policy.query_checks import find_differencing, is_exact
 from hansa.deployment.node.budget_handlers import confirm_budget, list_budgets
 from hansa.deployment.node.ledger.owner_messages import ConfirmBudget
+from hansa.deployment.store.tables.ledger_gaps import MissedRun
 from hansa.deployment.wire import api
-from hansa.deployment.wire.charges import describe_query
+from hansa.deployment.wire.charges import Charge, describe_query
 from hansa.deployment.wire.packets import Start
 from hansa.deployment.wire.plan_summary import Answered, summary_of
 from tests.deployment.federation import ANYTHING, DATA, TWO, Federation, drive, federation
@@ -96,6 +98,27 @@ def test_accident_refunds_nothing(tmp_path: Path, accident: str) -> None:
             assert (budget.epsilon, budget.queries, budget.frozen) == (1.0, 1, ())
             if accident != "rollback":  # such a home connects only after a backup and a restore
                 assert "does not allow an epsilon of 2" in (await ask(fed)).cause
+
+    drive(scenario())
+
+
+@pytest.mark.slow
+def test_hub_cannot_set_the_price_of_a_waiting_run(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with federation(tmp_path, TWO, policy=replace(ANYTHING, approval="manual"), start=[NODE]) as fed:
+            node = fed.nodes[NODE]
+            run = await fed.submit(NOISY, parties=(NODE,))
+            await fed.until(lambda: node.runs.review(run))
+
+            # After an accident, the hub lists the waiting run as one that has cost next to nothing.
+            cheap = replace_fields(node.runs.described(run).summary.expense, epsilon=0.001, divergences=())
+            node.ledger_recovery.note_rollback("accident")
+            node.budgets.ledger.gaps.add_missed(MissedRun(run, 1, Charge(DATA, expense=cheap)))
+            confirm_budget(node, ConfirmBudget(DATA))
+
+            node.offers.approve(run)
+            assert (await fed.end(run)).status == "completed"
+            assert node.budgets.spent(DATA) >= 1.0
 
     drive(scenario())
 

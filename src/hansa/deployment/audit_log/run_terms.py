@@ -106,8 +106,10 @@ def _update_terms(terms: RunTerms, kind: str, fields: Mapping[str, Any]) -> RunT
         return replace(terms, approvers=tuple(approvers))
 
     continues_on_new_data = kind == "data-changed" and fields.get("outcome") == "continued"
-    if kind != "data-reviewed" and not continues_on_new_data:
+    if kind not in ("data-reviewed", "data-used") and not continues_on_new_data:
         return terms
+    if continues_on_new_data and fields.get("data_version") == terms.data_version:
+        return terms  # the review that found the change has already given the new number of rows
 
     columns = fields.get("columns")
     rows = fields.get("rows")

@@ -214,8 +214,7 @@ class LedgerRecovery:
 
         now = self._clock()
         for run, _, charge in self.list_missed(data):
-            self._ledger.charge_in_full(run, charge)
-            self._retire(run)
+            self._charge_missed(run, charge)
             if charge.rows_per_day:
                 self._ledger.add_served_rows(data, now, charge.rows_per_day)
 
@@ -229,6 +228,19 @@ class LedgerRecovery:
             self._ledger.add_served_rows(data, now, limits.get(data, limits.get(ANY, 0)))
 
         self._ledger.confirm(data, by="owner")
+
+    def _charge_missed(self, run: str, charge: Charge) -> None:
+        """Charge a run from the hub's list."""
+        # A run keeps its first entry in the ledger. If the node may still start this one, the hub's figure must not become
+        # that entry, or the hub could set the price of the run's future answers.
+        may_still_start = bool(self._runs.state(run))
+        has_own_entry = self._ledger.expenses.get_started(run) is not None
+        if charge.expense is not None and may_still_start and not has_own_entry:
+            self._charge_stated(charge)
+            return
+
+        self._ledger.charge_in_full(run, charge)
+        self._retire(run)
 
     def _require_missed_runs_known(self, frozen: Sequence[str], epsilon: float | None, queries: int | None) -> None:
         """Check that the hub has listed the missed runs or, if its release cannot, that the owner states their cost."""
@@ -251,7 +263,7 @@ class LedgerRecovery:
             )
 
     def _charge_stated(self, charge: Charge) -> None:
-        """Charge an amount that the owner has stated, as a run with an ID of its own."""
+        """Charge an amount that the owner or the hub has stated, as a run with an ID of its own."""
         run = secrets.token_hex(8)
         self._ledger.charge_in_full(run, charge)
         self._retire(run)
