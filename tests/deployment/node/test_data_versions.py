@@ -61,3 +61,63 @@ def test_approval_outlasts_another_column_order_but_not_other_rows(tmp_path):
                 await approve_after(fed, rows=80)
 
     drive(scenario())
+
+
+@pytest.mark.parametrize(
+    ("on_change", "rows", "num_versions", "withdraws"),
+    [("withdraw", 40, 1, False), ("withdraw", 80, 1, True), ("continue", 80, 2, False)],
+)
+def test_worker_verifies_the_table_that_was_accepted(tmp_path, on_change, rows, num_versions, withdraws):
+    """The table is exported again, in another column order, between the node's acceptance and the start."""
+    path = tmp_path / "node-0.csv"
+
+    async def scenario():
+        async with federation(tmp_path, TWO, start=()) as fed:
+            await fed.stop_hub()
+            await fed.start_hub(HubSettings())
+
+            async def start(name):
+                fed.workers[name] = InlineWorkers(loading.load_serialized)
+                binding = replace(export(tmp_path / f"{name}.csv"), on_change=on_change)
+                return await fed.start_node(name, NodeSettings(data={DATA: binding}, policy=ANYTHING))
+
+            def export_and_load(entries, owns_data):
+                export(path, ("sick", "chol", "age"), rows)
+                return loading.load_serialized(entries, owns_data)
+
+            await start("node-0")
+            await start("node-1")
+            fed.workers["node-0"]._load = export_and_load
+
+            run = await fed.submit(TRAINING)
+            view = await fed.end(run)
+            assert view.status == "completed", view.cause
+
+            versions = list_data_versions(fed.hub.runs.table.get(run).described.statement.fingerprints)
+            assert len(versions["node-0"]) == num_versions
+            assert any("so it withdraws" in event.text for event in await fed.events(run)) == withdraws
+
+    drive(scenario())
+
+
+def test_void_approval_shows_the_owner_both_versions(tmp_path):
+    async def scenario():
+        async with federation(tmp_path, TWO, start=()) as fed:
+            settings = NodeSettings(
+                data={DATA: export(tmp_path / "a.csv")}, policy=replace(ANYTHING, approval="manual")
+            )
+            node = await fed.start_node("node-0", settings)
+            run = await fed.submit(TRAINING.replace("cohort = 2", "cohort = 1"), parties=["node-0"])
+            await fed.until(lambda: node.runs.review(run))
+            reviewed = node.runs.review(run).version
+            assert f"data version: {reviewed}\n" in node.offers._approvals.text(node.runs.offer(run))
+
+            export(tmp_path / "a.csv", rows=80)
+            node.offers.approve(run)
+            await fed.until(lambda: node.runs.state(run) == "pending" and node.runs.review(run))
+
+            (pending,) = node.offers.pending()
+            assert (pending.facts.data.rows, pending.facts.data.previous_version) == (80, str(reviewed))
+            assert not list_data_versions(fed.hub.runs.table.get(run).described.statement.fingerprints)
+
+    drive(scenario())
