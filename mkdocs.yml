@@ -80,6 +80,7 @@ nav:
       - Contribution valuation: contributions.md
   - Privacy and security:
       - Threat model: threat-model.md
+      - Security advisory: advisory.md
       - Secure aggregation and differential privacy: privacy.md
       - Maturity of the constructions: constructions.md
       - Byzantine-robust aggregation: robustness.md
@@ -90,6 +91,7 @@ nav:
       - Members and runs: federation.md
       - Python API and data catalogue: python-api.md
       - Node policy and approvals: policy.md
+      - Review a run: review.md
       - Firewalls, proxies and ingresses: network.md
       - Waiting runs, failures and offline nodes: waiting.md
       - systemd, Docker, Kubernetes and monitoring: running.md
