@@ -25,6 +25,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.invitation import read_invitation
 from hansa.deployment.identity.login_tokens import create_login_token
 from hansa.deployment.node import owner_socket
+from hansa.deployment.node.release.owner_messages import ListReleases, ReleaseList
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api
@@ -69,6 +70,23 @@ def finish(credentials: Credentials, run: str) -> api.RunView:
     return client.find_run(credentials, run)
 
 
+def check_release(page: Page, home: Path, olga: Credentials, run: str) -> None:
+    """Review and release the result of an approved run, and return to the requests."""
+    from playwright.sync_api import expect
+
+    while not owner_socket.ask(home, ListReleases(), ReleaseList).releases:
+        time.sleep(0.1)
+
+    page.get_by_role("link", name="Results").click()
+    page.get_by_role("link", name="trial").click()
+    expect(page.get_by_role("row", name="test_accuracy").first).to_be_visible()
+    require_accessible(page)
+    page.get_by_role("button", name="Release").click()
+    expect(page.get_by_text("You released the result")).to_be_visible()
+    assert [hold.state for hold in finish(olga, run).holds] == ["released"]
+    page.get_by_role("link", name="Requests").click()
+
+
 def check_officer(page: Page, link: str, home: Path, olga: Credentials) -> None:
     from playwright.sync_api import expect
 
@@ -77,13 +95,13 @@ def check_officer(page: Page, link: str, home: Path, olga: Credentials) -> None:
     page.get_by_role("link", name="Requests").click()
     expect(page.locator("article h3")).to_have_text(
         ["Who asks", "Which data", "What leaves this site", "Who sees it", "The guarantee", "Cost and remaining budget",
-         "Changes", "Plan", "Your decision"]
+         "Weaker settings", "Changes", "Plan", "Your decision"]
     )  # fmt: skip
     expect(page.locator(".decision")).to_contain_text(client.find_run(olga, first).digest)
     assert page.locator(".good").count() == 0
     page.get_by_role("button", name="Approve").click()
     expect(page.get_by_text("No runs await your approval")).to_be_visible()
-    assert finish(olga, first).status == "completed"
+    check_release(page, home, olga, first)
 
     second = submit(home, olga, FEDAVG.replace("rounds = 3", "rounds = 9"))
     page.reload()
@@ -155,7 +173,7 @@ def browse(folder: Path, node: Credentials, operator: Credentials, olga: Credent
 def test_officer_and_operator_flows(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=("node-1",)) as fed:
-            manual = fed.settings("node-0", replace(ANYTHING, approval="manual"))
+            manual = fed.settings("node-0", replace(ANYTHING, approval="manual", release="manual"))
             node, hub = await fed.start_node("node-0", manual), fed.folder / "hub"
             olga = certify(hub, fed.hub.members, tmp_path / "olga", "olga", "operator")
             fed.hub.database.commit()
