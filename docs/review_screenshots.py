@@ -72,7 +72,7 @@ record_level_dp = { epsilon = 1.0 }
 EXACT_QUERY: Final = """\
 [protocol]
 name = "analysis"
-query = { name = "regression", family = "logistic", target = "carrier", event_value = "yes", columns = ["age"] }
+query = { name = "regression", family = "logistic", target = "carrier", event_value = "yes", columns = ["age", "mrn"] }
 """
 
 # Chromium looks up its maker's services unless other hosts do not resolve.
@@ -85,7 +85,7 @@ CHROMIUM_ARGUMENTS: Final = (
 
 
 def write_tables(home: Path) -> None:
-    """Write a site's made-up tables. Some patients have two visits, and the registry spells "yes" in two ways."""
+    """Write a site's made-up tables. Some patients have two visits."""
     rng = random.Random(home.name)
 
     visits = ["mrn,age,cholesterol,smoker"]
@@ -98,7 +98,7 @@ def write_tables(home: Path) -> None:
 
     entries = ["mrn,age,carrier"]
     for patient in range(1, 61):
-        entries.append(f"{patient},{rng.randint(20, 70)},{rng.choice(('no', 'no', 'no', 'yes', 'Yes'))}")
+        entries.append(f"{patient},{rng.randint(20, 70)},{rng.choice(('no', 'yes'))}")
     (home / "registry.csv").write_text("\n".join(entries) + "\n", encoding="utf-8")
 
 
@@ -166,7 +166,6 @@ def take_screenshots(page: Page, children: contextlib.ExitStack, folder: Path) -
     page.get_by_role("link", name="Requests").click()
     page.get_by_role("button", name="Approve").wait_for()
     save("request", page.screenshot())
-    save("leaves", find_section(page, "What leaves this site").screenshot())
     save("guarantee", find_section(page, "The guarantee").screenshot())
     save("cost", find_section(page, "Cost and remaining budget").screenshot())
     page.get_by_role("button", name="Approve").click()
