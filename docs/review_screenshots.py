@@ -37,7 +37,7 @@ person = "mrn"
 [data.registry]
 source = "csv:registry.csv"
 description = "Registry of inherited heart disease"
-person = "mrn"
+person = "{registry_person}"
 
 [policy]
 approval = "{approval}"
@@ -114,7 +114,10 @@ def start_federation(children: contextlib.ExitStack, folder: Path) -> Credential
         home = folder / site
         client.join(home, client.ask(operator, api.Invite(site), api.Invited).token)
         write_tables(home)
-        settings = NODE_SETTINGS.format(approval="manual" if site == "north" else "automatic")
+        if site == "north":
+            settings = NODE_SETTINGS.format(approval="manual", registry_person="mrn")
+        else:  # These sites do not hide the column, so the second query waits for north alone.
+            settings = NODE_SETTINGS.format(approval="automatic", registry_person="")
         (home / daemon.NODE_FILE).write_text(settings, encoding="utf-8")
         nodes.append(start(children, home, "node", "--home", str(home)))
 
