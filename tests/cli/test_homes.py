@@ -129,7 +129,7 @@ def test_doctor_distinguishes_clock_skew_from_expiry(homes: Path, monkeypatch: p
     output = {
         finding.about: finding.text for finding in doctor.diagnose(homes / "clinic") if finding.verdict == "problem"
     }
-    assert "correct that clock, or ask the operator" in output.pop("identity")
+    assert "correct the clock, or start the node to renew it" in output.pop("identity")
     assert list(output.values()) == ["the hub's certificate is not valid yet: one of both clocks is wrong"]
     # The hub renews its local operator's certificate, so no invitation is needed.
     (homes / "hub" / "hub.toml").write_text(template_hub())

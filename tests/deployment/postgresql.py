@@ -18,7 +18,7 @@ from hansa.deployment.store.backends.postgresql import PostgreSQL
 
 TABLES = [name for script in migrations.MIGRATIONS for name in re.findall(r"CREATE TABLE (\w+)", script)]
 
-CACHED_TABLES = set(TABLES) - {"runs", "seats", "events", "traffic", "bundles"}
+CACHED_TABLES = set(TABLES) - {"runs", "seats", "events", "traffic", "bundles", "participations"}
 
 
 def open_database(url: str, before: Path | None = None) -> Database:

@@ -34,6 +34,7 @@ from hansa.privacy.statement import statement
 from hansa.simulation.plan_data import load_data
 from hansa.testing import FakeParty, LeastSquares, laws, loopback
 from hansa.testing.interception import tampered
+from tests.deployment.adversarial.helpers import capture_logs
 
 SECRET = Key.of_secret(bytes(range(32)))
 NEGLIGIBLE_NOISE = DPSGDConfig(noise_multiplier=1e-6, bound=0.3)
@@ -135,8 +136,9 @@ def test_rejects_cross_row_preprocessing(option: str, tmp_path: Path, monkeypatc
 def test_node_rejects_cross_row_preprocessing(tmp_path: Path) -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), Softmax(private=NEGLIGIBLE_NOISE))
     data = hs.data.arrays(examples().x, examples().y, standardize="party").partition(hs.data.IID(), parties=1)
-    with pytest.raises(RunError, match=r"client-0 refused .*standardize=party"):
+    with capture_logs() as lines, pytest.raises(RunError, match=r"client-0 refused .*cannot be used with this plan"):
         loopback.run(plan, data, tmp_path)
+    assert "standardize=party" in str(lines)  # only the owner learns the cause
 
 
 PRIOR_BASELINE = hs.Evaluation(compare=hs.horizontal.PersonalizationBaselines(("prior",)))

@@ -120,7 +120,7 @@ def test_query_gives_the_answer_of_a_simulation(tmp_path: Path) -> None:
             fed.ask(Statistics(columns=("agee",)), "hearts")
         with pytest.raises(ConfigError, match=r"data= must name the dataset.*'hearts', 'patients'"):
             fed.submit(plan)
-        with pytest.raises(RunError, match=r"failed: .*no column 'agee'"):
+        with pytest.raises(RunError, match=r"failed: .*'hearts' cannot be used with this plan"):
             fed.ask(Statistics(columns=("agee",)), "hearts", aggregation=hs.mean(), check=False)
         with pytest.raises(ConfigError, match="Secure aggregation sets this minimum"):
             fed.ask(query, "hearts")

@@ -68,9 +68,9 @@ from hansa.errors import ConfigError, DataError, MessageRefused, PolicyRefused, 
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, plus the assumptions of the plan's aggregation. With ``mean()`` the server sees each party's"
-    " local sums; with ``secure_sum`` it sees only their total, and the pooled number of rows behind each value,"
-    " even if that is one. Nodes trust it to report those that are too few, unless their policy has the site scope. Exact"
-    " answers are open to differencing attacks: two"
+    " local sums; with ``secure_sum`` it sees only their total. If the query has no DP noise, the server of a secure sum"
+    " also sees the pooled number of rows behind each value, even if that is one. Nodes trust it to report those that are"
+    " too few, unless their policy has the site scope. Answers without noise are open to differencing attacks: two"
     " answers, one with a person's row and one without, reveal that row. Only DP noise limits this."
 )
 _DEFAULT_MAX_ABS_SUM: Final = 2.0**40

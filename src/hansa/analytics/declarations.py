@@ -32,8 +32,8 @@ def read_variables(table: Table, names: Sequence[str], complete: bool = False) -
 
 def find_complete_rows(table: Table, names: Sequence[str]) -> Array:
     """Return the mask of the rows with a positive weight and a value in every named column."""
-    is_complete: Array = ~np.isnan(read_variables(table, names)).any(axis=1)
-    return is_complete
+    is_missing = np.isnan(read_variables(table, names))
+    return np.asarray(~is_missing.any(axis=1))
 
 
 def declare_values(name: str, columns: Sequence[str], covers: tuple[str, ...]) -> Support[Table]:

@@ -411,7 +411,7 @@ class Correlation(CrossProducts):
         return [
             Subset(
                 "rows",
-                lambda table: ~np.isnan(values(table)).all(axis=1),
+                lambda table: np.asarray(~np.isnan(values(table)).all(axis=1)),
                 description="rows with a value",
                 parameters=len(self.columns),
                 is_fixed=True,

@@ -49,6 +49,10 @@ def record_backup(home: Path) -> None:
 def mark_backup(home: Path) -> None:
     """Note that a backup of ``home`` has succeeded. A home that cannot be written is still backed up."""
     with contextlib.suppress(OSError):
+        log = home / LOG_FILE
+        if log.exists() and is_legacy(log):
+            return  # a backup must leave a home of 0.1.0 as it is
+
         (home / _LAST_BACKUP).touch(mode=0o600)
 
 

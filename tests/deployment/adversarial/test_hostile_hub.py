@@ -23,6 +23,7 @@ from hansa.deployment.node import node as dialling
 from hansa.deployment.node.node import Node
 from hansa.deployment.transport import rpc
 from hansa.deployment.wire import packets
+from hansa.deployment.wire.charges import History, ReadHistory
 from hansa.deployment.wire.packets import (
     Answer,
     End,
@@ -77,6 +78,11 @@ class MaliciousHub:
             self.stream = None
             self.connected.clear()
 
+    async def call(self, request: bytes, _: object) -> bytes:
+        """Answer the one request of a node that connects: the hub lists no earlier runs."""
+        decode(request, ReadHistory)
+        return encode(History((), (), 0.0))
+
     async def send(self, packet: bytes | Message) -> None:
         async with self.write_lock:  # gRPC writes one packet at a time
             await self.stream.write(packet if isinstance(packet, bytes) else encode(packet))
@@ -115,7 +121,10 @@ async def with_malicious_hub(
         hub = MaliciousHub(fed, credentials, authority)
         await fed.stop_hub()
         server = grpc.aio.server(options=rpc.SERVER_OPTIONS)
-        handlers: dict[str, Any] = {"Link": grpc.stream_stream_rpc_method_handler(hub.link)}
+        handlers: dict[str, Any] = {
+            "Link": grpc.stream_stream_rpc_method_handler(hub.link),
+            "Call": grpc.unary_unary_rpc_method_handler(hub.call),
+        }
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(rpc.SERVICE, handlers),))
         server.add_secure_port(str(fed.address), rpc.server_credentials(lambda: credentials))
         await server.start()

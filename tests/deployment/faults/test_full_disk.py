@@ -199,7 +199,7 @@ def test_generic_error_blames_disk_only_if_full(tmp_path: Path, monkeypatch: pyt
 def test_corrupt_database_is_not_reported_as_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "statvfs", lambda _: pytest.fail("statvfs must not be called"))
     (tmp_path / "a.db").write_bytes(b"no database at all, however long it is" * 100)
-    with pytest.raises(StoreError, match=r"file is not a database$"):
+    with pytest.raises(StoreError, match=r"a\.db cannot be used: it is damaged \(file is not a database\)"):
         Database(tmp_path / "a.db")
 
 

@@ -71,7 +71,11 @@ def test_scaffold_keeps_its_invariant_when_a_site_is_replaced(tmp_path: Path) ->
     ("name", "settings", "code"),
     [
         ("fedavg", "cohort = 3\nquorum = 1.0", TooFewToResume),
-        ("fedavg", 'cohort = 2\n[privacy]\nepsilon = 8.0\ndelta = 1e-5\npopulation = 3\n[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[[aggregation]]\nname = "mean"', TooFewToResume),
+        (
+            "fedavg",
+            'cohort = 2\n[privacy]\nepsilon = 8.0\ndelta = 1e-5\npopulation = 3\n[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[[aggregation]]\nname = "mean"',
+            TooFewToResume,
+        ),
         ("fedavg", "cohort = 2\nevaluation = { held_out_clients = 1 }", PartiesFixed),
         ("gradient_tracking", "", PartiesFixed),
     ],

@@ -33,13 +33,13 @@ FOREVER = HubSettings(limits=HubLimits(keep=0.0))
 
 
 def tables_with(database: Database, run: str) -> set[str]:
-    """Return the tables that mention a run."""
+    """Return the tables that mention a run, apart from the list of its costs, which a restored node needs for ever."""
     tables = set()
     for (table,) in database.read("SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite_%'"):
         columns = [row[1] for row in database.read(f"PRAGMA table_info({table})")]
         if any(run in str(row) for row in database.read(f"SELECT * FROM {table}")) and "run" in columns:
             tables.add(table)
-    return tables
+    return tables - {"participations"}
 
 
 def files(folder: Path) -> set[str]:

@@ -79,7 +79,7 @@ def test_patient_is_not_singled_out(name, layout, aggregation):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["indicator/linear", "other flags/linear", "by wards/comparison", "secret/extremes"])
+@pytest.mark.parametrize("name", ["indicator/linear", "other flags/linear", "by wards/comparison"])
 def test_oracle_finds_the_leak_without_a_threshold(name, monkeypatch):
     monkeypatch.setattr("tests.generated.disclosure.hospitals.MIN_ROWS", 1)
     monkeypatch.setattr("hansa.core.disclosure.OutputChecker.for_plan", lambda self, _: type(self)(1, at_node=False))

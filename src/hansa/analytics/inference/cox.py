@@ -287,10 +287,12 @@ class Cox(RegressionQuery):
         self._check_summary(total, rows)
 
         is_merged = False
+        times: Array = np.zeros(0)
+        counts: Array = np.zeros(0)
         if self.grid:  # a time is its index in the grid, and the summary has already counted the events at each
             is_skipped = get_suppressed(total, "steps", (1, len(self.grid)))[0]
             times, counts = _merge_times(np.rint(total["events"]), is_skipped)
-            is_merged = len(times) < np.count_nonzero(np.rint(total["events"]))
+            is_merged = len(times) < int(np.count_nonzero(np.rint(total["events"])))
         if is_merged:
             design = design.add_remarks(
                 f"The grid was merged into {len(times)} times with at least min_rows events each, which ties more events."

@@ -73,8 +73,9 @@ class GroupComparison(FactorQuery):
             values[mask, codes[self.by]] = self._read_numbers(table)[mask, 0]
             return values
 
-        # A group's mean of a flag is a cell of their contingency table.
-        labels = [f"{self.column} where {self.by} is {format_level(level)}" for level in levels]
+        # A group's mean of a flag is a cell of their contingency table. An error must not name the group, because that
+        # would tell which one holds the few rows that stand out.
+        labels = [f"{self.column} within a group of {self.by}"] * len(levels)
         return [self._declare_rows(design), Variation("variation", labels, split_by_group, only_at_nodes=True)]
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:

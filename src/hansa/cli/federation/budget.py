@@ -41,7 +41,7 @@ def show_budgets(context: typer.Context, home: Home = None, json: Json = False) 
             show(f"charge them in full and unfreeze it: hansa budget confirm {dataset.data}{same_home(home)}")
 
 
-@budget.command()
+@budget.command("confirm")
 def confirm(
     data: Annotated[str, typer.Argument(metavar="DATA", help="The name of a dataset in node.toml.")],
     *,

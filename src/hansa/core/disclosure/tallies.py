@@ -51,7 +51,7 @@ def tally_cells(members: Array, size: int, persons: Array | None, weights: Array
     else:
         rows, cells = np.nonzero(members)
         shares = members[rows, cells].astype(np.float64)
-    masses = np.zeros(len(rows)) if weights is None else shares * weights[rows]
+    masses: Array = np.zeros(len(rows)) if weights is None else shares * weights[rows]
 
     if persons is not None:
         # The rows of one person in one cell become a single entry, with their largest share and their total weight.

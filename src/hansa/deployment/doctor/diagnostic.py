@@ -8,6 +8,7 @@ from typing import Final, Literal, final
 from hansa.core.escaping import printable
 
 Verdict = Literal["ok", "warning", "problem"]
+"""The severity of a finding."""
 _MAX_LINE_LENGTH: Final = 8000
 """The number of characters after which a finding is truncated."""
 

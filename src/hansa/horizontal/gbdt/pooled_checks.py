@@ -74,7 +74,7 @@ def make_notice(min_rows: int, is_altered: bool) -> Scores:
 async def receive_notices(me: Party) -> PooledChecks:
     """Take the notices that have arrived. Each was sent before an answer that the server has already received."""
     min_rows = 0
-    altering = set()
+    altering: set[str] = set()
     while True:
         try:
             sender, notice = await me.recv(Scores, within=0.0, until=0)

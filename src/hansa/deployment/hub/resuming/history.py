@@ -59,7 +59,9 @@ def explain_mismatch(previous: Attempt | None, seat: Seat) -> str:
     return ""
 
 
-def find_outdated(record: Record, attempts: Sequence[Attempt], hosts: Iterable[str], peers: Mapping[str, Peer]) -> Ending | None:
+def find_outdated(
+    record: Record, attempts: Sequence[Attempt], hosts: Iterable[str], peers: Mapping[str, Peer]
+) -> Ending | None:
     """Return the failure of an attempt whose nodes would keep state that a change of parties has voided, or None.
 
     Args:
