@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from mmap import mmap
 from pathlib import Path
 from typing import IO, Any, Final
@@ -61,6 +61,7 @@ def write(
     lineage: str = "",
     unshared: Mapping[str, Array] = {},
     metadata: Mapping[str, str] = {},
+    with_digest: bool = True,
 ) -> None:
     """Write a model, replacing any existing file atomically.
 
@@ -71,13 +72,15 @@ def write(
         lineage: see :meth:`hansa.privacy.statement.Statement.dump_lineage`.
         unshared: the result of :func:`collect_unshared`, for a process without the learner.
         metadata: further entries, such as those of :func:`serialize_signature`.
+        with_digest: whether the file holds its own digest. A submitted initial model needs none, because the plan names
+            the SHA-256 of its bytes. It must have none, because owners have approved the bytes that 0.3.0 wrote.
     """
     tensors = {**unshared, **collect_unshared(params, learner), **params.tensors()}
 
     entries = {**metadata, **_serialize_format(params.layout)}
     if lineage:
         entries[_LINEAGE] = lineage
-    save(path, tensors, entries)
+    save(path, tensors, entries, with_digest=with_digest)
 
 
 def serialize_signature(signature: Signature) -> dict[str, str]:
@@ -230,25 +233,36 @@ def copy(source: Path, target: Path, params: Params) -> None:
         raise ConfigError(f"{target} cannot be written: {error}") from None
 
 
-def save(path: Path, tensors: Mapping[str, Array], metadata: Mapping[str, str]) -> None:
+def save(path: Path, tensors: Mapping[str, Array], metadata: Mapping[str, str], *, with_digest: bool = True) -> None:
     """Write tensors and metadata deterministically, replacing any existing file atomically."""
     temporary = path.with_name(f"{path.name}.new")
     arrays = {name: np.asarray(tensor, order="C") for name, tensor in tensors.items()}
 
-    # The header is rewritten in place, so it needs room for the digest, and for the space that marks it.
-    placeholder = {model_digest.KEY: "0" * (model_digest.DIGEST_LENGTH + 1)}
-    save_file(arrays, temporary, {**metadata, **placeholder})
-    _rewrite_header(temporary)
-    model_digest.fill_in(temporary)
+    if with_digest:
+        # The header is rewritten in place, so it needs room for the digest, and for the space that marks it.
+        placeholder = {model_digest.KEY: "0" * (model_digest.DIGEST_LENGTH + 1)}
+        save_file(arrays, temporary, {**metadata, **placeholder})
+        _rewrite_header(temporary, model_digest.encode_header)
+        model_digest.fill_in(temporary)
+    else:
+        save_file(arrays, temporary, dict(metadata))
+        _rewrite_header(temporary, _encode_plain_header)
+
     replace_file(temporary, path)
 
 
-def _rewrite_header(path: Path) -> None:
-    """Put the digest's entry first and sort the other metadata, so that equal models give identical files."""
+def _encode_plain_header(header: Mapping[str, Any], metadata: Mapping[str, str]) -> bytes:
+    """Return the JSON of a safetensors header without a digest, with the given metadata sorted by key."""
+    header = {**header, "__metadata__": dict(sorted(metadata.items()))}
+    return json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+def _rewrite_header(path: Path, encode: Callable[[Mapping[str, Any], Mapping[str, str]], bytes]) -> None:
+    """Encode the header anew, because safetensors writes metadata in any order and equal models must give equal files."""
     with path.open("r+b") as file:
         size = _read_header_size(file)
         header = json.loads(file.read(size))
-        text = model_digest.encode_header(header, header["__metadata__"])
+        text = encode(header, header["__metadata__"])
         assert len(text) <= size, "safetensors writes the same compact JSON"
 
         file.seek(_SIZE_BYTES)

@@ -278,7 +278,9 @@ def _to_reference(value: Input, scratch: Path) -> str:
         lineage = value.statement.dump_lineage(value.plan.name)
         signature = value.signature.without_statistics()
         metadata = model_file.serialize_signature(signature)
-        model_file.write(scratch, value.params, value.plan.learner, lineage=lineage, metadata=metadata)
+        model_file.write(
+            scratch, value.params, value.plan.learner, lineage=lineage, metadata=metadata, with_digest=False
+        )
         return f"file:{scratch}"
 
     if not isinstance(value, str | Path):

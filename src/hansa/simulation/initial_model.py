@@ -21,7 +21,7 @@ from hansa.simulation.sites import request_initial_model
 def save_initial_model(plan: Plan, plan_file: Path | str, file: Path) -> Params:
     """Write the plan's untrained model to ``file``, and return it."""
     params = _build_initial_model(plan, plan_file)
-    model_file.write(file, params, plan.learner)
+    model_file.write(file, params, plan.learner, with_digest=False)
     return params
 
 
@@ -48,7 +48,7 @@ def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
     elif not params.size:
         params = request_initial_model(plan, settings, data)
 
-    model_file.write(file, params, lineage=lineage)
+    model_file.write(file, params, lineage=lineage, with_digest=False)
 
 
 def _build_initial_model(plan: Plan, plan_file: Path | str) -> Params:
