@@ -30,7 +30,7 @@ from tests.generated.sampling import sample
 
 WORLDS = range(4)
 PATIENTS = len(SITES) * PATIENTS_PER_SITE + 1
-REFUSALS = "min_rows|too few rows|small cell|more than half of their weight|secure_sum|policy.disclosure"
+REFUSALS = "min_rows|too few rows|small cell|shows no value|more than half of their weight|secure_sum|policy.disclosure"
 CASES = [(name, layout, "secure") for name in ATTEMPTS for layout in LAYOUTS]
 CASES += [(name, "plain", "mean") for name in ATTEMPTS]
 

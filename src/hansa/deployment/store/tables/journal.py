@@ -310,7 +310,8 @@ class Journal:
         previous = self._state(run, party)
         self._mailbox.hold(body)
         self._db.write(
-            "INSERT INTO states VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (run, party) DO UPDATE SET"
+            "INSERT INTO states (run, party, tag, size, inline, blob, digest) VALUES (?, ?, ?, ?, ?, ?, ?)"
+            " ON CONFLICT (run, party) DO UPDATE SET"
             " tag = excluded.tag, size = excluded.size, inline = excluded.inline, blob = excluded.blob,"
             " digest = excluded.digest",
             run,

@@ -311,7 +311,8 @@ class NodeRunTable:
     def keep_result(self, run: str, party: str, body: Body) -> None:
         """Store the result of a local program. The caller must already hold a reference to its blob."""
         self._db.write(
-            "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (run, party) DO UPDATE SET"
+            "INSERT INTO results (run, party, tag, size, inline, blob, digest) VALUES (?, ?, ?, ?, ?, ?, ?)"
+            " ON CONFLICT (run, party) DO UPDATE SET"
             " tag = excluded.tag, size = excluded.size, inline = excluded.inline, blob = excluded.blob,"
             " digest = excluded.digest",
             run,
