@@ -109,11 +109,11 @@ def test_worker_is_retried_after_full_disk(homes: Homes, tmp_path: Path, monkeyp
     baseline = memory_cluster.run_plan(homes, tmp_path / "plain", plan)
     finish, calls = Draft.finish, [0]
 
-    def full(self: Draft, durable: bool = False) -> str:
+    def full(self: Draft, **options) -> str:
         calls[0] += 1
         if calls[0] in (3, 4, 5, 9):
             raise StoreError("the spool cannot be written: No space left on device")
-        return finish(self, durable)
+        return finish(self, **options)
 
     monkeypatch.setattr(Draft, "finish", full)
     outcome = memory_cluster.run_plan(homes, tmp_path / "full", plan)

@@ -76,6 +76,9 @@ def make_tables(world, secrets, layout):
         rows = [identity | PLANTED_SECRETS[secrets]] * (VISITS if layout == "visits" else 1)
         tables["north"] = pd.concat([tables["north"], pd.DataFrame(rows)], ignore_index=True)
 
+    if layout == "visits":
+        for site, table in tables.items():  # all rows after the ordinary patients' are the planted patient's
+            table["mrn"] = [f"{site}-{min(row, PATIENTS_PER_SITE)}" for row in range(len(table))]
     if layout != "weights":
         tables = {site: table.drop(columns="weight") for site, table in tables.items()}
     return tables
@@ -83,7 +86,7 @@ def make_tables(world, secrets, layout):
 
 @cache
 def load_sites(world, secrets, layout):
-    options = {"weight": "weight"} if layout == "weights" else {}
+    options = {"plain": {}, "visits": {"person": "mrn"}, "weights": {"weight": "weight"}}[layout]
     return hs.data.load(make_tables(world, secrets, layout), target="died", **options)
 
 
@@ -92,17 +95,13 @@ def make_plan(query, is_secure=True):
     return hs.Plan(Analysis(query=query, min_rows=MIN_ROWS), aggregation=aggregation)
 
 
-def simulate_at_nodes(plan, data, policy=POLICY, has_persons=False, **options):
+def simulate_at_nodes(plan, data, policy=POLICY, **options):
     """Simulate a plan with each party's data as a node with ``policy`` hands it to its program."""
     check(policy, plan, RunRequest("run", plan.digest, "ada", "clinic", SITES))
     get_shard = Tables.shard
 
     def get_shard_at_node(self, party):
-        shard = get_shard(self, party)
-        table = shard.table
-        if has_persons:  # all rows after the ordinary patients' are the planted patient's
-            table = table.with_persons(np.arange(len(table)).clip(max=PATIENTS_PER_SITE))
-        return replace(shard, table=table, output_checker=policy.output_checker)
+        return replace(get_shard(self, party), output_checker=policy.output_checker)
 
     with mock.patch.object(Tables, "shard", get_shard_at_node):
         return hs.simulate(plan, data, progress=False, **options)
@@ -112,7 +111,7 @@ def ask(query, world=0, secrets=0, layout="plain", is_secure=True):
     """Return what the analyst gets: the answer, or the text of a refusal."""
     try:
         data = load_sites(world, secrets, layout)
-        run = simulate_at_nodes(make_plan(query, is_secure), data, has_persons=layout == "visits")
+        run = simulate_at_nodes(make_plan(query, is_secure), data)
     except HansaError as error:
         return str(error)
     return run.results["server"] if run.status == "completed" else run.cause
