@@ -33,7 +33,7 @@ def homes(tmp_path_factory):
 def run(homes, rounds):
     protocol = hs.FedAvg(rounds=rounds, cohort=NODES, evaluation=hs.horizontal.Evaluation(every=0, parties=0))
     outcome = run_plan(homes, homes.folder.with_name(f"{homes.folder.name}-run"), testbed.plan(protocol))
-    assert outcome.record.status == "completed"
+    assert outcome.record.status == "completed", outcome.record.cause
     return outcome.cluster
 
 

@@ -16,7 +16,6 @@ pytestmark = pytest.mark.slow
 # In the spellings of 0.3.0, so that commands of both releases can submit them.
 TOP_K = '[[aggregation]]\nname = "top_k"\nshare = 0.5\n[[aggregation]]\nname = "mean"\n'
 QUARANTINE = '[[aggregation]]\nname = "quarantine"\nstrikes = 1.5\nfar = 2.5\n[[aggregation]]\nname = "median"\n'
-STATISTICS = '[protocol]\nname = "analysis"\nquery = { name = "statistics", columns = ["a"] }\n' + SECURE_SUM
 BUNDLE = {
     "plan.toml": """code = "."
 protocol = { name = "fedavg", rounds = 2, cohort = 4, quorum = 1.0 }
@@ -32,6 +31,7 @@ while task := client.receive():
 """,
 }
 MORE_SETTINGS = """forbid = ["top_k"]
+min_rows = 1
 [data.skewed]
 source = "csv:../{skewed_table}?target=ill"
 publish = true
@@ -132,10 +132,20 @@ def check_query(federation, commands):
     wait_for(lambda: all(node.datasets for node in member.nodes()))
     assert "skewed" in federation.output(commands, "ada", "data")
 
-    run = federation.submit(commands, STATISTICS)
+    run = federation.submit(commands, make_query(min_rows=1))
     answer = member.job(run).result(progress=False).answer
     assert answer["count"]["a"] == 240
     assert answer["deviation"]["a"] == pytest.approx(1.0, abs=0.2)
+
+    # Machines of 0.3.0 have no output checker, so they cannot keep the promise of a higher min_rows.
+    refused = federation.wait_for_run(federation.submit(commands, make_query(min_rows=5), "--no-check"))
+    assert (refused.status, refused.round) == ("failed", None)
+    assert "an exact query with min_rows above 1 needs protocol 3" in refused.cause
+
+
+def make_query(min_rows):
+    query = '{ name = "statistics", columns = ["a"] }'
+    return f'[protocol]\nname = "analysis"\nmin_rows = {min_rows}\nquery = {query}\n{SECURE_SUM}'
 
 
 def check_bundle(federation, commands, nodes):

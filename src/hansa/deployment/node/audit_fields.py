@@ -13,6 +13,8 @@ from hansa.deployment.wire.worker_messages import Described
 
 _MAX_COLUMN_BYTES: Final = 8000
 """The size of the column names in one record, well below the log's limit for a line. Further columns are counted."""
+_MAX_COLUMNS: Final = 150
+"""Their number, below the log's limit for a list."""
 
 
 def format_query(query: Mapping[str, Any]) -> str:
@@ -57,7 +59,7 @@ def describe_data_use(described: Described | None) -> dict[str, object]:
     size = 0
     for name in use.columns:
         size += len(json.dumps(name)) + 1
-        if size > _MAX_COLUMN_BYTES:
+        if size > _MAX_COLUMN_BYTES or len(columns) == _MAX_COLUMNS:
             columns.append(f"and {len(use.columns) - len(columns):,} more")
             break
         columns.append(name)
