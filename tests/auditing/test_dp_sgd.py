@@ -34,7 +34,7 @@ def disable_clipping(patch: Patch) -> None:
 
 
 def disable_sampling(patch: Patch) -> None:
-    patch.setattr(PrivateSteps, "batch", lambda steps, key, step: np.arange(steps.examples))
+    patch.setattr(PrivateSteps, "batch", lambda steps, key, step, rows=None: np.arange(steps.examples))
 
 
 @pytest.mark.slow

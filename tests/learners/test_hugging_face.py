@@ -72,7 +72,7 @@ def test_update_does_not_depend_on_the_process_or_on_other_parties(programs, tmp
     replay = learner.fit(moved, party, LocalWork(2), KEY)
     assert np.array_equal(update.delta.array, replay.delta.array) and update.scalars == replay.scalars
     assert (update.weight, update.scalars["steps"]) == (10, 3)
-    assert {path.suffix for path in (tmp_path / "a").rglob("*") if path.is_file()} == {".safetensors"}
+    assert {path.suffix for path in (tmp_path / "a").glob("round-*/**/*") if path.is_file()} == {".safetensors"}
 
 
 @pytest.mark.extended

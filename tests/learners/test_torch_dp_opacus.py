@@ -193,7 +193,7 @@ def test_lora_run_survives_empty_batches(lora):
 @pytest.mark.parametrize("engine", ["auto", "sequential"])
 @pytest.mark.parametrize("model", [lambda: Text(nn.GRU), Text, lambda: Text(sparse=True)])
 def test_empty_batch_is_a_step_of_noise_alone(model, engine, monkeypatch):
-    monkeypatch.setattr("hansa.privacy.dp_sgd.PrivateSteps.batch", lambda *_: np.arange(0))
+    monkeypatch.setattr("hansa.privacy.dp_sgd.PrivateSteps.batch", lambda *_, rows: np.arange(0))
     learner = Torch(model=model, optimizer=SGD(1.0), batch_size=2, steps=1, engine=engine, private=DPSGDConfig(3.0))
     start = learner.init(Key.root(0), data := Examples(TOKENS, LABELS))
     assert learner.fit(start, data, LocalWork(), SECRET).delta.array.std() == pytest.approx(3.0 / 2, rel=0.3)
