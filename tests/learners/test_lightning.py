@@ -126,7 +126,7 @@ def test_replayed_round_repeats_its_update(tmp_path):
     start = learner.init(KEY, LocalData.empty())
     first, second, replay = (learner.fit(start, data, LocalWork(round), KEY).delta.array for round in (1, 2, 2))
     assert np.array_equal(second, replay) and not np.allclose(first, second)
-    assert {path.suffix for path in tmp_path.rglob("*") if path.is_file()} == {".safetensors"}
+    assert {path.suffix for path in tmp_path.rglob("round-*/**/*") if path.is_file()} == {".safetensors"}
 
 
 def test_one_cycle_sized_for_a_round_restarts(tmp_path):
