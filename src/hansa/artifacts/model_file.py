@@ -258,7 +258,7 @@ def _encode_plain_header(header: Mapping[str, Any], metadata: Mapping[str, str])
 
 
 def _rewrite_header(path: Path, encode: Callable[[Mapping[str, Any], Mapping[str, str]], bytes]) -> None:
-    """Encode the header anew, because safetensors writes metadata in any order and equal models must give equal files."""
+    """Rewrite the header, because safetensors writes metadata in any order and equal models must give equal files."""
     with path.open("r+b") as file:
         size = _read_header_size(file)
         header = json.loads(file.read(size))
