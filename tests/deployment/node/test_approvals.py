@@ -64,11 +64,16 @@ def approvals(fed: Federation) -> list[tuple[str, str, list[str]]]:
 
 
 def test_run_needs_all_approvers_for_each_attempt(tmp_path: Path) -> None:
+    def can_be_signed(node, attempt):
+        """The text to sign is complete only once the node has read the data."""
+        texts = [item.text for item in node.offers.pending()]
+        return any(f"attempt {attempt}" in text and "data version" in text for text in texts)
+
     async def scenario() -> None:
         async with federation(tmp_path, start=["node-0"], policy=BOTH) as fed:
             node, plan = fed.nodes["node-0"], PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 1")
             run = await fed.submit(plan, parties=("node-0",))
-            await fed.until(node.offers.pending, "the run is pending")
+            await fed.until(lambda: can_be_signed(node, attempt=1), "the data is reviewed")
             (offer,) = node.offers.pending()
             first = sign(INES, offer.text)
             assert node.offers.approve(run, first) == ("jan",)
@@ -100,9 +105,7 @@ def test_run_needs_all_approvers_for_each_attempt(tmp_path: Path) -> None:
 
             await fed.caller.ask(api.StopRun(run), api.Done)
             await fed.caller.ask(api.ResumeRun(run), api.Submitted)
-            await fed.until(
-                lambda: any("attempt 2" in item.text for item in node.offers.pending()), "the second attempt is pending"
-            )
+            await fed.until(lambda: can_be_signed(node, attempt=2), "the data is reviewed again")
             (second_offer,) = node.offers.pending()
             assert second_offer.approvals == () and second_offer.missing == ("ines", "jan")
             with pytest.raises(ConfigError, match="does not match the text"):
