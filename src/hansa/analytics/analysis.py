@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, final
 
@@ -43,7 +43,8 @@ from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements
-from hansa.core.disclosure import Criteria, DisclosureError, OutputChecker, assess
+from hansa.core.disclosure import Criteria, DisclosureError, Outline, OutputChecker, assess
+from hansa.core.disclosure.outline import outline_round
 from hansa.core.examples import Shard
 from hansa.core.learner import Learner
 from hansa.core.message import Message
@@ -64,7 +65,7 @@ from hansa.core.protocol import (
 from hansa.core.table import Reading
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
-from hansa.errors import ConfigError, DataError, MessageRefused, PolicyRefused, RunError
+from hansa.errors import ConfigError, DataError, MessageRefused, RunError
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, plus the assumptions of the plan's aggregation. With ``mean()`` the server sees each party's"
@@ -269,17 +270,34 @@ class Analysis(Protocol):
         if self._has_noise(aggregation):
             _require_declared_categories(table, declared_only)
 
-        checker = self._get_checker(shard)
-        checker.require_allowed_columns(table.reading.columns - {shard.table.weight if shard.table else ""})
-        if self.checks_outputs(aggregation):
-            checker.require_allowed(output_checks.list_supports(self.query, self.query.first()))
-            if self.query.searches and checker.rules.scope == "site":
-                raise PolicyRefused(
-                    f'[policy.disclosure] scope = "site" does not allow {name}, whose counts jointly reveal individual rows'
-                    " to the server; query a histogram, or list the values to count"
-                )
-
+        self._require_allowed_columns(shard, table)
+        self._get_checker(shard).require_allowed(self._outline_first_round(aggregation))
         return table.reading
+
+    def outline_outputs(self, aggregation: Aggregation[Any, Any], names: Sequence[str]) -> Outline:
+        """Return what a node needs to apply its disclosure rules when the run is offered, before it reads any data.
+
+        Args:
+            aggregation: the plan's aggregation.
+            names: the query's settings that may be the names of columns.
+        """
+        columns = output_checks.select_read_columns(self.query, names)
+        return dataclasses.replace(self._outline_first_round(aggregation), columns=columns)
+
+    def _outline_first_round(self, aggregation: Aggregation[Any, Any]) -> Outline:
+        """Return the outline without the columns. Later rounds depend on the data, so each is checked when it runs."""
+        if not self.checks_outputs(aggregation):
+            return Outline()
+
+        state = self.query.first()
+        sums = [*self.query.shapes(state), *self.query.optional_shapes(state)]
+        outline = outline_round(output_checks.list_supports(self.query, state), sums)
+        return dataclasses.replace(outline, searches=self.query.searches)
+
+    def _require_allowed_columns(self, shard: Shard, table: Table) -> None:
+        """Raise ``PolicyRefused`` if a column has been read from ``table`` that the node does not offer to queries."""
+        weight_column = "" if shard.table is None else shard.table.weight  # the owner chose it, and not the plan
+        self._get_checker(shard).require_allowed_columns(table.reading.columns - {weight_column})
 
     def checks_outputs(self, aggregation: Aggregation[Any, Any]) -> bool:
         """Return whether the parties' sums pass the output checker. Noise replaces it, and a node's policy bounds that."""
@@ -376,7 +394,7 @@ class Analysis(Protocol):
                 next_state = initial_state
             else:
                 state = self._count_partial_parties(aggregation, me, state, exchange)
-                result = self.query.next(state.query, self._prepare_totals(aggregation, state, exchange.total))
+                result = self._advance_query(aggregation, state, exchange.total)
                 if isinstance(result, Answer):
                     await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}))
                     dropouts = len(clients) - len(contributors)
@@ -477,6 +495,21 @@ class Analysis(Protocol):
             )
         return dataclasses.replace(state, partial_parties=max(state.partial_parties, partial_parties))
 
+    def _advance_query(self, aggregation: Aggregation[Any, Any], state: PublicState, total: Sums) -> State | Answer:
+        """Return the query's next state, or its answer.
+
+        Raises:
+            RunError: the query has no answer. If parties withheld sums, the error says so, because its cause, such as a
+                constant column, may hold only for the remaining rows.
+        """
+        try:
+            return self.query.next(state.query, self._prepare_totals(aggregation, state, total))
+        except RunError as error:
+            if not state.partial_parties:
+                raise
+            cause = f"{_describe_withholding(state.partial_parties)}; without those, {error.what}"
+            raise DisclosureError(cause, round=error.round, remedy=error.remedy) from error
+
     def _carry_over(self, state: PublicState, next_query_state: State) -> PublicState:
         """Return the state of the next round, with the findings that hold for it too."""
         findings = {}
@@ -558,12 +591,14 @@ class Analysis(Protocol):
         table = Table(shard)
         checker = self._get_checker(shard)
         tallies = checker.tally(output_checks.list_requested(self.query, state), table)
+        self._require_allowed_columns(shard, table)
         return {FLAGS: checker.criteria.to_flags(), **tallies}
 
     def _compute_sums(self, aggregation: Aggregation[Any, Any], shard: Shard, state: PublicState) -> dict[str, Array]:
         """Return this party's sums as they may leave it. No other path leads from its rows to a query's sums."""
         table = Table(shard, noisy=self.record_level_dp is not None)
         sums = dict(self.query.sums(table, state.query))
+        self._require_allowed_columns(shard, table)  # a later round may read other columns than the first
 
         # An optional sum that this party omits counts as zero. Under noise, none is sent.
         for name, shape in self.query.optional_shapes(state.query).items():
@@ -700,12 +735,16 @@ def _compute_empty_sums(query: Query, data: Any, state: State) -> Sums:
     return query.sums(Table(data).without_rows(), state)
 
 
+def _describe_withholding(partial_parties: int) -> str:
+    return f"{partial_parties} of the parties withheld sums that rest on too few of their own rows"
+
+
 def _qualify_answer(answer: Answer, aggregation: Aggregation[Any, Any], dropouts: int, partial_parties: int) -> Answer:
     """Add to an answer that parties dropped out or withheld sums, and that DP clipping may have shortened their sums."""
     if partial_parties:
         answer = answer.with_remarks(
-            f"The answer is incomplete: {partial_parties} of the parties withheld sums that rest on too few of their own"
-            " rows. Counts may be too low, and other values cover only the remaining rows."
+            f"The answer is incomplete: {_describe_withholding(partial_parties)}. Counts may be too low, and other values"
+            " cover only the remaining rows."
         )
     if dropouts:
         answer = answer.with_remarks(f"The answer omits {dropouts} of the parties, which dropped out.")

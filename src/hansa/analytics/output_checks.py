@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, final
@@ -18,6 +19,9 @@ from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure import Cells, Criteria, Findings, Steps, Support, Variation
 from hansa.core.disclosure.rules import FLAG_COUNT
 from hansa.core.disclosure.suppression import Margins, add_complementary_cells, find_small_cells
+from hansa.core.examples import Examples, Shard
+from hansa.core.table import Column
+from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array, Tensor
 
 FLAGS: Final = "@flags"
@@ -80,6 +84,22 @@ def list_supports(query: Query, state: State) -> list[Support[Table]]:
     """Return the supports of a round: the query's own, and unless it declares none, that of its indicators."""
     declared = query.supports(state)
     return [*declare_indicators(query), *declared] if declared else []
+
+
+def select_read_columns(query: Query, names: Sequence[str]) -> tuple[str, ...]:
+    """Return those of ``names`` that a query reads as columns.
+
+    A string setting of another package's query may mean anything. So the query is tried on an empty table that has a
+    numeric column of each name, and the table records which ones it reads.
+    """
+    no_values = Column("real", np.zeros(0), np.zeros(0, bool))
+    no_examples = Examples(np.zeros((0, 0), np.float32), np.zeros(0, np.int64))
+    table = Table(Shard(no_examples, no_examples, table=TypedTable(dict.fromkeys(names, no_values), 0)))
+
+    # The query may need strings or dates. A column that it did not reach is checked against the node's own table.
+    with contextlib.suppress(Exception):
+        query.check(table)
+    return tuple(sorted(table.reading.columns))
 
 
 def list_requested(query: Query, state: PublicState) -> list[Support[Table]]:

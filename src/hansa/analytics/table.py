@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final, final
 
@@ -30,6 +30,11 @@ TARGET: Final = "target"
 _MAX_EXACT_FLOAT32: Final = 2**24
 """Above this, float32 cannot hold every integer."""
 _SECONDS_PER_DAY: Final = 86400
+_WHY_OMITTED: Final = {
+    "person": "the option person names it as the identifier of people, so it only serves to count them",
+    "ids": "the option ids names it as an identifier, so it only serves to match rows",
+    "drop": "the option drop removes it",
+}
 
 
 def round_to_float32(values: Sequence[float]) -> Array:
@@ -212,6 +217,9 @@ class Table:
                 f"the column {name!r} is this node's party, weight or split column, which no query may read"
             )
 
+        if name not in self._table:
+            _require_not_omitted(name, self._table.omitted)
+
         column = self._table[name]
         self._names_read.add(name)
         return column
@@ -224,10 +232,12 @@ class Table:
             parts = [shard.train]
 
         if name in shard.features:
+            self._names_read.add(name)
             return self._read_feature(name, parts)
         if name != TARGET or not shard.train.labelled:
             raise ColumnError(f"the table has no column {name!r}", nearest(name, [*shard.features, TARGET]))
 
+        self._names_read.add(name)
         y = np.concatenate([part.y for part in parts])
         if not shard.classes:
             return Column.from_numbers(y)
@@ -390,6 +400,16 @@ class Table:
         """
         values = self.columns(names)
         return values.clip(low, high) if self._noisy else values
+
+
+def _require_not_omitted(name: str, omitted: Mapping[str, str]) -> None:
+    """Raise ``ColumnError`` if a name denotes a column that an option of the source hides, or one of its indicators."""
+    before_category, _, _ = name.partition("=")
+    spellings = [name.casefold().split(), before_category.casefold().split()]
+
+    for column, option in omitted.items():
+        if column.casefold().split() in spellings:
+            raise ColumnError(f"no query may read the column {column!r}", _WHY_OMITTED[option])
 
 
 def _map_categories(column: Column, numbers: Array) -> Array:

@@ -2,8 +2,12 @@
 
 The analyst knows the *identifying* columns of every patient, and wants the planted patient's *secret* ones. A *world* is one
 draw of the other patients' secrets, with one of two sets of values for the planted patient's.
+
+The suite also runs on the source of release 0.3.0, to show that it can fail; see ``conftest.py``. A node of that release has
+``min_rows``, but no output checker and no ``person`` option.
 """
 
+import dataclasses
 from functools import cache
 from unittest import mock
 
@@ -13,7 +17,6 @@ from msgspec.structs import replace
 
 import hansa as hs
 from hansa.analytics import Analysis
-from hansa.core.disclosure import DisclosureRules
 from hansa.data.forms import Tables
 from hansa.deployment.machine.policy import Policy, RunRequest, check
 from hansa.errors import HansaError
@@ -30,8 +33,21 @@ PLANTED_SECRETS = (
     {"cd4": 1391.0, "hiv": "no", "positive": 0, "days": 587.0, "died": 1},
 )
 ANY = ("*",)
-POLICY = Policy(protocols=ANY, submitters=ANY, data=ANY, min_rows=MIN_ROWS, disclosure=DisclosureRules())
-"""The disclosure rules of a new node."""
+HAS_OUTPUT_CHECKER = hasattr(Policy, "output_checker")
+
+
+def make_policy():
+    """Return a policy that allows any query, under the disclosure rules of a new node."""
+    policy = Policy(protocols=ANY, submitters=ANY, data=ANY, min_rows=MIN_ROWS)
+    if not HAS_OUTPUT_CHECKER:
+        return policy
+
+    from hansa.deployment.machine.policy.defaults import SAFE_POLICY
+
+    return dataclasses.replace(policy, disclosure=SAFE_POLICY.disclosure)
+
+
+POLICY = make_policy()
 
 
 def draw_patients(site, world):
@@ -86,7 +102,8 @@ def make_tables(world, secrets, layout):
 
 @cache
 def load_sites(world, secrets, layout):
-    options = {"plain": {}, "visits": {"person": "mrn"}, "weights": {"weight": "weight"}}[layout]
+    identify = {"person": "mrn"} if HAS_OUTPUT_CHECKER else {"drop": "mrn"}
+    options = {"plain": {}, "visits": identify, "weights": {"weight": "weight"}}[layout]
     return hs.data.load(make_tables(world, secrets, layout), target="died", **options)
 
 
@@ -98,6 +115,9 @@ def make_plan(query, is_secure=True):
 def simulate_at_nodes(plan, data, policy=POLICY, **options):
     """Simulate a plan with each party's data as a node with ``policy`` hands it to its program."""
     check(policy, plan, RunRequest("run", plan.digest, "ada", "clinic", SITES))
+    if not HAS_OUTPUT_CHECKER:
+        return hs.simulate(plan, data, progress=False, **options)
+
     get_shard = Tables.shard
 
     def get_shard_at_node(self, party):
@@ -107,11 +127,15 @@ def simulate_at_nodes(plan, data, policy=POLICY, **options):
         return hs.simulate(plan, data, progress=False, **options)
 
 
-def ask(query, world=0, secrets=0, layout="plain", is_secure=True):
+def change_rules(policy, **rules):
+    return dataclasses.replace(policy, disclosure=dataclasses.replace(policy.disclosure, **rules))
+
+
+def ask(query, world=0, secrets=0, layout="plain", is_secure=True, policy=POLICY):
     """Return what the analyst gets: the answer, or the text of a refusal."""
     try:
         data = load_sites(world, secrets, layout)
-        run = simulate_at_nodes(make_plan(query, is_secure), data)
+        run = simulate_at_nodes(make_plan(query, is_secure), data, policy)
     except HansaError as error:
         return str(error)
     return run.results["server"] if run.status == "completed" else run.cause

@@ -25,14 +25,25 @@ from hansa.analytics import (
 )
 from hansa.config import registry
 from tests.generated.disclosure.attempts import ATTEMPTS, DAILY, PERCENTILES
-from tests.generated.disclosure.hospitals import LAYOUTS, MIN_ROWS, PATIENTS_PER_SITE, SITES, ask
+from tests.generated.disclosure.hospitals import (
+    HAS_OUTPUT_CHECKER,
+    LAYOUTS,
+    MIN_ROWS,
+    PATIENTS_PER_SITE,
+    POLICY,
+    SITES,
+    ask,
+    change_rules,
+)
 from tests.generated.sampling import sample
 
 WORLDS = range(4)
 PATIENTS = len(SITES) * PATIENTS_PER_SITE + 1
-REFUSALS = "min_rows|too few rows|small cell|shows no value|more than half of their weight|secure_sum|policy.disclosure"
+REFUSALS = "min_rows|too few rows|small cell|shows no value|half of their weight|secure_sum|disclosure|withheld sums"
 CASES = [(name, layout, "secure") for name in ATTEMPTS for layout in LAYOUTS]
 CASES += [(name, "plain", "mean") for name in ATTEMPTS]
+if HAS_OUTPUT_CHECKER:
+    CASES += [(name, layout, "site") for name in ATTEMPTS for layout in ("plain", "visits")]
 
 
 def observe(outcome):
@@ -66,8 +77,9 @@ def find_leak(outcomes):
 @pytest.mark.parametrize(("name", "layout", "aggregation"), sample(CASES, fast=8, slow=160))
 def test_patient_is_not_singled_out(name, layout, aggregation):
     query = ATTEMPTS[name]
-    is_secure = aggregation == "secure"
-    outcomes = [[ask(query, world, secrets, layout, is_secure) for world in WORLDS] for secrets in (0, 1)]
+    is_secure = aggregation != "mean"
+    policy = change_rules(POLICY, scope="site") if aggregation == "site" else POLICY
+    outcomes = [[ask(query, world, secrets, layout, is_secure, policy) for world in WORLDS] for secrets in (0, 1)]
     assert not find_leak(outcomes), f"{query}\n{outcomes[0][0]}"
 
     # A query that fails for another reason, or a checker that refuses everything, would reveal nothing either.

@@ -1,16 +1,23 @@
-"""The default rules leave an ordinary study of real hospitals intact."""
+"""The default rules leave the documented queries, and an ordinary study of real hospitals, intact."""
 
 import dataclasses
+import re
 
 import numpy as np
 import pandas as pd
 import pytest
 
 import hansa as hs
-from hansa.analytics import Analysis, Regression
-from hansa.deployment.machine.policy import Policy
-from tests.generated.disclosure.hospitals import POLICY, simulate_at_nodes
+from hansa import plan as plans
+from hansa.analytics import Analysis, Contingency, GroupComparison, Histogram, Quantiles, Regression, Statistics
+from hansa.deployment.machine.policy.defaults import SAFE_POLICY
+from tests.conftest import ROOT
+from tests.generated.disclosure.hospitals import ANY, simulate_at_nodes
 
+pytestmark = pytest.mark.slow
+
+DEFAULT_POLICY = dataclasses.replace(SAFE_POLICY, protocols=("analysis",), submitters=ANY, data=ANY)
+"""The policy of a new node whose owner only allows queries."""
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 COLUMNS = {0: "age", 1: "sex", 3: "pressure", 7: "heart_rate", 8: "angina", 9: "depression", 13: "diagnosis"}
 PREDICTORS = ("age", "sex", "pressure", "heart_rate", "angina", "depression")
@@ -21,19 +28,82 @@ def read_hospital(path):
     return table.assign(diagnosis=(table.diagnosis > 0).astype(int))
 
 
-@pytest.mark.slow
-def test_regression_on_the_heart_disease_hospitals_equals_the_pooled_one(real_data):
-    statsmodels = pytest.importorskip("statsmodels.api")
+@pytest.fixture(scope="module")
+def tables(real_data):
     folder = real_data("heart-disease-4-hospitals")
-    tables = {name: read_hospital(folder / f"processed.{name}.data") for name in HOSPITALS}
+    return {name: read_hospital(folder / f"processed.{name}.data") for name in HOSPITALS}
 
+
+@pytest.fixture(scope="module")
+def hospitals(tables):
+    return hs.data.load(tables, target="diagnosis", missing="keep")
+
+
+def make_plan(query):
+    return hs.Plan(Analysis(query=query), aggregation=hs.clip(1.0) | hs.secure_sum())
+
+
+def ask_with_default_policy(plan, data):
+    return simulate_at_nodes(plan, data, DEFAULT_POLICY).raise_if_failed().results["server"]
+
+
+def assert_unchanged_by_the_policy(query, data):
+    """Check that the default rules hide and change nothing of the answer without any disclosure control."""
+    unchecked = hs.Plan(Analysis(query=query, min_rows=1))
+    expected = hs.simulate(unchecked, data, progress=False).raise_if_failed().results["server"]
+
+    answer = ask_with_default_policy(make_plan(query), data)
+    assert (answer.rows, answer.sentences) == (expected.rows, expected.sentences)
+    np.testing.assert_allclose(answer.values, expected.values, rtol=1e-6)
+
+
+def test_query_of_the_deployment_tutorial_gives_the_mean_age(tables, hospitals):
+    page = (ROOT / "docs" / "operate.md").read_text(encoding="utf-8")
+    (text,) = re.findall(r"^# ada: ~/age.toml\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+    plan, _ = plans.parse(text, {})
+
+    # The tolerances are many times the noise, whose draws are secret.
+    ages = pd.concat(tables.values()).age
+    answer = ask_with_default_policy(plan, hospitals)
+    assert answer["count"]["age"] == pytest.approx(len(ages), abs=120)
+    assert answer["mean"]["age"] == pytest.approx(ages.mean(), abs=5)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        Statistics(("mean radius", "mean texture")),
+        Quantiles(("mean radius",)),
+        Regression(("mean radius", "mean texture"), family="logistic"),
+    ],
+    ids=lambda query: type(query).__name__,
+)
+def test_queries_of_the_analytics_guide_are_answered_in_full(query):
+    data = hs.data.load("sklearn:breast_cancer").partition(hs.data.Dirichlet(alpha=1.0), parties=5, seed=0)
+    assert_unchanged_by_the_policy(query, data)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        Statistics(PREDICTORS),
+        Quantiles(("age", "heart_rate")),
+        Histogram("age", (40.0, 50.0, 60.0, 70.0)),
+        Contingency("sex", "diagnosis"),
+        GroupComparison("heart_rate", by="diagnosis"),
+    ],
+    ids=lambda query: type(query).__name__,
+)
+def test_description_of_the_heart_disease_hospitals_is_answered_in_full(query, hospitals):
+    assert_unchanged_by_the_policy(query, hospitals)
+
+
+def test_regression_on_the_heart_disease_hospitals_equals_the_pooled_one(tables, hospitals):
+    statsmodels = pytest.importorskip("statsmodels.api")
     query = Regression(PREDICTORS, target="diagnosis", family="logistic")
-    plan = hs.Plan(Analysis(query=query), aggregation=hs.clip(1.0) | hs.secure_sum())
-    policy = dataclasses.replace(POLICY, min_rows=Policy().min_rows)
-    run = simulate_at_nodes(plan, hs.data.load(tables, target="diagnosis", missing="keep"), policy).raise_if_failed()
+    answer = ask_with_default_policy(make_plan(query), hospitals)
 
     pooled = pd.concat(tables.values()).dropna()
     fit = statsmodels.Logit(pooled.diagnosis, statsmodels.add_constant(pooled[list(PREDICTORS)])).fit(disp=False)
-    answer = run.results["server"]
     np.testing.assert_allclose(answer.columns["coefficient"], fit.params, rtol=1e-6)
     np.testing.assert_allclose(answer.columns["standard_error"], fit.bse, rtol=1e-5)

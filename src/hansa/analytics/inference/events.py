@@ -129,14 +129,29 @@ def read_events(table: Table, name: str, value: EventValue) -> Array:
     # A variant such as "Dead" beside "dead" is the event too. An error would tell the plan's author that it occurs.
     folded_labels = {label.strip().casefold() for label in labels if isinstance(label, str)}
     variants = [text for text in column.categories if text not in labels and text.strip().casefold() in folded_labels]
-    for text in variants:
-        warnings.warn(
-            f"the column '{name}' holds {text!r}, which counts as the event, though event_value spells it differently",
-            stacklevel=2,
-        )
+    if value is not None:
+        _warn_of_other_spellings(table, name, labels, variants)
 
     is_event = encode_levels(table, name, [*labels, *variants]) >= 0
     return np.where(column.valid, is_event, np.nan)
+
+
+def _warn_of_other_spellings(table: Table, name: str, labels: Sequence[Label], variants: Sequence[str]) -> None:
+    """Tell the data's owner of each spelling that counts as the event although ``event_value`` does not list it.
+
+    ``variants`` are categories of their own. Other spellings, such as "Yes" beside "yes", the reader has already merged.
+    """
+    spellings = table.read_column(name).spellings
+    categories = [text for text in (*labels, *variants) if isinstance(text, str)]
+    in_source = [text for category in categories for text in spellings.get(category, (category,))]
+
+    for text in dict.fromkeys(in_source):
+        if text not in labels:
+            warnings.warn(
+                f"the column '{name}' holds {text!r}, which counts as the event, though event_value spells it"
+                " differently",
+                stacklevel=3,
+            )
 
 
 def require_indicator(events: Array, name: str) -> None:

@@ -1,10 +1,11 @@
 """Statistical disclosure control: the output checker through which a site's sums and metrics leave it.
 
-:mod:`.rules` has the owner's settings, :mod:`.supports` the ways to declare the rows behind a number, and
-:mod:`.checker` the checker itself.
+:mod:`.rules` has the owner's settings, :mod:`.supports` the ways to declare the rows behind a number, :mod:`.outline`
+the rules that need no rows, and :mod:`.checker` the checker itself.
 """
 
 from hansa.core.disclosure.checker import Findings, OutputChecker, Release, assess
+from hansa.core.disclosure.outline import Outline
 from hansa.core.disclosure.rules import Criteria, DisclosureRules
 from hansa.core.disclosure.supports import (
     Cells,
@@ -26,6 +27,7 @@ __all__ = [
     "DisclosureError",
     "DisclosureRules",
     "Findings",
+    "Outline",
     "OutputChecker",
     "Release",
     "RowSource",

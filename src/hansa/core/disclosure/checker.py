@@ -16,10 +16,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, TypeAlias, final
+from typing import Any, NamedTuple, NoReturn, TypeAlias, final
 
 import numpy as np
 
+from hansa.core.disclosure.outline import (
+    Outline,
+    Violation,
+    describe_unlisted_column,
+    find_violations,
+    is_allowed_column,
+    outline_round,
+)
 from hansa.core.disclosure.rules import MIN_ROWS_ONLY, Criteria, DisclosureRules
 from hansa.core.disclosure.supports import DisclosureError, RowSource, Source, Subset, Sums, Support
 from hansa.core.disclosure.tallies import count_people
@@ -97,25 +105,14 @@ class OutputChecker:
             check_dominance=self.rules.check_dominance,
         )
 
-    def require_allowed(self, supports: Sequence[Support[Any]]) -> None:
+    def require_allowed(self, outline: Outline) -> None:
         """Apply the rules that need no rows.
 
         Raises:
-            PolicyRefused: nothing is declared, or a column has too many levels.
+            PolicyRefused: the outline breaks one.
         """
-        if not supports and self.rules.require_declarations:
-            raise PolicyRefused(
-                "[policy.disclosure] require_declarations = true does not allow a query that does not declare the rows"
-                " behind its sums; implement Query.supports"
-            )
-
-        max_levels = self.rules.max_levels
-        for support in supports:
-            if isinstance(support, Subset) and 0 < max_levels < support.levels:
-                raise PolicyRefused(
-                    f"[policy.disclosure] max_levels = {max_levels} does not allow a column with {support.levels} levels;"
-                    " list fewer levels in the query"
-                )
+        for violation in find_violations(self.rules, outline):
+            _refuse(violation)
 
     def require_allowed_columns(self, names: Collection[str]) -> None:
         """Check the columns that a query reads, as the table spells them.
@@ -123,10 +120,9 @@ class OutputChecker:
         Raises:
             PolicyRefused: the rule ``columns`` does not list one.
         """
-        allowed = [column.casefold().split() for column in self.rules.columns]
         for name in sorted(names):
-            if allowed and name.casefold().split() not in allowed:
-                raise PolicyRefused(f"[policy.disclosure] columns does not allow a query to read {name!r}")
+            if not is_allowed_column(self.rules, name):
+                _refuse(describe_unlisted_column(name))
 
     def tally(self, supports: Sequence[Support[Source]], source: Source) -> dict[str, Array]:
         """Return this site's part of the pooled tallies. With the site scope, it holds only what the site will release.
@@ -134,7 +130,7 @@ class OutputChecker:
         Raises:
             PolicyRefused: the site takes no part.
         """
-        self.require_allowed(supports)
+        self.require_allowed(outline_round(supports))
         self._require_site_size(source)
 
         own = {support.name: support.tally(source) for support in supports}
@@ -161,9 +157,8 @@ class OutputChecker:
             PolicyRefused: the rules allow no part of these sums, for a reason that concerns no single row.
             MessageRefused: the findings do not match the supports.
         """
-        self.require_allowed(supports)
+        self.require_allowed(outline_round(supports, sums.keys()))
         self._require_site_size(source)
-        self._require_covered(sums.keys(), supports)
 
         released = dict(sums)
         is_partial = False
@@ -213,19 +208,6 @@ class OutputChecker:
         if 0 < people < minimum:
             raise PolicyRefused(f"[policy.disclosure] min_site_rows = {minimum} allows no exact query on this dataset")
 
-    def _require_covered(self, names: Collection[str], supports: Sequence[Support[Any]]) -> None:
-        """Raise ``PolicyRefused`` if no support covers one of the named sums."""
-        if not self.rules.require_declarations or any(isinstance(support, Subset) for support in supports):
-            return
-
-        covered = {name for support in supports for name in support.covers}
-        for name in names:
-            if name not in covered:
-                raise PolicyRefused(
-                    f"[policy.disclosure] require_declarations = true does not allow the sum '{name}', whose rows the"
-                    " query does not declare"
-                )
-
     def _require_within_limits(self, supports: Sequence[Support[Any]], findings: Findings) -> None:
         """Raise ``PolicyRefused`` if a subset has too few rows for its parameters, levels or bins."""
         for support in supports:
@@ -245,6 +227,10 @@ class OutputChecker:
                         f"[policy.disclosure] {setting} = {limit:g} does not allow {count} {noun} for {rows:.0f}"
                         f" {support.description}; use at most {int(limit * rows)}"
                     )
+
+
+def _refuse(violation: Violation) -> NoReturn:
+    raise PolicyRefused(f"[policy.disclosure] {violation.setting} {violation.reason}")
 
 
 def _require_matching(findings: Findings, supports: Sequence[Support[Any]]) -> None:

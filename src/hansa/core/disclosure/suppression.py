@@ -6,7 +6,9 @@ assumed to be known from other queries, so complementary suppression hides furth
 a hidden one. The choice is greedy, and may hide more than an optimal one would.
 
 Reference: Hundepool et al., "Statistical Disclosure Control", Wiley 2012, chapter 4; Gusfield, "A Graph Theoretic Approach
-to Statistical Data Security", SIAM Journal on Computing 17(3), 1988 (the bridges of a two-way table).
+to Statistical Data Security", SIAM Journal on Computing 17(3), 1988 (the cycles of a two-way table); Castro, "A
+Shortest-Paths Heuristic for Statistical Data Protection in Positive Tables", INFORMS Journal on Computing 19(4), 2007. Unlike
+Castro's heuristic, this only requires that a hidden cell can take two values, and sets no width for its interval.
 """
 
 from __future__ import annotations
@@ -56,12 +58,13 @@ def add_complementary_cells(counts: Array, hidden: Array, margins: Margins, min_
         return hidden
 
     # A cell that protects a row may be alone in its column, so the steps repeat until none hides another cell.
+    is_settled = np.zeros(hidden.shape, bool)
     while True:
         hidden_before = hidden.sum()
         _protect_lines(counts, hidden, min_rows)
         _protect_lines(counts.T, hidden.T, min_rows)
         if hidden.sum() == hidden_before:
-            _protect_bridge(counts, hidden)
+            _close_one_cycle(counts, hidden, is_settled)
         if hidden.sum() == hidden_before:
             return hidden
 
@@ -79,38 +82,88 @@ def _protect_lines(counts: Array, hidden: Array, min_rows: int) -> None:
             is_hidden[visible[line[visible].argmin()]] = True
 
 
-def _protect_bridge(counts: Array, hidden: Array) -> None:
-    """Hide one more cell if the margins of a two-way table still determine a hidden one.
+def _close_one_cycle(counts: Array, hidden: Array, is_settled: Array) -> None:
+    """Hide further cells for the first hidden cell that the margins of a two-way table still determine.
 
-    Take the table's rows and columns as the nodes of a graph, and its hidden cells as the edges. The cells on a cycle can
-    change, alternately up and down, without changing a margin. An edge that lies on no cycle, a *bridge*, cannot. In an
-    electrical network with unit resistors, the bridges are the edges whose effective resistance is 1.
+    Take the table's rows and columns as the nodes of a graph, and its cells as the edges. The cells on a cycle can change,
+    alternately up and down, without changing a margin. No count is negative, so an empty cell can only go up. A hidden cell
+    is undetermined exactly if it lies on such a cycle of hidden cells.
+
+    Args:
+        counts, hidden: the table, and the mask that this function updates.
+        is_settled: marks the cells that need no further attention, and is updated too.
     """
-    if hidden.all():
-        return
+    is_positive = counts > 0
+    is_settled |= _find_cells_on_rectangles(hidden, is_positive)
+    is_settled |= ~is_positive.any(axis=1, keepdims=True) | ~is_positive.any(axis=0)  # a zero margin reveals its line
 
-    n_rows = len(hidden)
-    edges = hidden.astype(np.float64)
-    laplacian = np.block([[np.diag(edges.sum(axis=1)), -edges], [-edges.T, np.diag(edges.sum(axis=0))]])
-    inverse = np.linalg.pinv(laplacian, rcond=1e-10, hermitian=True)
+    for row, column in np.argwhere(hidden & ~is_settled).tolist():
+        is_settled[row, column] = True
+        on_cycle = _find_cheapest_cycle(counts, hidden, row, column)
+        if (on_cycle & ~hidden).any():
+            hidden |= on_cycle
+            return
 
-    diagonal = np.diag(inverse)
-    resistance = diagonal[:n_rows, None] + diagonal[n_rows:] - 2 * inverse[:n_rows, n_rows:]
-    bridges = np.argwhere(hidden & (resistance > 1 - 1e-6))
-    if not len(bridges):
-        return
 
-    # A unit current through the bridge puts its two sides at potentials that differ by 1. A visible cell between the two
-    # sides closes a cycle. If there is none, any visible cell brings the table closer to being hidden entirely.
-    row, column = bridges[0]
-    potential = inverse[:, row] - inverse[:, n_rows + column]
-    closes_cycle = np.abs(potential[:n_rows, None] - potential[n_rows:]) > 1 - 1e-6
-    candidates = closes_cycle & ~hidden
-    if not candidates.any():
-        candidates = ~hidden
+def _find_cells_on_rectangles(hidden: Array, is_positive: Array) -> Array:
+    """Return a mask of the hidden cells that can go up on a cycle of four. Most do, which saves a search for each."""
+    can_rise = hidden.astype(np.float64)
+    can_fall = can_rise * is_positive
 
-    smallest = np.argwhere(candidates)[counts[candidates].argmin()]
-    hidden[tuple(smallest)] = True
+    # The product counts the walks of three cells from a row to a column. Those through the cell itself do not count.
+    walks = can_fall @ can_rise.T @ can_fall
+    through_itself = can_fall * (can_fall.sum(axis=1, keepdims=True) + can_fall.sum(axis=0) - 1)
+    on_rectangle: Array = hidden & (walks > through_itself)
+    return on_rectangle
+
+
+def _find_cheapest_cycle(counts: Array, hidden: Array, row: int, column: int) -> Array:
+    """Return a mask of the other cells of the cycle through a cell that hides the fewest rows; empty if it has no cycle."""
+    # A visible cell costs more than any path of hidden ones.
+    cost_to_rise = np.where(hidden, 1.0, (counts + 1) * sum(counts.shape))
+    cost_to_rise[row, column] = np.inf
+    cost_to_fall = np.where(counts > 0, cost_to_rise, np.inf)
+
+    # If the cell goes up, the next one in its row goes down, and the other way round.
+    paths = [_find_shortest_path(cost_to_fall, cost_to_rise, row, column)]
+    if counts[row, column] > 0:
+        paths.append(_find_shortest_path(cost_to_rise, cost_to_fall, row, column))
+
+    _, on_path = min(paths, key=lambda path: path[0])
+    return on_path
+
+
+def _find_shortest_path(to_column: Array, to_row: Array, start_row: int, end_column: int) -> tuple[float, Array]:
+    """Return the length of the shortest path from a row to a column, and a mask of its cells (Bellman-Ford).
+
+    Args:
+        to_column, to_row: each cell's positive length as a step from its row to its column, and as a step back.
+        start_row, end_column: the ends of the path. If none connects them, the length is infinite and the mask empty.
+    """
+    row_distances = np.full(len(to_column), np.inf)
+    row_distances[start_row] = 0
+    while True:
+        via_row = row_distances[:, None] + to_column
+        column_distances = via_row.min(axis=0)
+        via_column = column_distances + to_row
+        shorter = np.minimum(row_distances, via_column.min(axis=1))
+        if np.array_equal(shorter, row_distances):
+            break
+        row_distances = shorter
+
+    length = float(column_distances[end_column])
+    on_path = np.zeros(to_column.shape, bool)
+    if np.isinf(length):
+        return length, on_path
+
+    column = end_column
+    while True:
+        row = int(via_row[:, column].argmin())
+        on_path[row, column] = True
+        if row == start_row:
+            return length, on_path
+        column = int(via_column[row].argmin())
+        on_path[row, column] = True
 
 
 def thin_steps(counts: Array, min_rows: int, keep_empty: bool) -> Array:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias, final
 
 import numpy as np
@@ -35,12 +35,14 @@ class Column:
             into ``categories`` for strings. They are arbitrary where ``valid`` is false.
         valid: false where the value is missing, shape (n,).
         categories: the distinct strings of a string column, sorted.
+        spellings: for each category that the source spells in several ways, such as "yes" and "Yes", those spellings.
     """
 
     kind: ColumnKind
     values: Array
     valid: Mask
     categories: tuple[str, ...] = ()
+    spellings: Mapping[str, tuple[str, ...]] = field(default_factory=dict, kw_only=True)
 
     @staticmethod
     def from_numbers(numbers: Array, kind: ColumnKind | None = None) -> Column:
@@ -95,7 +97,7 @@ class Column:
 
     def take(self, rows: Array) -> Column:
         """Select rows by indices or a mask."""
-        return Column(self.kind, self.values[rows], self.valid[rows], self.categories)
+        return Column(self.kind, self.values[rows], self.valid[rows], self.categories, spellings=self.spellings)
 
     def to_float64(self) -> Array:
         """Return the values with NaN for missing ones; for strings, their indices into ``categories``."""

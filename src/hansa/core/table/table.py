@@ -45,6 +45,7 @@ class Table:
         auxiliary: the party, weight and split columns, which are never features.
         ids: the names of the source's ID columns, which are not among ``columns``.
         outcomes: the event and exposure columns, which belong to the target.
+        omitted: the source's columns that are not among ``columns``, each with the option that omits it.
 
     Attributes:
         peers: the tables of all parties, if they were read separately in one process.
@@ -61,6 +62,7 @@ class Table:
         "hidden",
         "ids",
         "infers_ordinal",
+        "omitted",
         "ordinal",
         "outcomes",
         "peers",
@@ -82,6 +84,7 @@ class Table:
         auxiliary: frozenset[str] = frozenset(),
         ids: tuple[str, ...] = (),
         outcomes: frozenset[str] = frozenset(),
+        omitted: Mapping[str, str] | None = None,
     ) -> None:
         self._columns = dict(columns)  # shared with selections of rows, so each column is converted once
         self._source_size = size
@@ -100,6 +103,7 @@ class Table:
         self.auxiliary = auxiliary
         self.ids = ids
         self.outcomes = outcomes
+        self.omitted = omitted or {}
         self.hidden: frozenset[str] = frozenset()
         self.peers: tuple[Table, ...] = ()
 

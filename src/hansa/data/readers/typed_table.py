@@ -8,6 +8,7 @@ column, so that a column is only parsed, and can only fail, when a query reads i
 from __future__ import annotations
 
 import warnings
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -67,13 +68,17 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
         auxiliary=frozenset(auxiliary),
         ids=tuple(_PERSON_ID if name == options.person else name for name in options.ids),
         outcomes=frozenset({options.event, options.exposure} - {""}),
+        omitted=hidden,
     )
     return typed.with_persons(number_persons(table, options)) if options.person else typed
 
 
-def _list_hidden(options: TableOptions) -> set[str]:
-    """Return the columns that no query may read."""
-    return {*options.ids, *options.drop}
+def _list_hidden(options: TableOptions) -> dict[str, str]:
+    """Return the columns that no query may read, each with the option that hides it."""
+    hidden = dict.fromkeys(options.drop, "drop") | dict.fromkeys(options.ids, "ids")
+    if options.person:  # it is in `drop` too, though the owner may not have listed it there
+        hidden[options.person] = "person"
+    return hidden
 
 
 def _make_reader(
@@ -124,7 +129,25 @@ def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableO
             stacklevel=2,
         )
 
-    return column
+    return _record_spellings(column, cells)
+
+
+def _record_spellings(column: Column, cells: Sequence[str]) -> Column:
+    """Return a column with the spellings that the parser merged into one category, so that a query can report them."""
+    if column.kind != "string":
+        return column
+
+    encoded = DictionaryCells.encode(cells)
+    if len(encoded.distinct) <= len(column.categories):
+        return column
+
+    texts_by_category = defaultdict[str, list[str]](list)
+    for text, row in zip(encoded.distinct, encoded.first_rows.tolist(), strict=True):
+        if column.valid[row]:
+            texts_by_category[column.categories[column.values[row]]].append(text)
+
+    merged = {category: tuple(texts) for category, texts in texts_by_category.items() if len(texts) > 1}
+    return replace(column, spellings=merged)
 
 
 def _is_mostly_words(name: str, cells: Sequence[str], options: TableOptions) -> bool:

@@ -16,6 +16,7 @@ from typing import final
 
 from hansa.config import registry
 from hansa.config.respell import find_component_renames
+from hansa.core.disclosure.outline import find_violations
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.terms import UNCOUNTED
 from hansa.deployment.machine.policy import floors
@@ -97,6 +98,7 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest, *, clai
     _check_stages(policy, plan)
     _check_group_sizes(policy, plan, request)
     _check_row_counts(policy, plan, claims)
+    _check_disclosure_rules(policy, plan)
     _check_workload(policy, plan, request.data)
     for setting, reason in floors.find_violations(policy, plan, request.data, len(request.parties)):
         refuse(policy, setting, reason)
@@ -265,6 +267,17 @@ def _check_row_counts(policy: Policy, plan: PlanSummary, claims: Sequence[DPClai
             f"= {policy.min_intersection} does not allow an intersection of {intersection} rows; raise "
             "min_intersection in the plan's PSI settings",
         )
+
+
+def _check_disclosure_rules(policy: Policy, plan: PlanSummary) -> None:
+    """Apply the disclosure rules that need no rows. The output checker applies the others, and these again, to the data."""
+    outline = plan.safeguards.outline if plan.safeguards else None
+    if outline is None:
+        return
+
+    rules = policy.output_checker.for_plan(policy.min_rows).rules
+    for setting, reason in find_violations(rules, outline):
+        refuse(policy, f"disclosure.{setting}", reason)
 
 
 def _check_workload(policy: Policy, plan: PlanSummary, data: str) -> None:
