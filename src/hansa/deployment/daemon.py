@@ -23,8 +23,10 @@ from typing import Any, Final, final
 
 from hansa.core.site import EXCHANGE_FOLDER
 from hansa.core.untrusted_folder import UntrustedFolder
+from hansa.deployment.audit_log.reader import LOG_FILE
 from hansa.deployment.client import ADDRESS, is_free, listens_at
 from hansa.deployment.console_process import get_socket_path, require_console, supervise_console
+from hansa.deployment.doctor.identity import check_pins
 from hansa.deployment.health_reporter import report_periodically
 from hansa.deployment.hub.bootstrap import create, lock_bootstrap
 from hansa.deployment.hub.cosigning import PUBLISH_INTERVAL
@@ -162,6 +164,7 @@ def found_federation(home: Path, federation: str, operator: str, settings: HubSe
 
     if operator:
         _require_operator(home, operator)
+    _warn_of_lost_settings(home, settings)
     _write_hub_file(home, settings)
     return False
 
@@ -196,6 +199,17 @@ def _require_operator(home: Path, operator: str) -> None:
             f"the operator in {home} is '{existing}', not '{operator}'; omit --operator, and add another with: "
             f"hansa invite {operator} --kind operator"
         )
+
+
+def _warn_of_lost_settings(home: Path, settings: HubSettings) -> None:
+    """Warn if a hub that has run before has no settings file, because its policy and limits return to the defaults."""
+    file = home / HUB_FILE
+    if (home / LOG_FILE).exists() and not file.exists():
+        with write_logs(settings.log_format):
+            Log("hub").warning(
+                "starting with the default settings",
+                reason=f"{file} is missing, although this hub has run before; restore it from a backup, and restart",
+            )
 
 
 def _write_hub_file(home: Path, settings: HubSettings) -> None:
@@ -325,6 +339,7 @@ class _HubDaemon:
             )
         except BaseException:
             database.close()
+            await workers.close()
             raise
 
     async def _serve(self, hub: Hub, workers: Workers, health: str) -> None:
@@ -405,6 +420,8 @@ async def _serve_node(
     _warn_of_settings(settings, log)
     node = Node(home, settings, workers, log, Metrics(), add_span=add_span)
     node.offers.settle_settings = reloader.settle
+    for finding in check_pins(node.credentials):
+        log.warning("check the pinned keys", reason=finding.text)
 
     async def announce_start(health: str) -> None:
         await node.connected.wait()

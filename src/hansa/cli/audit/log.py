@@ -125,7 +125,7 @@ def _read_hub_head(home: Path, compare: str) -> Head:
         compare: the head that another node was shown, or a file that holds it; may be empty.
     """
     from hansa.deployment.audit_log.reader import Head
-    from hansa.deployment.node.witness import HEADS, OTHER, SEEN, explain_restores
+    from hansa.deployment.node.witness import HEADS, OTHER, SEEN, explain_restores, read_history
 
     # The node keeps all heads that it cosigned in HEADS, and the latest signed one in SEEN. It writes OTHER only when
     # the hub signs a head that contradicts that one.
@@ -139,10 +139,10 @@ def _read_hub_head(home: Path, compare: str) -> Head:
     if restores:
         hint(restores)
 
-    if not (home / HEADS).exists():
+    cosigned = read_history(home)
+    if not cosigned:
         raise ConfigError(f"{home} has no hub log head yet: a node receives the first within a minute of starting")
 
-    cosigned = [Head.parse(line) for line in (home / HEADS).read_text(encoding="ascii").splitlines()]
     if compare:
         _require_cosigned(Head.parse(read_inline_or_file(compare)), cosigned, home / HEADS)
     return cosigned[-1]

@@ -234,16 +234,28 @@ def verify_cosignatures(path: Path, authority_pem: bytes) -> tuple[MemberCosigna
 
     cosignatures = []
     for member, note in notes.items():
-        head = Head.parse(note)
+        head, time = _verify_stored_cosignature(folder / member, note, authority_pem)
         require_reached(path, len(tree), head, f"cosigned by {member}")
         if tree.root(head.n).hex() != head.hash:
             raise AuditError(f"{path}: {member} cosigned a different tree of {head.n} records: the log was rewritten")
 
-        certificate = _read_note(folder / f"{member}.pem").encode()
-        time = require_cosigned(note, member, certificate, authority_pem)
         cosignatures.append(MemberCosignature(member, head, time))
 
     return tuple(cosignatures)
+
+
+def _verify_stored_cosignature(file: Path, note: str, authority_pem: bytes) -> tuple[Head, int]:
+    """Verify the ``note`` of a member's file against the certificate beside it, and return its head and timestamp."""
+    certificate_file = file.with_name(f"{file.name}.pem")
+    try:
+        certificate = _read_note(certificate_file).encode()
+    except FileNotFoundError:
+        raise AuditError(f"{certificate_file} is missing, so the cosignature in {file} cannot be verified") from None
+
+    try:
+        return Head.parse(note), require_cosigned(note, file.name, certificate, authority_pem)
+    except (AuditError, IdentityError) as error:
+        raise type(error)(f"{file} or {certificate_file} is damaged: {error}") from None
 
 
 def require_cosigned(note: str, member: str, certificate: bytes, authority_pem: bytes) -> int:

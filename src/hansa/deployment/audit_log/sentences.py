@@ -59,6 +59,7 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "release-signed": ("{by} signed the release of the result {sha256:.12} with the key {key}",),
     "result-released": ("{by} released the result {sha256:.12}", "{by} released the result"),
     "result-withheld": ("{by} withheld the result {sha256:.12}", "{by} withheld the result"),
+    "ledger-repaired": ("A damaged entry of the privacy ledger was repaired from this log",),
     "database-lost": ("The node started with a new database, because the previous one was lost",),
     "ended": ("The run ended with the status {status}",),
     "set-back": ("The run was set back",),

@@ -14,7 +14,13 @@ from hansa.deployment.audit_log.reader import LOG_FILE
 from hansa.deployment.client import credentials_at
 from hansa.deployment.doctor.budgets import check_budgets
 from hansa.deployment.doctor.diagnostic import Diagnostic
-from hansa.deployment.doctor.identity import check_authority, check_certificate, check_hub_certificate, check_oidc
+from hansa.deployment.doctor.identity import (
+    check_authority,
+    check_certificate,
+    check_hub_certificate,
+    check_oidc,
+    check_pins,
+)
 from hansa.deployment.doctor.loading import check_code, check_data
 from hansa.deployment.doctor.machine import (
     MIN_FREE_BYTES,
@@ -28,7 +34,7 @@ from hansa.deployment.doctor.machine import (
 from hansa.deployment.doctor.network import check_clock_via_hub, check_port, check_remote_hub
 from hansa.deployment.doctor.policy import check_policy
 from hansa.deployment.doctor.storage import check_storage
-from hansa.deployment.doctor.witness import check_witnessed_log
+from hansa.deployment.doctor.witness import check_cosigned_checkpoints, check_witnessed_log
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.machine.settings import HubLimits, NodeLimits, load_hub, load_node
 from hansa.deployment.machine.upgrade import needs_upgrade
@@ -65,7 +71,9 @@ def diagnose(home: Path, *, deep: bool = False) -> Iterator[Diagnostic]:
         return
 
     yield check_certificate(credentials)
+    yield from check_pins(credentials)
     if credentials.identity.kind == "node":
+        yield from check_cosigned_checkpoints(credentials)
         yield from check_node(home)
     if not is_hub:
         yield from check_remote_hub(credentials)

@@ -10,6 +10,8 @@ from hansa.deployment.doctor.diagnostic import Diagnostic
 from hansa.deployment.identity.authority import Authority
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.node.ledger.copies import MARKER_FILE
+from hansa.deployment.node.witness import SEEN
 from hansa.deployment.oidc.settings import CALLBACK_PATH, OidcSettings
 from hansa.deployment.process.address import DEFAULT_ROUTE, Route
 from hansa.errors import HansaError
@@ -40,6 +42,23 @@ def check_hub_certificate(credentials: Credentials) -> Diagnostic:
         return Diagnostic("warning", "hub certificate", text)
 
     return Diagnostic("ok", "hub certificate", f"until {date(certificate.not_after)}; the hub renews it automatically")
+
+
+def check_pins(credentials: Credentials) -> Iterator[Diagnostic]:
+    """Yield a problem if a member's pinned keys are damaged, and a warning if a node has lost them."""
+    try:
+        credentials.pins()
+    except HansaError as error:
+        yield Diagnostic("problem", "pinned keys", str(error))
+
+    # A node pins the hub's keys before it cosigns a checkpoint or starts a run.
+    has_pinned = any((credentials.home / name).exists() for name in (SEEN, MARKER_FILE))
+    if has_pinned and not credentials.pins_file.exists():
+        text = (
+            f"{credentials.pins_file} is missing, so this node would not notice if the keys of the hub or of another "
+            "node had been replaced; restore the file from a backup, or else the node pins the keys that it sees next"
+        )
+        yield Diagnostic("warning", "pinned keys", text)
 
 
 def check_authority(home: Path) -> Iterator[Diagnostic]:

@@ -63,7 +63,7 @@ def check_code(references: Sequence[str], about: str, folder: Path | None = None
 def check_data(bindings: Mapping[str, Binding], *, is_node: bool, timeout: float | None = None) -> Iterator[Diagnostic]:
     """Load each configured dataset in a subprocess, and report the result."""
     if is_node and not bindings:
-        yield Diagnostic("warning", "data", "no dataset is bound; a run that needs data cannot use this node")
+        yield Diagnostic("warning", "data", "node.toml binds no dataset; a run that needs data cannot use this node")
 
     for name, binding in bindings.items():
         result = try_load(binding.plain(), is_node, timeout)

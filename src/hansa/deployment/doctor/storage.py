@@ -64,6 +64,7 @@ def _check_database(home: Path, kind: str, store: Store, *, deep: bool) -> Itera
         store = _IN_THE_HOME
         with contextlib.closing(Inspection(file)) as database:
             database.require_sound(with_indexes=deep)
+            database.require_readable_ledger()
         yield Diagnostic("ok", "database", f"{file} has no damaged page")
 
     if deep:

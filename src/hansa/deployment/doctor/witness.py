@@ -6,7 +6,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from hansa.deployment.doctor.diagnostic import Diagnostic
-from hansa.deployment.node.witness import OTHER, explain_restores
+from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.node.witness import OTHER, explain_restores, read_history, read_seen
+from hansa.errors import HansaError
+
+
+def check_cosigned_checkpoints(credentials: Credentials) -> Iterator[Diagnostic]:
+    """Yield a problem if a node's record of the checkpoints that it has cosigned is damaged."""
+    try:
+        read_seen(credentials.home, credentials)
+        read_history(credentials.home)
+    except HansaError as error:
+        yield Diagnostic("problem", "the hub's audit log", str(error))
 
 
 def check_witnessed_log(home: Path) -> Iterator[Diagnostic]:

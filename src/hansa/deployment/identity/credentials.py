@@ -99,9 +99,14 @@ class Credentials:
         """The party's identity."""
         return self.certificate.identity
 
+    @property
+    def pins_file(self) -> Path:
+        """The file of this party's pinned keys."""
+        return self.home / _FOLDER / _PINS_FILE
+
     def pins(self) -> Pins:
         """Open this party's store of pinned keys. Call it only once."""
-        return Pins(self.home / _FOLDER / _PINS_FILE)
+        return Pins(self.pins_file)
 
     @staticmethod
     def save_new(

@@ -204,11 +204,12 @@ def _stage_files(home: Path, staged: Path, kind: str) -> tuple[dict[str, Path], 
 
 
 def _verify_keys_and_log(home: Path, staged: Path, credentials: Credentials) -> None:
-    """Check a hub's further keys and the staged audit log, since a restore refuses a backup in which they are damaged.
+    """Check the pinned keys, a hub's further keys and the staged audit log, without which a restored home cannot start.
 
     Raises:
         HansaError: one of them is damaged.
     """
+    credentials.pins()
     if credentials.identity.kind == "hub":
         Authority.open(home / "authority")
         if (home / "operator").exists():
@@ -256,6 +257,7 @@ def _stage_database(home: Path, store: Store, target: Path) -> list[str]:
 
     with contextlib.closing(Inspection(target, name)) as database:
         database.require_sound(with_indexes=True)
+        database.require_readable_ledger()
         essential, discarded = find_damage(database, Spool(home / "spool", copies=replicas), home / LOG_FILE)
 
     if essential:

@@ -21,6 +21,7 @@ from hansa.core.message import Message, decode
 from hansa.core.params import Params
 from hansa.core.party import public_rng
 from hansa.core.protocol import Role
+from hansa.core.site import SIGNATURE_FOLDER
 from hansa.core.tensor import Array, Tensor
 from hansa.data.signature.signature import Signature
 from hansa.deployment.node import owner_messages, owner_socket
@@ -148,7 +149,7 @@ def write_personal(home: Path, run: str, folder: Path) -> Path | None:
         return None
 
     metadata = {model_file.PARTY: stored.party}
-    signature = _read_signature(stored)
+    signature = _read_signature(home, run, stored)
     if signature is not None:
         metadata |= model_file.serialize_signature(signature)
     metadata |= model_file.serialize_learner(tables_of(stored.plan))
@@ -166,7 +167,7 @@ def write_signature(home: Path, run: str, folder: Path) -> Path | None:
     """
     stored = _query_node(home, run)
     path = folder / model_file.FILE
-    signature = _read_signature(stored)
+    signature = _read_signature(home, run, stored)
     if signature is None or not path.is_file():
         return None
 
@@ -188,10 +189,10 @@ def write_signature(home: Path, run: str, folder: Path) -> Path | None:
     return folder / prediction.FILE
 
 
-def _read_signature(stored: owner_messages.KeptList) -> Signature | None:
+def _read_signature(home: Path, run: str, stored: owner_messages.KeptList) -> Signature | None:
     """Return the signature that the node recorded of the run's training data, if it has one."""
-    if signatures.RECORD in stored.data:
-        return signatures.read(Path(stored.data[signatures.RECORD]))
+    if stored.plan:  # The node took part in the run, whether or not node.toml still binds its dataset.
+        return signatures.read(home / SIGNATURE_FOLDER / run)
     return None
 
 

@@ -167,12 +167,14 @@ class Node:
             log.info("home upgraded from Hansa 0.1.0")
 
         # Each step uses the parts that the earlier ones have created.
-        self._open_storage(home)
-        self._create_execution(workers, add_span)
-        self._recover_ledger()
-        self._create_links()
-        self._create_run_lifecycle(home, workers)
-        self._create_services(home, workers)
+        with contextlib.ExitStack() as on_failure:
+            self._open_storage(home, on_failure)
+            self._create_execution(workers, add_span)
+            self._recover_ledger()
+            self._create_links()
+            self._create_run_lifecycle(home, workers)
+            self._create_services(home, workers)
+            on_failure.pop_all()
 
         # The rate limit on audited refusals, the background tasks, and the first storage failure.
         self._refusals = Rates(MAX_AUDITED_REJECTIONS_PER_MINUTE, clock, "peer")
@@ -181,16 +183,18 @@ class Node:
         self.database.on_failure = self._fail
         self.supervisor.on_failure = self._fail
 
-    def _open_storage(self, home: Path) -> None:
-        """Open the database with its tables, the spool and the audit log."""
+    def _open_storage(self, home: Path, on_failure: contextlib.ExitStack) -> None:
+        """Open the database with its tables, the spool and the audit log. ``on_failure`` closes them if the start fails."""
         loss = explain_node_loss(home / "node.db")
         self.database = Database(home / "node.db")
+        on_failure.callback(self.database.engine.close)  # which commits nothing
         self.spool = Spool(home / "spool")
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=self.metrics.duplicates.add)
         self.power_loss = PowerLoss(self.database, self.spool)
         self.journal = Journal(self.database, self.mailbox)
         self.runs = NodeRunTable(self.database)
         self.audit = AuditLog(home / "audit.log", self.clock, key=self.credentials.sealing.sign)
+        on_failure.callback(self.audit.close)
         self._has_lost_database = bool(loss)
         if loss:
             self.log.error("starting with a new database", reason=loss)

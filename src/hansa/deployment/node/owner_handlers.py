@@ -102,9 +102,10 @@ def _list_local_results(node: Node, run: str) -> KeptList:
     """Return what the node stores for a run. The caller verifies the files of large frames as it reads them.
 
     Raises:
-        StoreError: a result or a checkpoint in the database is damaged.
+        StoreError: a result or its party's checkpoint in the database is damaged.
     """
-    for stored in (*list_results(node.database.read, run), *list_states(node.database.read, run)):
+    own_states = [stored for stored in list_states(node.database.read, run) if stored.name == node.name]
+    for stored in (*list_results(node.database.read, run), *own_states):
         require_intact(stored.check_row(node.database.engine.name))
         require_intact(stored.check_audit_log(node.audit.path))
 

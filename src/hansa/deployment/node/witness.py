@@ -16,7 +16,14 @@ from typing import Final, final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from hansa.crypto.transparency.merkle_tree import verify_consistency
-from hansa.crypto.transparency.signed_note import Checkpoint, cosign, open_checkpoint, read_checkpoint
+from hansa.crypto.transparency.signed_note import (
+    Checkpoint,
+    cosign,
+    open_checkpoint,
+    read_checkpoint,
+    verify_cosignature,
+)
+from hansa.deployment.audit_log.reader import Head
 from hansa.deployment.audit_log.witness_quorum import RequiredWitnesses
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity.credentials import Credentials
@@ -40,6 +47,7 @@ HEADS: Final = "hub.heads"
 """File of the checkpoints that this node has cosigned since the last restore, one per line."""
 MAX_HISTORY: Final = 1000
 """Number of checkpoints retained in that file, about 40 days' worth."""
+_DAMAGE_REMEDY: Final = "restore it from a backup, or remove it to start again from the hub's next checkpoint"
 
 
 @final
@@ -86,11 +94,8 @@ class Witness:
         self._send(ReadHead(self._requested_size))
 
     def seen(self) -> Checkpoint | None:
-        """Return the last checkpoint that this node cosigned."""
-        file = self._home / SEEN
-        if file.exists():
-            return read_checkpoint(read_private(file).decode("utf-8", "replace"))
-        return None
+        """Return the last checkpoint that this node cosigned; see :func:`read_seen`."""
+        return read_seen(self._home, self._credentials())
 
     def receive(self, message: LogHead) -> None:
         """Cosign the requested checkpoint if it is consistent with the last one.
@@ -161,6 +166,42 @@ class Witness:
         (self._home / SEEN).replace(before)
         (self._home / HEADS).unlink(missing_ok=True)
         return _format_checkpoint(seen)
+
+
+def read_seen(home: Path, credentials: Credentials) -> Checkpoint | None:
+    """Return the last checkpoint that a node cosigned, if there is one.
+
+    The node's own cosignature is verified, because a damaged checkpoint would make an honest hub's log look forked.
+
+    Raises:
+        AuditError: the file is damaged.
+    """
+    file = home / SEEN
+    if not file.exists():
+        return None
+
+    note = read_private(file).decode("utf-8", "replace")
+    try:
+        verify_cosignature(note, credentials.identity.name, credentials.sealing.sign.public_key())
+        return read_checkpoint(note)
+    except AuditError as error:
+        raise AuditError(f"{file} is damaged ({error}); {_DAMAGE_REMEDY}") from None
+
+
+def read_history(home: Path) -> list[Head]:
+    """Return the checkpoints that a node has cosigned since the hub's last restore, oldest first.
+
+    Raises:
+        AuditError: the file is damaged.
+    """
+    file = home / HEADS
+    if not file.exists():
+        return []
+
+    try:
+        return [Head.parse(line) for line in read_private(file).decode("ascii", "replace").splitlines()]
+    except AuditError as error:
+        raise AuditError(f"{file} is damaged ({error}); {_DAMAGE_REMEDY}") from None
 
 
 def explain_restores(home: Path) -> str:

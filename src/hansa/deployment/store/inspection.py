@@ -10,7 +10,10 @@ from typing import Any, final
 from hansa._compat.home.schema import has_legacy_schema
 from hansa.deployment.store.backends.sqlite import DAMAGE_REMEDY, explain_error, require_supported
 from hansa.deployment.store.digests import Stored, list_bundles, list_results, list_states
+from hansa.deployment.store.rows import decode_value
+from hansa.deployment.wire.plan_summary import Answered
 from hansa.errors import StoreError
+from hansa.privacy.renyi_filter import Expense
 
 
 @final
@@ -67,6 +70,20 @@ class Inspection:
                 require_supported(self._connection)
             except StoreError as error:
                 raise StoreError(f"{self.name} cannot be used: {error}") from None
+
+    def require_readable_ledger(self) -> None:
+        """Check that the entries of a node's privacy ledger can be decoded, which the node needs in order to start.
+
+        Raises:
+            StoreError: an entry is damaged.
+        """
+        if has_legacy_schema(self._connection):  # the next start converts its entries
+            return
+
+        for table, column, kind in (("expenses", "expense", Expense), ("questions", "answered", Answered)):
+            if self.has_column(table, column):
+                for (encoded,) in self.read(f"SELECT {column} FROM {table}"):  # noqa: S608 - our own names
+                    decode_value(encoded, kind, self.name)
 
     def list_stored(self) -> Iterator[Stored]:
         """Yield every run's results, checkpoints, input models and bundle, holding one run's in memory at a time."""

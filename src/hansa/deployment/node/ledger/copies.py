@@ -3,7 +3,7 @@
 Every change is appended to the log before the database commits it, and so before the answer that it pays for can leave.
 A change only ever adds an entry or raises a count, and its record states the new value and not the increment. The copies
 can therefore be merged in any order, any number of times. The node merges them at each start, which rebuilds either one
-exactly from the other.
+exactly from the other. Where they contradict each other the log is right, because it is signed and the rows have no checksum.
 
 These records make up the ledger::
 
@@ -35,6 +35,7 @@ from hansa.deployment.identity.files import write_private
 from hansa.deployment.store import Database, ExpenseTable, QuestionTable, ServedRowsTable
 from hansa.deployment.store.tables.ledger_gaps import Gap, GapTable
 from hansa.deployment.wire.charges import Charge, decode_charge, encode_charge
+from hansa.privacy.renyi_filter import Expense
 
 MARKER_FILE: Final = "ledger.used"
 _LEDGER_LINE: Final = re.compile(rb'"kind":"(?:charged|counted|served|ledger-gap|gap-confirmed)"')
@@ -126,6 +127,7 @@ class Ledger:
                 alone. That answer has not left and will be counted again, so their counts are merged at a later start.
         """
         logged = _read_ledger(self._audit.path)
+        self._repair_database(logged)
         self._complete_log(logged)
         self._complete_database(logged, running)
 
@@ -148,6 +150,29 @@ class Ledger:
     def _mark_used(self) -> None:
         if not self.was_used():
             write_private(self._marker, b"")
+
+    def _repair_database(self, logged: _LoggedLedger) -> None:
+        """Reset each row that matches none of its run's records in the log, since a flipped bit could refund a budget.
+
+        The first record is used, as when the database is rebuilt. A later one may repeat a figure of the hub.
+        """
+        expenses: dict[str, list[tuple[str, Expense]]] = {}  # by run, each with its dataset
+        queried_data: dict[str, list[str]] = {}  # by run
+        for run, charge in logged.charges:
+            if charge.expense is not None:
+                expenses.setdefault(run, []).append((charge.data, charge.expense))
+            if charge.query is not None:
+                queried_data.setdefault(run, []).append(charge.data)
+
+        for run, data, expense, _ in self.expenses.list_charged():
+            if run in expenses and (data, expense) not in expenses[run]:
+                self.expenses.repair(run, *expenses[run][0])
+                self._audit.append("ledger-repaired", run=run)
+
+        for run, data, _ in self.queries.all():
+            if run in queried_data and data not in queried_data[run]:
+                self.queries.repair(run, queried_data[run][0])
+                self._audit.append("ledger-repaired", run=run)
 
     def _complete_database(self, logged: _LoggedLedger, running: frozenset[str]) -> None:
         for run, charge in logged.charges:

@@ -124,6 +124,7 @@ def _connect(path: Path) -> sqlite3.Connection:
 
     try:
         require_supported(connection)  # first: setting the journal mode writes to the file
+        _require_sound_pages(connection)
         connection.execute("PRAGMA journal_mode=WAL")
         connection.execute("PRAGMA synchronous=FULL")
         connection.execute("PRAGMA fullfsync=ON")  # macOS: flush the drive's cache too
@@ -134,6 +135,19 @@ def _connect(path: Path) -> sqlite3.Connection:
         raise
 
     return connection
+
+
+def _require_sound_pages(connection: sqlite3.Connection) -> None:
+    """Check the structure of every page, which takes one pass over the file.
+
+    Otherwise a machine would start, and then fail each request or connection that happens to need a damaged page.
+
+    Raises:
+        StoreError: a page is damaged.
+    """
+    (verdict,) = connection.execute("PRAGMA quick_check(1)").fetchone()
+    if verdict != "ok":
+        raise StoreError(f"it is damaged ({' '.join(verdict.split())}); {DAMAGE_REMEDY}")
 
 
 def require_supported(connection: sqlite3.Connection) -> None:

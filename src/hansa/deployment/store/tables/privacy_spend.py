@@ -15,6 +15,7 @@ from typing import Any, Final, final
 import msgspec
 
 from hansa.deployment.store.database import Database
+from hansa.deployment.store.rows import decode_value
 from hansa.errors import StoreError
 from hansa.privacy.renyi_filter import Expense
 
@@ -58,23 +59,26 @@ class ExpenseTable:
 
     def of(self, data: str, but: str = "") -> list[tuple[Expense, int]]:
         """Return (spend, answers) for each run on ``data`` except ``but``. An active run is charged its full reservation."""
-        return _decode_expenses(self._db.read(_SPEND_QUERY, data, but))
+        return _decode_expenses(self._db.read(_SPEND_QUERY, data, but), self._db.engine.name)
 
     def get_started(self, run: str) -> Expense | None:
         """Return the privacy loss of a run that is charged for good; None if it has none, or only a reservation."""
         rows = self._db.read(f"SELECT expense FROM expenses WHERE run = ? AND {_IS_CHARGED}", run)  # noqa: S608
-        return msgspec.msgpack.decode(rows[0][0], type=Expense) if rows else None
+        return self._decode(rows[0][0]) if rows else None
 
     def list_charged(self) -> list[tuple[str, str, Expense, int]]:
         """Return the ID, dataset, privacy loss and number of answers of each run that is charged for good."""
         rows = self._db.read(f"SELECT run, data, expense, answers FROM expenses WHERE {_IS_CHARGED}")  # noqa: S608
-        return [
-            (run, data, msgspec.msgpack.decode(expense, type=Expense), answers) for run, data, expense, answers in rows
-        ]
+        return [(run, data, self._decode(expense), answers) for run, data, expense, answers in rows]
 
     def raise_answers(self, run: str, answers: int) -> None:
         """Charge a run for at least this many answers."""
         self._db.write("UPDATE expenses SET answers = ? WHERE run = ? AND answers < ?", answers, run, answers)
+
+    def repair(self, run: str, data: str, expense: Expense) -> None:
+        """Overwrite the dataset and the privacy loss of a run whose row is damaged, and keep its count of answers."""
+        encoded = msgspec.msgpack.encode(expense)
+        self._db.write("UPDATE expenses SET data = ?, expense = ? WHERE run = ?", data, encoded, run)
 
     def is_unbudgeted(self, run: str) -> bool:
         """Return whether a run is recorded as having used data without a privacy budget."""
@@ -106,8 +110,8 @@ class ExpenseTable:
 
     def mark_replace_one(self, run: str) -> None:
         """Record that a run's privacy spend holds under replace-one adjacency."""
-        ((expense, _),) = _decode_expenses(self._db.read("SELECT expense, answers FROM expenses WHERE run = ?", run))
-        marked = msgspec.structs.replace(expense, adjacency="replace-one")
+        ((expense,),) = self._db.read("SELECT expense FROM expenses WHERE run = ?", run)
+        marked = msgspec.structs.replace(self._decode(expense), adjacency="replace-one")
         self._db.write("UPDATE expenses SET expense = ? WHERE run = ?", msgspec.msgpack.encode(marked), run)
 
     def data(self, run: str) -> str:
@@ -135,6 +139,9 @@ class ExpenseTable:
         rows = self._db.read("SELECT answers FROM expenses WHERE run = ?", run)
         return int(rows[0][0]) if rows else 0
 
+    def _decode(self, expense: bytes) -> Expense:
+        return decode_value(expense, Expense, self._db.engine.name)
+
 
 def stored_expenses(file: Path, data: str) -> list[tuple[Expense, int]]:
     """Return what :meth:`ExpenseTable.of` returns, from the database of a node that may be running.
@@ -142,7 +149,7 @@ def stored_expenses(file: Path, data: str) -> list[tuple[Expense, int]]:
     Raises:
         StoreError: the file cannot be read.
     """
-    return _decode_expenses(read_stored(file, "expenses", _SPEND_QUERY, data, ""))
+    return _decode_expenses(read_stored(file, "expenses", _SPEND_QUERY, data, ""), file)
 
 
 def count_stored_unbudgeted(file: Path, data: str) -> int:
@@ -161,5 +168,5 @@ def read_stored(file: Path, table: str, query: str, *values: str) -> list[tuple[
         raise StoreError(f"{file} cannot be read: {error}") from None
 
 
-def _decode_expenses(rows: Sequence[tuple[Any, ...]]) -> list[tuple[Expense, int]]:
-    return [(msgspec.msgpack.decode(expense, type=Expense), int(answers)) for expense, answers in rows]
+def _decode_expenses(rows: Sequence[tuple[Any, ...]], database: str | Path) -> list[tuple[Expense, int]]:
+    return [(decode_value(expense, Expense, database), int(answers)) for expense, answers in rows]

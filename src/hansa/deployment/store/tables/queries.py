@@ -7,6 +7,7 @@ from typing import final
 import msgspec
 
 from hansa.deployment.store.database import Database
+from hansa.deployment.store.rows import decode_value
 from hansa.deployment.wire.plan_summary import Answered, Differencing
 
 
@@ -29,16 +30,22 @@ class QuestionTable:
     def about(self, data: str) -> list[tuple[str, Answered]]:
         """Return the (run, query) pairs for ``data``, oldest first."""
         rows = self._db.read("SELECT run, answered FROM questions WHERE data = ? ORDER BY rowid", data)
-        return [(str(run), _decode(answered)) for run, answered in rows]
+        return [(str(run), self._decode(answered)) for run, answered in rows]
 
     def all(self) -> list[tuple[str, str, Answered]]:
         """Return the run, the dataset and the query of every record, oldest first."""
         rows = self._db.read("SELECT run, data, answered FROM questions ORDER BY rowid")
-        return [(str(run), str(data), _decode(answered)) for run, data, answered in rows]
+        return [(str(run), str(data), self._decode(answered)) for run, data, answered in rows]
 
     def list_of_run(self, run: str) -> list[Answered]:
         """Return the records of one run."""
-        return [_decode(answered) for (answered,) in self._db.read("SELECT answered FROM questions WHERE run = ?", run)]
+        return [
+            self._decode(answered) for (answered,) in self._db.read("SELECT answered FROM questions WHERE run = ?", run)
+        ]
+
+    def repair(self, run: str, data: str) -> None:
+        """Overwrite the dataset of a run's records, one of which is damaged."""
+        self._db.write("UPDATE questions SET data = ? WHERE run = ?", data, run)
 
     def keep_request(self, run: str, attempt: int, finding: Differencing) -> None:
         """Store what an offered query would reveal by differencing, for the owner to decide on."""
@@ -49,12 +56,11 @@ class QuestionTable:
     def get_request(self, run: str, attempt: int) -> Differencing | None:
         """Return what :meth:`keep_request` has stored for an attempt at a run."""
         rows = self._db.read("SELECT finding FROM differencing_requests WHERE run = ? AND attempt = ?", run, attempt)
-        return msgspec.msgpack.decode(rows[0][0], type=Differencing) if rows else None
+        return decode_value(rows[0][0], Differencing, self._db.engine.name) if rows else None
 
     def clear_request(self, run: str) -> None:
         """Delete a run's request, if it has one."""
         self._db.write("DELETE FROM differencing_requests WHERE run = ?", run)
 
-
-def _decode(answered: bytes) -> Answered:
-    return msgspec.msgpack.decode(answered, type=Answered)
+    def _decode(self, answered: bytes) -> Answered:
+        return decode_value(answered, Answered, self._db.engine.name)
