@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 import tempfile
 import time
 from dataclasses import replace
@@ -14,6 +12,8 @@ from pathlib import Path
 from queue import Queue
 from threading import Thread
 from typing import Final
+
+from chromium import launch_chromium
 
 import hansa as hs
 from hansa.console import Folders, Server
@@ -63,9 +63,7 @@ def main() -> None:
         serving = Thread(target=server.run)
         serving.start()
         with sync_playwright() as playwright:
-            browser = playwright.chromium.launch(
-                executable_path=shutil.which("chromium"), args=["--no-sandbox"] if os.getuid() == 0 else []
-            )
+            browser = launch_chromium(playwright)
             page = browser.new_page(viewport={"width": 1440, "height": 500})
             page.goto(urls.get(timeout=30))
             page.get_by_role("link", name="Sort by test accuracy").click()

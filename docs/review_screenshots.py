@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import io
-import os
 import random
-import shutil
 import tempfile
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
+
+from chromium import launch_chromium
 
 from hansa.cli.demo.processes import start, wait_for_line
 from hansa.deployment import client, daemon
@@ -74,14 +74,6 @@ EXACT_QUERY: Final = """\
 name = "analysis"
 query = { name = "regression", family = "logistic", target = "carrier", event_value = "yes", columns = ["age", "mrn"] }
 """
-
-# Chromium looks up its maker's services unless other hosts do not resolve.
-CHROMIUM_ARGUMENTS: Final = (
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--no-proxy-server",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.0.0.1",
-)
 
 
 def write_tables(home: Path) -> None:
@@ -157,6 +149,13 @@ def find_section(page: Page, title: str) -> Locator:
     return page.get_by_role("heading", name=title).locator("..")
 
 
+def show_usual_path(page: Page, folder: Path) -> None:
+    """Show the dataset's source where a site would keep it, since this script's homes are in a temporary folder."""
+    source = page.get_by_text(str(folder))
+    usual = source.inner_text().replace(str(folder), "/srv/hansa")
+    source.evaluate("(element, text) => { element.textContent = text; }", usual)
+
+
 def take_screenshots(page: Page, children: contextlib.ExitStack, folder: Path) -> None:
     """Approve one query and reject another at north, as the tutorial does."""
     ada = start_federation(children, folder)
@@ -168,6 +167,7 @@ def take_screenshots(page: Page, children: contextlib.ExitStack, folder: Path) -
     page.goto(node_link)
     page.get_by_role("link", name="Requests").click()
     page.get_by_role("button", name="Approve").wait_for()
+    show_usual_path(page, folder)
     save("request", page.screenshot())
     save("guarantee", find_section(page, "The guarantee").screenshot())
     save("cost", find_section(page, "Cost and remaining budget").screenshot())
@@ -199,9 +199,8 @@ def main() -> None:
     from playwright.sync_api import sync_playwright
 
     IMAGES.mkdir(exist_ok=True)
-    arguments = [*CHROMIUM_ARGUMENTS, "--no-sandbox"] if os.getuid() == 0 else list(CHROMIUM_ARGUMENTS)
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as children, sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=arguments)
+        browser = launch_chromium(playwright)
         page = browser.new_page(viewport={"width": 1180, "height": 760})
         page.set_default_timeout(120_000)
         take_screenshots(page, children, Path(folder))

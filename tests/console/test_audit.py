@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 pytest.importorskip("cryptography")
 
+from hansa.console import pages
 from hansa.console.app import Console
 from hansa.console.folders import Folders
 from hansa.console.member import Member
@@ -72,3 +74,9 @@ def test_member_links_depend_on_kind(tmp_path: Path) -> None:
         "observer": [],
         "node": ["Data"],
     }
+
+
+@pytest.mark.parametrize(("path", "label"), [("/members/health", "Health"), ("/members/ada/revoke", "Members")])
+def test_navigation_marks_the_closest_page(path: str, label: str) -> None:
+    top = pages.header({"Members": "/members", "Health": "/members/health"}, path=path)
+    assert re.findall(r"aria-current=page>(\w+)", top) == [label]

@@ -24,12 +24,16 @@ from tests.deployment.node.test_owner_socket import running
 RUN = "00ff00ff00ff00ff"
 
 
+def log_in(member: Member, folder: Path) -> Browser:
+    """Return a browser in which a member's console is open."""
+    sessions = Sessions(lambda: 0.0)
+    console = Console(Folders(folder), sessions, frozenset({HOST}), lambda _: None, member=member)
+    return Browser(console, sessions.open(sessions.link()))
+
+
 def test_owner_approves_and_refuses(tmp_path: Path) -> None:
     node = cast(Any, SimpleNamespace(identity=SimpleNamespace(kind="node", name="lund", federation="hearts")))
-    sessions = Sessions(lambda: 0.0)
-    member = Member(tmp_path, lambda: node)
-    console = Console(Folders(tmp_path), sessions, frozenset({HOST}), lambda _: None, member=member)
-    owner = Browser(console, sessions.open(sessions.link()))
+    owner = log_in(Member(tmp_path, lambda: node), tmp_path)
 
     async def trial() -> None:
         async with running(tmp_path) as fake_node:

@@ -17,6 +17,7 @@ from hansa.export.run_model import export
 from hansa.learners import GradientBoosting
 from hansa.privacy import PrivacyBudget
 from hansa.privacy.claims import _account_clients
+from hansa.privacy.data_versions import make_fingerprint
 from hansa.privacy.lineage import Ancestor, compose, dump_lineage, load_lineage
 from hansa.reporting.compare import compare
 from hansa.search import tune
@@ -294,3 +295,10 @@ def test_unlearning_composes_with_the_original_run():
     hs.simulate("plan.toml", folder="runs/all", progress=False).raise_if_failed()
     result = unlearn_party(Path("runs/all"), "client-1", out=Path("runs/without"))
     assert read_guarantee("runs/without").epsilon == 4.0 and "composed with run all" in result.run.summary()
+
+
+@pytest.mark.parametrize(("dataset", "is_void"), [("dataset:hearts", True), ("dataset:lungs", False)])
+def test_equal_version_labels_do_not_make_two_datasets_one(dataset, is_void):
+    label = make_fingerprint("north", "March export")
+    pilot = Ancestor("run pilot", "1", (), (dataset, label))
+    assert bool(compose(CLIENT, [pilot], ("dataset:hearts", label)).voided_by) == is_void

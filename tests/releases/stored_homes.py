@@ -10,6 +10,7 @@ import base64
 import contextlib
 import hashlib
 import json
+import re
 import tempfile
 from pathlib import Path
 from typing import Final
@@ -91,6 +92,7 @@ def check_nodes(expected: Table, breaks: Breaks) -> None:
 
         with breaks.step("the run 'under way'"):
             _check_continues(expected["under way"]["view"])
+            _check_data_version_recorded(expected["under way"]["view"]["run"])
 
         if "waiting" in expected:
             with breaks.step("the run 'waiting', whose nodes were busy"):
@@ -100,6 +102,7 @@ def check_nodes(expected: Table, breaks: Breaks) -> None:
             view = expected["stopped"]["view"]
             require_same({"run": view["run"]}, ask_json("resume", view["run"], "--home", "homes/ada"))
             _check_continues(view)
+            _check_data_version_recorded(view["run"])
 
         with breaks.step("a new run of a plan whose digest a node lists"):
             _check_completes(_submit("federated.toml"))
@@ -144,6 +147,13 @@ def _check_continues(stored_view: Table) -> None:
 
     rounds = [event.get("round") for event in ask_json("logs", run, "--home", "homes/ada")]
     require_same(1, rounds.count(1), "how often it made round 1")
+
+
+def _check_data_version_recorded(run: str) -> None:
+    """Check that a run which began without data versions is bound to one, now that it has continued."""
+    summary = run_command("audit", "--run", run, "--home", "homes/north")
+    versions = set(re.findall(r"data version\W+([0-9a-f]{16})", summary))
+    require_same(1, len(versions), "the number of data versions in hansa audit")
 
 
 def _check_fetch(expected: Table, home: str) -> None:

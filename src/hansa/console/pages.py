@@ -74,6 +74,8 @@ def header(
     """
     if path.startswith(("/runs/", "/compare")):
         current = "/"
+    elif path in links.values():
+        current = path
     else:
         first_segment = path.split("/")[:2]  # the empty string before the leading slash, and the name after it
         current = "/".join(first_segment)

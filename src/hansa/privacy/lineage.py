@@ -23,6 +23,7 @@ from hansa.core.privacy.claim import Adjacency, DPClaim, GaussianReleases, Unit,
 from hansa.core.privacy.relation import Relation, apply_group_privacy, count_steps
 from hansa.privacy import phrases
 from hansa.privacy.composition import compose_releases
+from hansa.privacy.data_versions import is_data_version
 
 _ID_INPUTS: Final = ("alignment", "ids")
 """Inputs that hold the result of PSI, which reads no feature or label."""
@@ -196,6 +197,9 @@ def compose(claim: DPClaim, ancestors: Sequence[Ancestor], fingerprints: Collect
     target = Relation(claim.unit, claim.adjacency)
     claims = [claim]
 
+    # A data version does not identify a dataset: two datasets can have one label, and a run with DP discloses only that.
+    identities = {fingerprint for fingerprint in fingerprints if not is_data_version(fingerprint)}
+
     composed = list[str]()
     voided_by = list[str]()
     not_covered = list[str]()
@@ -209,7 +213,7 @@ def compose(claim: DPClaim, ancestors: Sequence[Ancestor], fingerprints: Collect
                 not_covered.append(f"{ancestor.name} (epsilon unknown)")
         elif ancestor.claims is None:
             not_covered.append(f"{ancestor.name} (origin unknown)")
-        elif set(ancestor.fingerprints).isdisjoint(fingerprints):  # it used other data
+        elif identities.isdisjoint(ancestor.fingerprints):  # it used other data
             not_covered.append(f"{ancestor.name} (no such guarantee)")
         else:
             voided_by.append(ancestor.name)

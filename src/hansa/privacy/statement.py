@@ -109,7 +109,8 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         warnings: sentences that a user should read before running the plan.
         constructions: the cryptographic and DP constructions that the plan can use.
         ancestors: the runs and files that the run derives from, directly or not. ``dp`` does not cover them.
-        fingerprints: identify the run's data: two runs that share one used the same data.
+        fingerprints: identify the run's data: two runs that share one used the same data. The data versions among them
+            (:mod:`.data_versions`) are only a record.
     """
 
     method: str

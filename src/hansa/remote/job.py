@@ -21,8 +21,8 @@ from hansa.deployment.catalogue.listing import render_table
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.results import describe_remainder, locate_results
 from hansa.deployment.wire import api
-from hansa.deployment.wire.waiting import describe_wait, find_waits
-from hansa.errors import ConfigError
+from hansa.deployment.wire.waiting import describe_wait, find_hold_code, find_waits
+from hansa.errors import ConfigError, NotAuthorized
 from hansa.monitoring.display import progress_trackers
 from hansa.monitoring.run_folder import numbered
 from hansa.plan import Plan
@@ -217,9 +217,13 @@ class Job:
             elsewhere = _describe_other_results(credentials, view, fetched.here)
             saved = read_run(target.absolute(), trust_code=self._trust_code)
             run = RemoteRun(view, saved, fetched=fetched, elsewhere=elsewhere, is_kept=scratch is None, plan=self._plan)
-        except BaseException:
+        except BaseException as error:
             if scratch is not None:
                 shutil.rmtree(scratch, ignore_errors=True)
+
+            # The error of a download arrives as a sentence without its code, but the view has the same facts.
+            if isinstance(error, NotAuthorized) and view.status == "completed":
+                error.code = find_hold_code(view.run, view.holds)
             raise
 
         if scratch is not None:
@@ -241,7 +245,8 @@ class Job:
         Raises:
             RunError: the run failed or was stopped; it has the cause, the party and the remedy. :meth:`fetch` still
                 returns the rounds so far.
-            NotAuthorized: a node's owner has withheld the result.
+            NotAuthorized: a node's owner has withheld the result. Its ``code`` is a
+                :class:`~hansa.deployment.wire.reasons.ResultWithheld`.
             TimeoutError, Unreachable: as for :meth:`wait`.
         """
         status = self.wait(timeout=timeout, trackers=trackers, on_event=on_event, progress=progress)

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import re
 import tempfile
 from dataclasses import replace
 from pathlib import Path
+from urllib.parse import urlencode
 
 import pytest
 
@@ -13,22 +16,30 @@ pytest.importorskip("grpc")
 
 from hansa.artifacts.result_table import get_answer
 from hansa.artifacts.saved_run import SavedRun, read_run
+from hansa.cli import main
+from hansa.console.member import Member
 from hansa.deployment.audit_log.reader import records
+from hansa.deployment.identity import Credentials
 from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.policy.comparison import list_relaxed_settings
 from hansa.deployment.machine.reloading import Reload
+from hansa.deployment.node import owner_socket
 from hansa.deployment.node.owner_handlers import handle_owner_request
 from hansa.deployment.node.owner_messages import Approved
 from hansa.deployment.node.release.checks import require_holdable
 from hansa.deployment.node.release.owner_messages import AnswerRelease, ListReleases, PendingRelease, ReleaseList
+from hansa.deployment.process.logs import Log
 from hansa.deployment.result_preview import read_preview
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
+from hansa.deployment.wire.reasons import ResultAwaitsRelease, ResultWithheld
 from hansa.deployment.wire.releases import DecideRelease, HeldList, ListHeld
 from hansa.deployment.wire.summaries import RunSummaries, SummarizeRuns
 from hansa.deployment.wire.waiting import Wait, describe_wait, find_waits
 from hansa.errors import ConfigError, NotAuthorized, PolicyRefused
+from hansa.remote.job import Job
+from tests.console.test_requests import log_in
 from tests.deployment.federation import ANYTHING, PLAN, TWO, Federation, drive, federation, iris
 from tests.deployment.node.test_approvals import BOTH, EVE, INES, JAN, sign
 
@@ -210,6 +221,59 @@ def test_owner_sees_the_answer_and_approvers_sign_its_release(tmp_path: Path) ->
             saved = await fetch(fed.caller, run, model=True)
             assert tuple(get_answer(saved.status, "text").splitlines()) == preview.answer
             assert list_decisions(fed, "node-0") == [("result-withheld", "owner"), ("result-released", "ines and jan")]
+
+    drive(scenario())
+
+
+@pytest.mark.slow
+def test_owner_finds_a_result_and_withholds_it_at_the_console(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = tmp_path / "node-0"
+
+    def list_pending() -> str:
+        capfd.readouterr()
+        with contextlib.suppress(SystemExit):
+            main(["pending", "--home", str(home)])
+        return capfd.readouterr().out
+
+    def withhold(member: Member, run: str) -> None:
+        owner = log_in(member, tmp_path)
+        assert f'href="/results/{run}"' in owner.ask("/results")[2]
+        page = owner.ask(f"/results/{run}")[2]
+        assert f'action="/results/{run}/decision"' in page and 'value="withhold">Withhold</button>' in page
+
+        hidden_fields = dict(re.findall(r'type="hidden" name="([^"]+)" value="([^"]+)"', page))
+        form = urlencode({**hidden_fields, "answer": "withhold", "reason": "too\r\nfew"})
+        status, headers, _ = owner.ask(f"/results/{run}/decision", "POST", form.encode())
+        assert status == 303
+        page = owner.ask(headers["location"])[2]
+        assert "You withheld the result." in page and run not in page
+
+    async def scenario() -> None:
+        async with federation(tmp_path, TWO) as fed:
+            node = fed.nodes["node-0"]
+            set_policy(fed, "node-0", MANUAL)
+            run = await fed.submit(TRAINING)
+            view = await wait_for_end(fed, run)
+
+            with pytest.raises(ConfigError) as waiting:
+                await fed.submit(CONTINUATION)
+            assert waiting.value.code == ResultAwaitsRelease(run, ("node-0",))
+
+            async with owner_socket.listening(home, node, Log("node")):
+                assert run in await asyncio.to_thread(list_pending)
+                await asyncio.to_thread(withhold, Member(home, lambda: node.credentials), run)
+                assert await asyncio.to_thread(list_pending) == "no run awaits your approval\n"
+
+            # The operator's home does not know the port that the test's hub was given.
+            operator = replace(
+                Credentials.load(tmp_path / "hub" / "operator", fed.clock()), addresses=(str(fed.address),)
+            )
+            monkeypatch.setattr(Job, "_credentials", operator)
+            with pytest.raises(NotAuthorized, match="withheld by the owner of node-0: too few") as withheld:
+                await asyncio.to_thread(Job(tmp_path / "hub", view).result)
+            assert withheld.value.code == ResultWithheld(run, "node-0", "too few")
 
     drive(scenario())
 

@@ -1,16 +1,25 @@
 """The data that was approved is the data that is used."""
 
+import asyncio
+import contextlib
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
+import hansa as hs
+from hansa.cli import main
+from hansa.console.member import Member
 from hansa.deployment.machine.settings import HubSettings, NodeSettings
+from hansa.deployment.wire import api
 from hansa.deployment.worker import loading
 from hansa.deployment.worker.binding import Binding
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError
+from hansa.export.model_card import model_card
 from hansa.privacy.data_versions import list_data_versions
+from hansa.vertical import VerticalRegression
+from tests.console.test_requests import log_in
 from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, drive, federation
 
 pytestmark = pytest.mark.slow
@@ -119,5 +128,142 @@ def test_void_approval_shows_the_owner_both_versions(tmp_path):
             (pending,) = node.offers.pending()
             assert (pending.facts.data.rows, pending.facts.data.previous_version) == (80, str(reviewed))
             assert not list_data_versions(fed.hub.runs.table.get(run).described.statement.fingerprints)
+
+    drive(scenario())
+
+
+async def start_nodes(fed, bindings, policy=ANYTHING):
+    """Restart the hub without a test set, and start nodes whose workers read their bindings."""
+    await fed.stop_hub()
+    await fed.start_hub(HubSettings())
+    for name, binding in bindings.items():
+        fed.workers[name] = InlineWorkers(loading.load_serialized)
+        await fed.start_node(name, NodeSettings(data={DATA: binding}, policy=policy))
+
+
+def change_after_review(fed, name, change):
+    """Have ``change`` called after a node has reviewed its data, and before a worker loads it for the run."""
+
+    def change_and_load(entries, owns_data):
+        change()
+        return loading.load_serialized(entries, owns_data)
+
+    fed.workers[name]._load = change_and_load
+
+
+def get_versions(fed, run):
+    return list_data_versions(fed.hub.runs.table.get(run).described.statement.fingerprints)
+
+
+async def has_withdrawn(fed, run):
+    return any("so it withdraws" in event.text for event in await fed.events(run))
+
+
+@pytest.mark.parametrize(("visits", "withdraws"), [(2, False), (30, True)])
+def test_changed_rows_must_meet_the_floor_for_persons(tmp_path, visits, withdraws):
+    """Noise of epsilon 1 replaces min_rows for a patient with two rows, but not for one with thirty."""
+    path = tmp_path / "visits.csv"
+    query = """
+    [protocol]
+    name = "analysis"
+    query = { name = "histogram", column = "age", edges = [50.0] }
+    record_level_dp = { epsilon = 1.0 }
+    """
+
+    def export_visits(visits_of_first_patient):
+        patients = [0] * visits_of_first_patient + list(range(1, 60))
+        path.write_text("mrn,age\n" + "".join(f"p{patient},{20 + patient}\n" for patient in patients))
+
+    async def scenario():
+        async with federation(tmp_path, TWO, start=()) as fed:
+            export_visits(1)
+            binding = Binding(f"csv:{path}", person="mrn", on_change="continue")
+            await start_nodes(fed, {"node-0": binding}, replace(ANYTHING, min_rows=5))
+            change_after_review(fed, "node-0", lambda: export_visits(visits))
+
+            run = await fed.submit(query, parties=["node-0"])
+            view = await fed.end(run)
+            assert view.status == ("failed" if withdraws else "completed"), view.cause
+            assert await has_withdrawn(fed, run) == withdraws
+
+    drive(scenario())
+
+
+def test_floors_hold_if_a_server_on_the_node_finds_the_change_first(tmp_path):
+    async def scenario():
+        async with federation(tmp_path, TWO, start=()) as fed:
+            binding = replace(export(tmp_path / "a.csv"), on_change="continue")
+            await start_nodes(fed, {"node-0": binding}, replace(ANYTHING, min_batch_size=8))
+            change_after_review(fed, "node-0", lambda: export(tmp_path / "a.csv", rows=8))
+
+            run = await fed.submit(TRAINING.replace("cohort = 2", "cohort = 1"), parties=["node-0"], server="node-0")
+            assert (await fed.end(run)).status == "failed"
+            assert await has_withdrawn(fed, run)
+
+    drive(scenario())
+
+
+def test_resumed_run_shows_both_versions_everywhere(tmp_path, capfd):
+    home = tmp_path / "node-0"
+
+    async def scenario():
+        async with federation(tmp_path, TWO, start=()) as fed:
+            await start_nodes(fed, {name: export(tmp_path / f"{name}.csv") for name in fed.names})
+            run = await fed.submit(TRAINING.replace("rounds = 3", "rounds = 30"))
+            await fed.until(lambda: fed.hub.runs.run_events.get(run).round, "a round ends")
+            fed.hub.runs.stop(run, "the test")
+
+            export(tmp_path / "node-0.csv", rows=80)
+            await fed.caller.ask(api.ResumeRun(run), api.Submitted)
+            view = await fed.end(run)
+            assert view.status == "completed", view.cause
+
+            versions = get_versions(fed, run)
+            assert len(versions["node-1"]) == 1
+            before, after = versions["node-0"]
+
+            (tmp_path / "fetched").mkdir()
+            await fed.caller.fetch(run, tmp_path / "fetched")
+            assert f"node-0 {before}, then {after}" in model_card(hs.read_run(tmp_path / "fetched"))
+
+            credentials = fed.nodes["node-0"].credentials
+            await fed.stop_node("node-0")
+            _, _, sent = await asyncio.to_thread(log_in(Member(home, lambda: credentials), tmp_path).ask, "/sent")
+            assert before in sent and after in sent
+            return before, after
+
+    before, after = drive(scenario())
+
+    with contextlib.suppress(SystemExit):
+        main(["audit", "--home", str(home)])
+    summary = capfd.readouterr().out
+    assert before in summary and after in summary
+
+
+def test_vertical_training_never_continues_on_other_rows(tmp_path):
+    plan = hs.Plan(VerticalRegression(epochs=1, scheme="okamoto-uchiyama", level="toy")).to_toml()
+    roles = {"guest": api.RolePlacement(("node-0",)), "host": api.RolePlacement(("node-1",))}
+
+    def export_accounts(name, column, values):
+        path = tmp_path / f"{name}.csv"
+        rows = "".join(f"p{row},{row % 7},{value}\n" for row, value in enumerate(values))
+        path.write_text(f"id,{name}_age,{column}\n{rows}")
+        return f"csv:{path}?ids=id"
+
+    async def scenario():
+        async with federation(tmp_path, TWO, start=()) as fed:
+            guest = Binding(export_accounts("bank", "late", ["yes", "no"] * 20) + "&target=late")
+            host = Binding(export_accounts("shop", "spend", range(40)), on_change="continue")
+            await start_nodes(fed, {"node-0": guest, "node-1": host})
+
+            run = await fed.submit(plan, roles=roles)
+            view = await fed.end(run)
+            assert view.status == "completed", view.cause
+            assert get_versions(fed, run).keys() == {"node-0", "node-1"}
+
+            change_after_review(fed, "node-1", lambda: export_accounts("shop", "spend", range(1, 41)))
+            run = await fed.submit(plan, roles=roles)
+            assert (await fed.end(run)).status == "failed"
+            assert await has_withdrawn(fed, run)
 
     drive(scenario())

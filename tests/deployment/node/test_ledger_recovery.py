@@ -22,7 +22,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.charges import Charge, describe_query
 from hansa.deployment.wire.packets import Start
 from hansa.deployment.wire.plan_summary import Answered, summary_of
-from tests.deployment.federation import ANYTHING, DATA, TWO, Federation, drive, federation
+from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, Federation, drive, federation
 
 NODE = "node-0"
 QUERY = """
@@ -98,6 +98,38 @@ def test_accident_refunds_nothing(tmp_path: Path, accident: str) -> None:
             assert (budget.epsilon, budget.queries, budget.frozen) == (1.0, 1, ())
             if accident != "rollback":  # such a home connects only after a backup and a restore
                 assert "does not allow an epsilon of 2" in (await ask(fed)).cause
+
+    drive(scenario())
+
+
+@pytest.mark.slow
+def test_restore_refunds_no_query(tmp_path: Path) -> None:
+    home = tmp_path / NODE
+
+    async def scenario() -> None:
+        async with federation(tmp_path, TWO, policy=replace(ANYTHING, max_queries={DATA: 2}), start=()) as fed:
+
+            async def ask_exactly() -> api.RunView:
+                return await fed.end(await fed.submit(QUERY, parties=(NODE,)))
+
+            await fed.start_node(NODE)
+            await fed.stop_node(NODE)
+            backup.take(home, tmp_path / "backup.tar", time.time())
+
+            await fed.start_node(NODE)
+            assert (await ask_exactly()).status == "completed"
+            await fed.stop_node(NODE)
+            shutil.rmtree(home)
+            restore.restore(tmp_path / "backup.tar", home, time.time())
+
+            node = await fed.start_node(NODE)
+            assert "cannot enforce [policy] max_queries" in (await ask_exactly()).cause
+            await fed.run(PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 1"), parties=(NODE,))
+
+            (budget,) = confirm_budget(node, ConfirmBudget(DATA)).datasets
+            assert (budget.queries, budget.frozen) == (1, ())
+            assert (await ask_exactly()).status == "completed"
+            assert "max_queries = 2" in (await ask_exactly()).cause
 
     drive(scenario())
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+import time
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -13,8 +15,11 @@ import hansa as hs
 from hansa.core.examples import Shard
 from hansa.core.message import decode, encode
 from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.machine import backup, restore
 from hansa.deployment.machine.policy import Policy, RunRequest, check
 from hansa.deployment.machine.supervisor import RunSpec
+from hansa.deployment.node.budget_handlers import confirm_budget
+from hansa.deployment.node.ledger.owner_messages import ConfirmBudget
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.store import Database
 from hansa.deployment.wire import api
@@ -30,7 +35,7 @@ from hansa.vertical import (
     PredictionService,
     VerticalRegression,
 )
-from tests.deployment.federation import ANYTHING, drive, federation
+from tests.deployment.federation import ANYTHING, DATA, drive, federation
 
 SERVICE = hs.Plan(PredictionService(max_rows_per_day=3), inputs={"model": "run:model"}, name="service")
 X = np.random.default_rng(0).normal(size=(40, 4))
@@ -78,7 +83,7 @@ def test_policy_caps_plan_rows_per_day() -> None:
 
 
 @pytest.mark.slow
-def test_new_service_does_not_reset_quota(tmp_path: Path) -> None:
+def test_neither_new_service_nor_restore_resets_quota(tmp_path: Path) -> None:
     ids = np.arange(40)
     bank = hs.data.arrays(X[:, :2], (X.sum(axis=1) > 0).astype(np.int64), ids=ids)
     tables = {"node-0": bank, "node-1": hs.data.arrays(X[:, 2:], None, ids=ids)}
@@ -104,6 +109,10 @@ def test_new_service_does_not_reset_quota(tmp_path: Path) -> None:
 
             model = hs.Plan(VerticalRegression(epochs=1, scheme="okamoto-uchiyama", level="toy"), name="model")
             assert (await fed.end(await fed.submit(model.to_toml(), roles=roles))).status == "completed"
+            await fed.stop_node("node-1")
+            backup.take(tmp_path / "node-1", tmp_path / "backup.tar", time.time())
+            await fed.start_node("node-1")
+
             first = await begin()
             assert (await ask(first, 4, 5)).values.shape == (2,)
             await fed.caller.ask(api.StopRun(first), api.Done)
@@ -111,5 +120,22 @@ def test_new_service_does_not_reset_quota(tmp_path: Path) -> None:
             refused = await ask(second, 6, 7)
             assert "served 2 of at most 3 rows" in refused.problem and not refused.values.shape[0]
             assert (await ask(second, 6)).values.shape == (1,)
+            await fed.caller.ask(api.StopRun(second), api.Done)
+
+            # The backup knows neither service.
+            await fed.stop_node("node-1")
+            shutil.rmtree(tmp_path / "node-1")
+            restore.restore(tmp_path / "backup.tar", tmp_path / "node-1", time.time())
+            limited = replace(ANYTHING, max_rows_per_day={DATA: 3})
+            host = await fed.start_node("node-1", fed.settings("node-1", limited))
+
+            frozen = await fed.end(await fed.submit(SERVICE.to_toml(), roles=roles))
+            assert "is frozen" in frozen.cause and "max_rows_per_day" in frozen.cause
+
+            # A restore keeps no saved states, so the host needs a new share of the model.
+            confirm_budget(host, ConfirmBudget(DATA))
+            assert (await fed.end(await fed.submit(model.to_toml(), roles=roles))).status == "completed"
+            refused = await ask(await begin(), 8)
+            assert "of at most 3 rows" in refused.problem and not refused.values.shape[0]
 
     drive(scenario())

@@ -21,10 +21,11 @@ from hansa.cli.federation.bundle_review import SaveCode, review_code
 from hansa.cli.federation.run_review import (
     print_run_review,
 )
+from hansa.cli.federation.waiting_results import list_results, print_results
 from hansa.cli.home import Home, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable, unmistakable
-from hansa.errors import ConfigError, Unreachable
+from hansa.errors import ConfigError, HansaError, Unreachable
 
 if TYPE_CHECKING:
     from hansa.deployment.node.owner_messages import PendingRun
@@ -50,7 +51,10 @@ def pending(
         bool, typer.Option("--details", help="Also print every protocol message and threat model.")
     ] = False,
 ) -> None:
-    """List the runs awaiting your approval."""
+    """List the runs awaiting your approval.
+
+    The results that wait for your release follow. With --json only the runs are listed; see: hansa release --json
+    """
     home_dir = home_of(home, "hansa pending")
     waiting = _list_loaded(home_dir, run, LOADING_PATIENCE)
     if text:
@@ -70,10 +74,26 @@ def pending(
 
     if json:
         emit(msgspec.to_builtins(waiting))
-    elif waiting:
+        return
+
+    if waiting:
         _print_table(waiting, home)
     else:
         show("no run awaits your approval")
+    _print_waiting_results(home_dir, home)
+
+
+def _print_waiting_results(home_dir: Path, home: Path | None) -> None:
+    """Print the results that wait for release, if any. Only the hub knows them, and approvals must not depend on the hub."""
+    try:
+        results = list_results(home_dir)
+    except HansaError as error:
+        hint(f"any results that wait for release are not listed: {error}")
+        return
+
+    if results:
+        show("\nresults that wait for your release:")
+        print_results(results, home)
 
 
 def _print_table(waiting: list[PendingRun], home: Path | None) -> None:

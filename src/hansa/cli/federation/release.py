@@ -10,6 +10,7 @@ import msgspec
 import typer
 
 from hansa.cli.federation.approvals import Run, require_node, sign_with_ssh
+from hansa.cli.federation.waiting_results import list_results, print_results
 from hansa.cli.home import Home, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import unmistakable
@@ -118,10 +119,7 @@ def _print_list(waiting: tuple[PendingRelease, ...], home: Path | None, json: bo
         show("no result waits for your release")
         return
 
-    results = [pending.result for pending in waiting]
-    rows = [(held.run, *map(unmistakable, (held.name, held.submitter, held.data))) for held in results]
-    show(table(rows, ("run", "name", "submitter", "data")))
-    show(f"see a result and decide: hansa release RUN{same_home(home)}")
+    print_results(waiting, home)
 
 
 def _show_result(home_dir: Path, pending: PendingRelease, home: Path | None, json: bool) -> None:
@@ -187,11 +185,8 @@ def _select(home_dir: Path, prefix: str) -> PendingRelease:
 
 
 def _list_waiting(home_dir: Path, prefix: str) -> tuple[PendingRelease, ...]:
-    from hansa.deployment.node import owner_socket
-    from hansa.deployment.node.release.owner_messages import ListReleases, ReleaseList
-
     try:
-        return owner_socket.ask(home_dir, ListReleases(prefix), ReleaseList).releases
+        return list_results(home_dir, prefix)
     except Unreachable:
         require_node(home_dir)
         raise

@@ -10,6 +10,7 @@ from starlette.responses import Response
 
 from hansa.console import pages
 from hansa.console.approval.code_review import render_code
+from hansa.console.approval.refusal_form import read_reason, render_refusal_form
 from hansa.console.routing import Context, Route, redirect
 from hansa.core.escaping import unmistakable
 from hansa.reporting.html import count, paragraph, progress
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from hansa.deployment.node.owner_messages import PendingList, PendingRun, Spent
     from hansa.deployment.node.review.model import Item, Section
 
-MAX_REASON_CHARS: Final = 500
 _OUTCOMES: Final = {"approve": "You approved the run.", "reject": "You rejected the run."}
 
 
@@ -45,8 +45,7 @@ def _answer(context: Context) -> Response:
     if answer not in _OUTCOMES:
         return context.error("the answer must be 'approve' or 'reject'", 400)
 
-    reason = " ".join(context.form.get("reason", "").split())[:MAX_REASON_CHARS]
-    context.view.member.answer(context.path["run"], answer, reason)
+    context.view.member.answer(context.path["run"], answer, read_reason(context))
     return redirect(f"/requests?done={answer}")
 
 
@@ -218,13 +217,7 @@ def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_toke
         button = '<button class="primary" name="answer" value="approve">Approve</button>'
         approve = pages.form(action, csrf_token, button)
 
-    reject = pages.form(
-        action,
-        csrf_token,
-        f'<label>Reason, which the submitter sees<textarea name="reason" rows="2" maxlength="{MAX_REASON_CHARS}"></textarea></label>',
-        '<button class="danger" name="answer" value="reject">Reject</button>',
-        kind="refusal",
-    )
+    reject = render_refusal_form(action, csrf_token, "reject")
     return pages.panel("Your decision", recap, digest, approve, reject, kind="decision", level=3)
 
 

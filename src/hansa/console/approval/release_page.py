@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from starlette.responses import Response
 
 from hansa.console import pages
-from hansa.console.approval.page import MAX_REASON_CHARS
+from hansa.console.approval.refusal_form import read_reason, render_refusal_form
 from hansa.console.routing import Context, Route, redirect
 from hansa.core.escaping import unmistakable
 from hansa.errors import ConfigError
@@ -56,7 +56,7 @@ def _answer(context: Context) -> Response:
     if answer not in _OUTCOMES:
         return context.error("the answer must be 'release' or 'withhold'", 400)
 
-    reason = " ".join(context.form.get("reason", "").split())[:MAX_REASON_CHARS]
+    reason = read_reason(context)
     context.view.member.answer_release(context.path["run"], release=answer == "release", reason=reason)
     return redirect(f"/results?done={answer}")
 
@@ -96,13 +96,7 @@ def _render_decision(pending: PendingRelease, csrf_token: str, *, read_only: boo
         button = '<button class="primary" name="answer" value="release">Release</button>'
         release = pages.form(action, csrf_token, button)
 
-    withhold = pages.form(
-        action,
-        csrf_token,
-        f'<label>Reason, which the submitter sees<textarea name="reason" rows="2" maxlength="{MAX_REASON_CHARS}"></textarea></label>',
-        '<button class="danger" name="answer" value="withhold">Withhold</button>',
-        kind="refusal",
-    )
+    withhold = render_refusal_form(action, csrf_token, "withhold")
     state = "You have withheld this result. " if pending.result.state == "withheld" else ""
     warning = paragraph(f"{state}A release cannot be undone.", "notice")
     return pages.panel("Your decision", warning, release, withhold, kind="decision", level=3)

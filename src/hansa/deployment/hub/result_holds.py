@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import final
 
+from hansa.core.codes import Code
 from hansa.deployment.hub.run_events import RunEvents, request_of
 from hansa.deployment.identity.names import Identity
 from hansa.deployment.identity.oidc_users import DelegateIdentity
@@ -20,7 +21,7 @@ from hansa.deployment.store import Record
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.wire import events
 from hansa.deployment.wire.releases import MAX_LISTED, DecideRelease, HeldList, HeldResult, Hold, ListHeld
-from hansa.deployment.wire.waiting import describe_holds, list_undecided
+from hansa.deployment.wire.waiting import describe_holds, find_hold_code, list_undecided
 from hansa.errors import ConfigError
 
 Reader = Identity | DelegateIdentity
@@ -67,9 +68,11 @@ class ResultHolds:
             return False
         return any(hold.state != "released" for hold in holds)
 
-    def explain(self, run: str) -> str:
+    def explain(self, run: str) -> Code:
         """Return why the result of a completed run is hidden."""
-        return f"the result of run {run} is {describe_holds(self._table.of(run))}"
+        code = find_hold_code(run, self._table.of(run))
+        assert code is not None
+        return code
 
     def list_held(self, node: str, request: ListHeld) -> HeldList:
         """Return the results that a node can still release."""

@@ -288,7 +288,10 @@ class Runs:
 
             newest = runs[-1]
             if self.holds.hides(newest):
-                raise ConfigError(f"[inputs] {name}: {self.holds.explain(newest)}")
+                code = self.holds.explain(newest)
+                error = ConfigError(f"[inputs] {name}: {code}")
+                error.code = code
+                raise error
             inputs[name] = newest
 
         return inputs

@@ -209,7 +209,7 @@ class Service:
             holds = self._hub.runs.holds
             if holds.hides(record.run, who.identity):
                 if with_model and record.status == "completed":
-                    raise NotAuthorized(holds.explain(record.run))
+                    raise NotAuthorized.from_code(holds.explain(record.run))
                 with_model = False
 
             self._fetches.count(f"{caller.identity.name} {who.identity.name}", "fetches")

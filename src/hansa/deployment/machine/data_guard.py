@@ -46,7 +46,8 @@ class DataGuard:
         sign: signs deterministically with the machine's key.
         audit: receives each change.
         on_new_version: called with a program's run, its party and a version that the run has not used before, and whether
-            that is a change in mid-run. It raises a ``HansaError`` to refuse a change.
+            that is a change in mid-run.
+        check_rows: called first, for each worker that has loaded data. It raises a ``HansaError`` to refuse that data.
     """
 
     def __init__(
@@ -55,11 +56,14 @@ class DataGuard:
         sign: Callable[[bytes], bytes],
         audit: AuditLog,
         on_new_version: Callable[[RunSpec, str, Ready, bool], None],
+        *,
+        check_rows: Callable[[RunSpec, Ready], None] | None = None,
     ) -> None:
         self._table = table
         self._sign = sign
         self._audit = audit
         self._on_new_version = on_new_version
+        self._check_rows = check_rows
 
     def make_entries(
         self, run: str, name: str, binding: Binding, *, shape: DataShape | None = None, columns: Sequence[str] = ()
@@ -93,15 +97,18 @@ class DataGuard:
         if version is UNSET:
             return None
 
+        # A version that is already bound is checked too: a server on this node may have loaded it before the data's owner.
+        if self._check_rows is not None:
+            try:
+                self._check_rows(spec, ready)
+            except HansaError:
+                return self.withdraw(spec, version)
+
         bound = self._get_bound(spec)
         if bound is not None and bound.version.fingerprint == version.fingerprint:
             return None
 
-        try:
-            self._on_new_version(spec, party, ready, bound is not None)
-        except HansaError:
-            return self.withdraw(spec, version)
-
+        self._on_new_version(spec, party, ready, bound is not None)
         self._table.bind(spec.run, spec.attempt, version)
         if bound is None:
             self._audit.append("data-used", run=spec.run, data_version=str(version))

@@ -21,9 +21,10 @@ from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.data_guard import DATA_CHANGED, has_test_set
-from hansa.deployment.machine.policy import check_local_data, importable
+from hansa.deployment.machine.policy import importable
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor
+from hansa.deployment.node.data_review import require_floors
 from hansa.deployment.node.direct_links import DirectLinks
 from hansa.deployment.node.egress import ActiveRun, NodeEgress
 from hansa.deployment.node.offer_checks import (
@@ -45,7 +46,7 @@ from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
 from hansa.deployment.worker import output_checks, server_alignment, signatures
 from hansa.deployment.worker.binding import PROGRAMS, SPLIT_SECRET
-from hansa.errors import HansaError, StoreError, VersionMismatch
+from hansa.errors import HansaError, PolicyRefused, StoreError, VersionMismatch
 
 
 @final
@@ -234,21 +235,34 @@ class ActiveRuns:
             return {}
         return guard.make_entries(offer.run, offer.data, binding) | server_alignment.make_entries(start.shape, ranks=())
 
-    def admit_version(self, spec: RunSpec, party: str, ready: Ready, is_change: bool) -> None:
-        """Check changed data on which a run continues against the policy's floors, and tell the hub its version.
+    def check_changed_rows(self, spec: RunSpec, ready: Ready) -> None:
+        """Check data that differs from the reviewed version against the policy's floors.
 
         Raises:
-            PolicyRefused: too few rows are left.
+            PolicyRefused: it violates one.
         """
+        described = self._runs.described(spec.run)
+        if ready.row_counts is None or described is None:
+            return
+
+        review = self._runs.review(spec.run)
+        if review is not None and review.version == ready.data_version:
+            return
+
+        offer = self._runs.offer(spec.run)
+        policy = select_policy(self._settings(), offer, described)
+        try:
+            require_floors(policy, offer.data, described, ready.row_counts)
+        except PolicyRefused as error:
+            self._log.warning("changed data cannot be used", run=spec.run, data=offer.data, reason=str(error))
+            raise
+
+    def announce_version(self, spec: RunSpec, party: str, ready: Ready, is_change: bool) -> None:
+        """Tell the hub the version of changed data on which a run continues."""
         described = self._runs.described(spec.run)
         version = ready.data_version
         if not is_change or described is None or not version:
             return
-
-        if described.owns_data(party) and version.scope == "rows" and not described.summary.question:
-            offer = self._runs.offer(spec.run)
-            policy = select_policy(self._settings(), offer, described)
-            check_local_data(policy, described.summary, offer.data, ready.examples, labelled=False)
 
         disclosed = version.disclose(under_dp=bool(described.dp_unit))
         if described.dp_unit:  # the label may be the same as before, and the hub records only a version that differs

@@ -30,7 +30,7 @@ from hansa.deployment.store.tables.node_runs import DataReview
 from hansa.deployment.wire import versions
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.packets import Offer
-from hansa.deployment.wire.worker_messages import Described, Measured
+from hansa.deployment.wire.worker_messages import Described, Measured, RowCounts
 from hansa.deployment.worker import output_checks, signatures
 from hansa.deployment.worker.binding import DECLARED_ONLY, PLAN, SCREEN
 from hansa.errors import DataError, HansaError
@@ -208,17 +208,27 @@ def _find_problem(policy: Policy, offer: Offer, described: Described, measured: 
 
 def _require_data_allowed(policy: Policy, offer: Offer, described: Described, measured: Measured) -> None:
     """Check the loaded data against the policy's floors, and against what the plan's DP guarantee assumes."""
+    require_floors(policy, offer.data, described, measured)
+
+    summary = described.summary
+    if summary.hides_rows:
+        unstable_split = measured.unstable_split if summary.learner else ""
+        require_independent_rows(measured.mixed_by or unstable_split)
+
+
+def require_floors(policy: Policy, data: str, described: Described, measured: Measured | RowCounts) -> None:
+    """Check every floor of the policy that depends on the rows of the dataset ``data``.
+
+    Raises:
+        PolicyRefused: one is violated. The message depends on the rows, so only the owner may see it.
+    """
     summary = described.summary
     smallest_batch = None if measured.smallest_batch is UNSET else measured.smallest_batch
     if measured.lazy is not UNSET and measured.lazy:
         check_lazy_batches(policy, summary, smallest_batch)
 
     rows = None if smallest_batch else measured.train_rows  # the party's own loader ignores the plan's batch_size
-    check_local_data(policy, summary, offer.data, rows, measured.labelled)
+    check_local_data(policy, summary, data, rows, measured.labelled)
 
     claims = described.statement.dp if described.statement else ()
     check_noise_for_persons(policy, summary, claims, measured.most_rows)
-
-    if summary.hides_rows:
-        unstable_split = measured.unstable_split if summary.learner else ""
-        require_independent_rows(measured.mixed_by or unstable_split)

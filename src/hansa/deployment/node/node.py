@@ -297,7 +297,8 @@ class Node:
             self.runs.data_versions,
             self.credentials.sealing.sign.sign,
             self.audit,
-            on_new_version=self._admit_data_version,
+            on_new_version=self._announce_data_version,
+            check_rows=self._check_changed_rows,
         )
         self.supervisor.data_guard = data_guard
         reviewer = DataReviewer(
@@ -381,8 +382,11 @@ class Node:
             clock=self.clock,
         )
 
-    def _admit_data_version(self, spec: RunSpec, party: str, ready: Ready, is_change: bool) -> None:
-        self.active_runs.admit_version(spec, party, ready, is_change)
+    def _announce_data_version(self, spec: RunSpec, party: str, ready: Ready, is_change: bool) -> None:
+        self.active_runs.announce_version(spec, party, ready, is_change)
+
+    def _check_changed_rows(self, spec: RunSpec, ready: Ready) -> None:
+        self.active_runs.check_changed_rows(spec, ready)
 
     def _get_target(self, data: str) -> str:
         """Return a dataset's target column; empty if the node does not bind the dataset."""

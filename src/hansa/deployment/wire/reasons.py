@@ -210,7 +210,34 @@ class TooFewToResume(Code, frozen=True, tag="too-few-to-resume"):
         return f"run {self.run} cannot continue with {self.min_parties} of the {self.needed} parties that it needs for {self.reason}; {remedy}"
 
 
+@final
+class ResultWithheld(Code, frozen=True, tag="result-withheld"):
+    """The owner of `node` has withheld the result of the run, for this `reason`, which may be empty."""
+
+    run: str
+    node: str
+    reason: str = ""
+
+    def __str__(self) -> str:
+        sentence = f"the result of run {self.run} is withheld by the owner of {self.node}"
+        return f"{sentence}: {self.reason}" if self.reason else sentence
+
+
+@final
+class ResultAwaitsRelease(Code, frozen=True, tag="result-awaits-release"):
+    """The run has completed, and the owners of these `nodes` have not decided on its result yet."""
+
+    run: str
+    nodes: tuple[str, ...]
+
+    def __str__(self) -> str:
+        owners = "owners" if len(self.nodes) > 1 else "owner"
+        return f"the result of run {self.run} is waiting for release by the {owners} of {join_names(self.nodes)}"
+
+
 PROBLEM_CODES: Final[tuple[type[Code], ...]] = (
+    ResultWithheld,
+    ResultAwaitsRelease,
     PartiesFixed,
     TooFewToResume,
     TooFewParties,

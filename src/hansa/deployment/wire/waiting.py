@@ -7,7 +7,7 @@ from typing import Final, Literal, NamedTuple
 
 from hansa.deployment.wire.api import Participant, RunView
 from hansa.deployment.wire.events import join_names
-from hansa.deployment.wire.reasons import Busy, CalledUp, LoadingData, OnStandby
+from hansa.deployment.wire.reasons import Busy, CalledUp, LoadingData, OnStandby, ResultAwaitsRelease, ResultWithheld
 from hansa.deployment.wire.releases import Hold
 
 Reason = Literal["approval", "offline", "busy", "loading", "checking", "queued", "release"]
@@ -98,6 +98,16 @@ def describe_holds(holds: Sequence[Hold]) -> str:
 
     undecided = list_undecided(holds)
     return f"waiting for {Wait('release', undecided)}" if undecided else ""
+
+
+def find_hold_code(run: str, holds: Sequence[Hold]) -> ResultWithheld | ResultAwaitsRelease | None:
+    """Return the code of why the result of a completed run is not available, or None if it is."""
+    for hold in holds:
+        if hold.state == "withheld":
+            return ResultWithheld(run, hold.node, hold.reason)
+
+    undecided = list_undecided(holds)
+    return ResultAwaitsRelease(run, undecided) if undecided else None
 
 
 def name_party(view: RunView, party: str) -> str:

@@ -18,7 +18,7 @@ from hansa.data.neighbours import find_dependence, format_declarations
 from hansa.data.readers.detection.record import get_units
 from hansa.deployment.wire.data_shape import add_units, shape_of, shape_of_reading
 from hansa.deployment.wire.data_version import rank_columns
-from hansa.deployment.wire.worker_messages import DataUse, Measured
+from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
 from hansa.deployment.worker import signatures
 from hansa.deployment.worker.binding import (
     DECLARED_ONLY,
@@ -154,6 +154,17 @@ def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, dec
     people, most_rows = _count_people(shard)
     use = DataUse(tuple(sorted(reading.columns)), rows)
     return Measured(shape, mixed_by=mixed_by, train_rows=rows, use=use, people=people, most_rows=most_rows)
+
+
+def count_rows(shard: Shard) -> RowCounts:
+    """Return what the policy's floors need to know of the shard that a program is about to use."""
+    train = shard.train
+    if isinstance(train, LocalData):
+        rows = len(train) if train.has_size else None
+        return RowCounts(rows, lazy=True, smallest_batch=_find_smallest_batch(train))
+
+    _, most_rows = _count_people(shard)
+    return RowCounts(len(train), labelled=train.labelled, most_rows=most_rows)
 
 
 def _count_people(shard: Shard) -> tuple[int, int]:
