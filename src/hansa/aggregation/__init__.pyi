@@ -36,6 +36,8 @@ from hansa.aggregation.dp.local import LocalGaussian as LocalGaussian
 from hansa.aggregation.dp.local import local_gaussian as local_gaussian
 from hansa.aggregation.dp.priv_unit import PrivUnit as PrivUnit
 from hansa.aggregation.dp.priv_unit import priv_unit as priv_unit
+from hansa.aggregation.secure.helper_sum import HelperSum as HelperSum
+from hansa.aggregation.secure.helper_sum import helper_sum as helper_sum
 from hansa.aggregation.secure.homomorphic import EncryptedSum as EncryptedSum
 from hansa.aggregation.secure.homomorphic import encrypted_sum as encrypted_sum
 from hansa.aggregation.secure.robust_groups import SecureGroups as SecureGroups

@@ -65,6 +65,10 @@ _PROTOCOLS: Final[Families] = {
         "cross_site": "Cross-site evaluation of locally trained models",
         "federaser": "FedEraser: FedAvg that supports approximate unlearning",
     },
+    "Fleets of devices": {
+        "fleet": "Training and evaluation on browsers, phones and sensors",
+        "fleet_statistics": "Means and histograms over browsers, phones and sensors",
+    },
     "Vertical alignment and feature selection": {
         "psi": "Private set intersection (ECDH or KKRT) of sample IDs",
         "unbalanced_psi": "Unbalanced PSI: hosts publish their blinded IDs once",
@@ -135,6 +139,7 @@ _STAGES: Final[Families] = {
         "secure_sum": "SecAgg: pairwise masking that tolerates dropouts",
         "encrypted_sum": "Key-homomorphic (RLWE) encryption with secret-shared keys",
         "two_server_sum": "Additive secret sharing between two non-colluding servers",
+        "helper_sum": "One-shot secure aggregation of devices' reports, with a helper",
         "secure_groups": "SecAgg within groups, then a robust rule over the group means",
         "verifiable_sum": "Verifiable aggregation with zero-knowledge norm proofs (experimental)",
     },

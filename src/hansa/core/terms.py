@@ -59,6 +59,8 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
         rows_a_day: the maximum number of rows that a party answers for in 24 hours, over all runs on the same data.
             Each reply gives its count in ``answered``.
         common: the minimum intersection size to continue; None if the parties compute none, or only predict.
+        device_separation: set only if anonymous devices contribute. It is the minimum separation, in rounds, that each of
+            them keeps between its participations.
     """
 
     rounds: int | None
@@ -73,6 +75,12 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
     reports: int | None = None
     rows_a_day: int | None = None
     common: int | None = None
+    device_separation: int | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def has_devices(self) -> bool:
+        """Whether the contributors are anonymous devices, whose number nobody knows."""
+        return self.device_separation is not msgspec.UNSET
 
     @property
     def last(self) -> int | None:
@@ -83,6 +91,8 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
         """Return the target number of contributions per aggregate, given the distinct ``parties``."""
         if self.named is not None:
             return sum(name in parties for name in self.named)
+        if self.has_devices and self.cohort is not None:
+            return self.cohort
         return len(parties) if self.cohort is None else min(self.cohort, len(parties))
 
     def min_contributions(self, parties: Collection[str]) -> int:
@@ -138,6 +148,8 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
         >>> Terms(50, 600.0, cohort=10, sampling="turns").separation(45)
         4
         """
+        if self.device_separation is not msgspec.UNSET:
+            return self.device_separation
         if self.sampling == "turns" and self.cohort is not None:
             return max(1, population // self.cohort)
         return 1

@@ -110,7 +110,7 @@ def check_inputs(inputs: Mapping[str, str]) -> list[str]:
             )
 
     for name in files_of(inputs):
-        if name not in ("model", "layers"):
+        if name not in ("model", "layers", "graphs"):  # hansa submit adds the last to the plan of a fleet
             errors.append(
                 f"[inputs] {name}: a file can only supply a model, so the input must be named model or layers"
             )

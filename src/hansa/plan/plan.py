@@ -171,6 +171,8 @@ class Plan:
 
     def _adapt_parts(self) -> None:
         """Change the protocol and the aggregation as the privacy budget, the constructions and the weights require."""
+        self._set(**self.protocol.fill_defaults(self.aggregation, self.privacy))
+
         if self.published_constructions_only:  # before the budget, which depends on the accounting
             self._select_published()
 

@@ -325,9 +325,8 @@ def _add_calibrated_noise(
     make_noise = _choose_noise(aggregation, terms, population, published_only)
     multiplier = _calibrate(budget.epsilon, make_noise, accounting_terms(terms, aggregation), population, budget.delta)
 
-    # Before a secure sum each client adds its share of the noise. After a plain mean the server adds all of it.
     aggregator_index = next(index for index, part in enumerate(parts) if isinstance(part, Aggregation))
-    noise_index = aggregator_index if aggregation.is_secure else aggregator_index + 1
+    noise_index = aggregator_index if _needs_distributed_noise(aggregation, terms) else aggregator_index + 1
     parts.insert(noise_index, make_noise(_round_up(multiplier)))
     has_clipping = Pipeline(tuple(parts)).bound is not None
     if not has_clipping:
@@ -339,12 +338,20 @@ def _add_calibrated_noise(
         raise ConfigError(f"privacy: cannot add noise to this aggregation: {error}") from None
 
 
+def _needs_distributed_noise(aggregation: Aggregation[Any, Any], terms: Terms) -> bool:
+    """Return whether each client adds a share of the noise before the sum. Otherwise one party adds all of it afterwards.
+
+    Anyone can fabricate anonymous devices that add no noise, so a fleet's helper adds it.
+    """
+    return aggregation.is_secure and not terms.has_devices
+
+
 def _choose_noise(
     aggregation: Aggregation[Any, Any], terms: Terms, population: int, published_only: bool
 ) -> Callable[[float], Mechanism]:
     """Return the factory, from noise multiplier to stage, of the noise that suits the aggregation."""
     noise: Callable[[float], Mechanism]
-    if aggregation.is_secure:
+    if _needs_distributed_noise(aggregation, terms):
         noise = _make_rdp_skellam if published_only else registry.find("stages", "skellam")
     else:
         # If a party's turns are several rounds apart, noise that is correlated across rounds (DP-FTRL) needs less.

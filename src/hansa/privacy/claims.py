@@ -33,6 +33,16 @@ _REAL_PEERS: Final = (
     "the other clients in each sum are real and stay within the collusion threshold of secure aggregation; a client"
     " that the hub invents, or that colludes with the server, adds no secret noise"
 )
+_FLEET_ASSUMPTIONS: Final = (
+    (
+        "the helper adds the noise and keeps it secret, and each device's SDK keeps the participation limit; a client is one"
+        " installation of the app"
+    ),
+    (
+        "taking part is no secret; a gateway sees each upload, so removing a client means replacing its reports by zeros"
+        " (zero-out adjacency)"
+    ),
+)
 _PUBLIC_SIZES: Final = (
     "each party's number of training examples is public; it sets the sampling rate and the steps, so removing an example"
     " means zeroing its gradient (zero-out adjacency)"
@@ -70,11 +80,20 @@ def list_claims(plan: Plan, population: int | None = None, sizes: Collection[int
         *_list_client_claims(plan, terms, population),
         *_list_example_claims(plan, terms, sizes),
     )
+    if terms.has_devices:
+        claims = tuple(_restate_for_devices(claim, terms) for claim in claims)
     if not plan.dp_unit:
         return claims
 
     exclusions = (*_list_metric_exclusions(plan), _INFERRED_NAMES)
     return tuple(structs.replace(claim, exclusions=(*claim.exclusions, *exclusions)) for claim in claims)
+
+
+def _restate_for_devices(claim: DPClaim, terms: Terms) -> DPClaim:
+    """Return a claim with the participation limit that a fleet's devices keep, and with what it assumes of them."""
+    separation = terms.separation(population=1)
+    sampling = f"any devices, each at most once in {separation} rounds" if separation > 1 else "any devices"
+    return structs.replace(claim, sampling=sampling, assumptions=(*claim.assumptions, *_FLEET_ASSUMPTIONS))
 
 
 def needs_client_metrics(plan: Plan) -> bool:

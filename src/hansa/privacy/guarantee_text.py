@@ -102,7 +102,8 @@ def describe_visibility(plan: Plan, stages: Sequence[Any], claims: Sequence[DPCl
     view = _describe_aggregator_view(plan, stages)
     says_trusted = not (plan.aggregation.is_secure or plan.protocol.exposes)
     if any(map(has_central_noise, claims)) and not says_trusted:
-        return f"{view}; the aggregating party is trusted to add the noise"
+        trusted = "the helper" if plan.protocol.terms().has_devices else "the aggregating party"
+        return f"{view}; {trusted} is trusted to add the noise"
     return view
 
 

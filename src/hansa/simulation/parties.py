@@ -95,9 +95,7 @@ def build_federation(
     Raises:
         PlanError: a data owner's name collides with the name of a single-party role.
     """
-    rosters: dict[str, Sequence[str]] = {
-        name: _names(data[name]) if role.multi_party else [name] for name, role in roles.items()
-    }
+    rosters = {name: _make_roster(name, role, data) for name, role in roles.items()}
     for name, role in roles.items():
         if not role.multi_party and any(name in roster for other, roster in rosters.items() if other != name):
             raise PlanError([f"party name {name!r} is reserved for one of the protocol's roles; rename the party"])
@@ -116,6 +114,13 @@ def build_federation(
 
     agreement = sha256(f"{plan.digest}/simulation".encode()).digest()
     return Federation(roles, rosters, data, central, by_party, agreement, public)
+
+
+def _make_roster(name: str, role: Role, data: Mapping[str, FederatedData]) -> Sequence[str]:
+    """Return the parties of a role. Only data gives a role several, so a fleet is simulated with one gateway."""
+    if role.multi_party and name in data:
+        return _names(data[name])
+    return [name]
 
 
 def assign_for_plan(

@@ -8,6 +8,7 @@ from typing import Protocol, TypeAlias, TypeVar, overload
 
 from hansa.core.examples import Shard
 from hansa.core.message import Message
+from hansa.core.party.intake import DeviceIntake
 from hansa.core.rng import Key
 
 M = TypeVar("M", bound=Message)
@@ -90,6 +91,11 @@ class Party(ABC):
     def outdated_nodes(self) -> tuple[str, ...]:
         """The run's nodes that are known to speak only wire protocol 1, as Hansa 0.2.0 does. Only the hub knows them."""
         return ()
+
+    @property
+    def device_intake(self) -> DeviceIntake | None:
+        """A deployed gateway's access to its devices; None for any other party, and in a simulation."""
+        return None
 
     @property
     def replays_computation(self) -> bool:

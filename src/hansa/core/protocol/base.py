@@ -101,6 +101,16 @@ class Protocol(ABC):
         """Return the records that a base class adds to the :meth:`requirements` of each of its subclasses."""
         return ()
 
+    def fill_defaults(self, aggregation: Aggregation[Any, Any], privacy: Any) -> Mapping[str, Any]:
+        """Return new values for a plan's ``aggregation`` and ``privacy``, if the protocol has defaults of its own.
+
+        *Guarantees*: idempotence. A plan that already has these values is unchanged.
+
+        Raises:
+            ConfigError: the plan's values do not suit the protocol.
+        """
+        return {}
+
     def within(self, allowance: Allowance | None) -> Protocol:
         """Return a copy of the protocol that enforces ``allowance``, or no budget if it is None.
 

@@ -46,6 +46,8 @@ class Role:
         tuned: maps the server's last saved state, a party's examples and its ``"tune"`` key for that round to the
             party's fine-tuned model. None if parties do not fine-tune.
         payload: what the role's parties contribute to a round, if it includes extra tensors.
+        anonymous: whether the role's parties are devices. Only a simulation runs its program. In a deployment the role has
+            no parties, and the roles that receive its messages get :attr:`hansa.core.party.Party.device_intake` instead.
     """
 
     program: Callable[[Party], Coroutine[Any, Any, Any]]
@@ -65,6 +67,7 @@ class Role:
     personal: Callable[[Any, Any], Params | None] | None = None
     tuned: Callable[[Any, Examples, Key], Params] | None = None
     payload: Payload | None = field(default=None, kw_only=True)
+    anonymous: bool = field(default=False, kw_only=True)
 
 
 def sent_by(*roles: str, kinds: Iterable[type[Message]]) -> dict[type[Message], tuple[str, ...]]:

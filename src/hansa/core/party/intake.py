@@ -1,0 +1,99 @@
+"""The interface between a gateway's program and the HTTP server through which devices reach it.
+
+Devices are not parties of a deployment, and their reports are too many and too large for its journal. The HTTP server
+therefore spools them on the gateway's disk, and the program sees only their sealed seeds and their sum.
+
+Every method is idempotent, because a program that recovers from a crash repeats some of its calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Literal, NamedTuple, Protocol, TypeAlias
+
+import msgspec
+
+from hansa.core.tensor import Array
+
+ReportVerdict: TypeAlias = Literal["accepted", "duplicate", "late", "token_used", "undecryptable"]
+"""The helper's decision on a report. Only an accepted report enters the sum.
+
+``duplicate``: another gateway has delivered the same report. ``late``: the round is full. ``token_used``: another report
+of this round came with the same admission token. ``undecryptable``: the seed does not open.
+"""
+
+
+class Arrival(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What the helper needs to decide on a report.
+
+    Args:
+        report_id, sealed_seed: from the report.
+        token_tag: 16 bytes that are equal for uploads with one admission token in one round, and otherwise unlinkable.
+    """
+
+    report_id: bytes
+    sealed_seed: bytes
+    token_tag: bytes
+
+
+class OpenRound(NamedTuple):
+    """A round in which a gateway hands out tasks and takes reports.
+
+    Args:
+        population, round: as in the task.
+        task, signatures: the task's JSON, and its signatures by party.
+        size: the number of elements of a report's vector.
+        seconds: how long the round stays open at most.
+        slots: the number of tasks that this gateway hands out at first.
+        refill_seconds: it hands out as many again in each such period, to make up for devices that never report.
+        max_pending: the number of reports that may wait for the helper's verdict.
+    """
+
+    population: str
+    round: int
+    task: bytes
+    signatures: Mapping[str, bytes]
+    size: int
+    seconds: float
+    slots: int
+    refill_seconds: float
+    max_pending: int
+
+
+class RoundTotal(NamedTuple):
+    """What a gateway has received in a round.
+
+    Args:
+        count: the number of accepted reports.
+        masked_sum: the sum of their vectors modulo 2^32, as ``uint32``.
+        counters: the population's events since the run's previous round closed: ``check_ins``, ``tasks``,
+            ``reports_late``, and ``reports_rejected_CAUSE`` for each cause that occurred.
+    """
+
+    count: int
+    masked_sum: Array
+    counters: Mapping[str, int]
+
+
+class DeviceIntake(Protocol):
+    """One run's access to the gateway on this machine."""
+
+    def publish_model(self, population: str, model: bytes, signature: bytes, blobs: Sequence[bytes]) -> None:
+        """Serve the signed JSON of ``model`` as the population's newest, and the files that it refers to."""
+        ...
+
+    def open_round(self, opened: OpenRound) -> None:
+        """Begin to hand out a task, and close the run's earlier rounds. A round that was closed stays closed."""
+        ...
+
+    def wait_for_reports(self, round: int, seconds: float, limit: int) -> list[Arrival]:
+        """Return at most ``limit`` reports that have no verdict yet, after waiting at most ``seconds`` for the first."""
+        ...
+
+    def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:
+        """Store the helper's verdicts by report ID. A report keeps its first verdict, and unknown IDs are ignored."""
+        ...
+
+    def close_round(self, round: int) -> RoundTotal:
+        """Stop taking reports, count those without a verdict as late, and return the total."""
+        ...

@@ -1,0 +1,176 @@
+"""The messages of a fleet's round, in the order in which they are sent::
+
+server  -> helper    TaskRequest      helper  -> server    SignedTask
+server  -> gateway   Publication      gateway -> device    the task, and the model
+device  -> gateway   a report
+gateway -> helper    Arrivals         helper  -> gateway   Verdicts         until the round is full or over
+helper  -> gateway   Closing          helper  -> server    Tally
+gateway -> server    MaskedSum
+server  -> helper    Selection, ReleaseRequest
+helper  -> server    MaskRelease
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from hansa.core.params import Params
+from hansa.core.party.intake import Arrival, ReportVerdict
+from hansa.core.protocol import Numbered
+from hansa.core.tensor import Tensor
+
+GATEWAY: Final = "gateway"
+DEVICE: Final = "device"
+"""The names of the roles that :mod:`hansa.device.task` does not name."""
+
+RECOVERY_SECONDS: Final = 600.0
+"""How long a party waits for an answer that takes no time, so that a machine can restart meanwhile."""
+
+
+class TaskRequest(Numbered, frozen=True):
+    """The server's request for a round's task.
+
+    Args:
+        work: the JSON of the task's :class:`~hansa.device.task.Work`.
+        previous_round: the last round that the helper is known to have finished, by which it notices lost state.
+    """
+
+    tag = "hansa.fleet.task-request/1"
+    discloses = "the digest and size of the current model, and what devices compute"
+
+    work: bytes
+    previous_round: int
+
+
+class SignedTask(Numbered, frozen=True):
+    """The JSON of a round's :class:`~hansa.device.task.Task`, with the helper's signature."""
+
+    tag = "hansa.fleet.signed-task/1"
+    discloses = "the round's public task"
+
+    task: bytes
+    signature: bytes
+
+
+class Publication(Numbered, frozen=True):
+    """What the gateways serve to devices from now on.
+
+    Args:
+        task, signatures: the round's task, and its signatures by party; empty after the last round.
+        model, model_signature: the JSON of the newest :class:`~hansa.device.task.Model`; empty without a model.
+        graphs: the bytes of its graphs.
+        params: its parameters.
+    """
+
+    tag = "hansa.fleet.publication/1"
+    discloses = "the round's public task and the current model, which every admitted device may download"
+
+    task: bytes
+    signatures: dict[str, bytes]
+    model: bytes
+    model_signature: bytes
+    graphs: list[Tensor]
+    params: Params
+
+
+class Published(Numbered, frozen=True):
+    """A gateway's confirmation that it serves the final model."""
+
+    tag = "hansa.fleet.published/1"
+    discloses = "that this gateway serves the final model"
+
+
+class DeviceTask(Numbered, frozen=True):
+    """The task and the model that a device downloads."""
+
+    tag = "hansa.fleet.device-task/1"
+    discloses = "the round's public task and the current model"
+
+    task: bytes
+    signatures: dict[str, bytes]
+    params: Params
+
+
+class DeviceReport(Numbered, frozen=True):
+    """The report that a device uploads; see :mod:`hansa.device.report`."""
+
+    tag = "hansa.fleet.device-report/1"
+    discloses = "that a device takes part, and a masked vector, pseudorandom without the helper's private key"
+
+    report_id: bytes
+    sealed_seed: bytes
+    masked: Tensor
+
+
+class Arrivals(Numbered, frozen=True):
+    """The reports on which a gateway asks the helper to decide."""
+
+    tag = "hansa.fleet.arrivals/1"
+    discloses = "the seed of each report's mask, and when it arrived, but not the masked vector"
+
+    reports: list[Arrival]
+
+
+class Verdicts(Numbered, frozen=True):
+    """The helper's decision on each report of an :class:`Arrivals`."""
+
+    tag = "hansa.fleet.verdicts/1"
+    discloses = "which reports enter the sum"
+
+    report_ids: list[bytes]
+    verdicts: list[ReportVerdict]
+
+
+class Closing(Numbered, frozen=True):
+    """The end of a round, with all the reports that the helper has accepted from the receiver."""
+
+    tag = "hansa.fleet.closing/1"
+    discloses = "that the round is over, and which reports enter the sum"
+
+    accepted: list[bytes]
+
+
+class Tally(Numbered, frozen=True):
+    """The number of reports that the helper has accepted from each gateway."""
+
+    tag = "hansa.fleet.tally/1"
+    discloses = "the number of reports at each gateway"
+
+    counts: dict[str, int]
+
+
+class MaskedSum(Numbered, frozen=True):
+    """A gateway's :class:`~hansa.core.party.intake.RoundTotal`."""
+
+    tag = "hansa.fleet.masked-sum/1"
+    discloses = "a masked sum of reports, and the numbers of check-ins and of accepted and rejected reports"
+
+    count: int
+    total: Tensor
+    counters: dict[str, int]
+
+
+class Selection(Numbered, frozen=True):
+    """The gateways whose sums have reached the server. The helper leaves out the masks of the others."""
+
+    tag = "hansa.fleet.selection/1"
+    discloses = "which gateways have answered"
+
+    gateways: list[str]
+
+
+class ReleaseRequest(Numbered, frozen=True):
+    """The server's request for the release that the helper has stored."""
+
+    tag = "hansa.fleet.release-request/1"
+    discloses = "that the server waits for the round's sum"
+
+
+class MaskRelease(Numbered, frozen=True):
+    """The sum of ``count`` masks minus the noise, modulo 2^32. It is empty if the batch was too small."""
+
+    tag = "hansa.fleet.mask-release/1"
+    discloses = "the sum of the masks with any noise, which unmasks the noised sum of the reports but no single one"
+
+    count: int
+    masks: Tensor

@@ -1,0 +1,249 @@
+"""The settings that all fleet protocols have, and the terms that follow from them and from the plan's aggregation."""
+
+from __future__ import annotations
+
+import math
+import re
+from abc import abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, Final, final
+
+from msgspec import structs
+
+from hansa.aggregation.clipping import Clip
+from hansa.aggregation.dp.dp_ftrl import DPFTRL
+from hansa.aggregation.dp.gaussian import Gaussian
+from hansa.aggregation.secure.helper_sum import HelperSum
+from hansa.aggregation.weighted_mean import WeightedMean
+from hansa.config import schema, validation
+from hansa.config.schema import ASIDE
+from hansa.config.settings import coerce_fields
+from hansa.core.pipeline import stages
+from hansa.core.pipeline_typing import compose
+from hansa.core.privacy.allowance import Allowance
+from hansa.core.privacy.events import is_mechanism
+from hansa.core.protocol import Aggregation, Protocol
+from hansa.core.terms import Terms, share_of
+from hansa.device.report import get_rounding_margin
+from hansa.device.task import Privacy
+from hansa.errors import ConfigError
+from hansa.privacy.accountant import account
+from hansa.privacy.budget import PrivacyBudget
+
+DEFAULT_BUDGET: Final = PrivacyBudget(epsilon=8.0, delta=1e-8)
+"""The budget of a plan that sets neither one nor a noise stage. Its delta is small enough for millions of devices."""
+
+_POPULATION_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}")
+_DEFAULT_CLIP_NORM: Final = 1.0
+_DELTA_WITHOUT_BUDGET: Final = 1e-5
+"""The delta at which every privacy statement accounts for a noise stage without a budget."""
+_NOISE_HEADROOM: Final = 50
+"""The room in a fixed-point sum for the noise, in standard deviations of a round's fresh noise."""
+_MIN_ROUNDING_MARGIN: Final = 0.5
+
+
+@dataclass(frozen=True, kw_only=True)
+class FleetProtocol(Protocol):
+    """The settings common to the protocols that run on a fleet of devices.
+
+    Args:
+        population: the name under which the devices check in, such as ``"keyboards"``.
+        cohort: the number of reports at which a round ends.
+        over_selection: the gateways hand the task to this multiple of ``cohort``, since some devices never report. They hand
+            out more while the round does not fill.
+        deadline: the seconds after which a round ends with the reports that it has.
+        quorum: the minimum batch size, as a fraction of the cohort. The helper releases no smaller sum.
+        differential_privacy: whether a plan without ``[privacy]`` and without a noise stage gets the budget ε = 8, δ = 1e-8.
+            Devices join a run without DP only if their app allows it.
+        allowance: the privacy budget. It is set from the plan's budget and never appears here in a plan file.
+    """
+
+    population: str
+    cohort: int
+    over_selection: float = 1.3
+    deadline: float = 600.0
+    quorum: float = 0.8
+    differential_privacy: bool = True
+    allowance: Allowance | None = field(default=None, repr=False, metadata={ASIDE: True})
+
+    def __post_init__(self) -> None:
+        coerce_fields(self)
+        name = type(self).__name__
+        if not _POPULATION_PATTERN.fullmatch(self.population):
+            raise ConfigError(
+                f"{name}: population is part of a URL, so it must be at most 63 lowercase letters, digits, '-' and '_',"
+                f" not {self.population!r}"
+            )
+
+        validation.count(f"{name}.cohort", self.cohort)
+        validation.positive(f"{name}.deadline", self.deadline)
+        if not 1 <= self.over_selection < math.inf:
+            raise ConfigError(f"{name}: over_selection must be at least 1, not {self.over_selection}")
+        if not 0 < self.quorum <= 1:
+            raise ConfigError(f"{name}: quorum must be a fraction of the cohort in (0, 1], not {self.quorum}")
+        if self.min_reports < 2:
+            raise ConfigError(f"{name}: a sum of one report would reveal it; raise the cohort or the quorum")
+
+    @property
+    @abstractmethod
+    def planned_rounds(self) -> int:
+        """The number of rounds, unless the privacy budget ends the run earlier."""
+
+    @property
+    @abstractmethod
+    def separation(self) -> int:
+        """The minimum separation, in rounds, between a device's participations."""
+
+    @property
+    def most_rounds(self) -> int:
+        """The number of rounds, capped by the privacy budget."""
+        if self.allowance is None:
+            return self.planned_rounds
+        return min(self.planned_rounds, self.allowance.rounds)
+
+    @property
+    def min_reports(self) -> int:
+        """The minimum batch size."""
+        return share_of(self.cohort, self.quorum)
+
+    def terms(self) -> Terms:
+        return Terms(
+            rounds=self.most_rounds,
+            timeout=self.deadline,
+            cohort=self.cohort,
+            quorum=self.quorum,
+            sampling="turns",
+            min_parties=0,
+            device_separation=self.separation,
+        )
+
+    def within(self, allowance: Allowance | None) -> FleetProtocol:
+        """Return a copy that enforces this privacy budget."""
+        return replace(self, allowance=allowance)
+
+    def fill_defaults(self, aggregation: Aggregation[Any, Any], privacy: Any) -> Mapping[str, Any]:
+        """Return the aggregation with clipping and secure aggregation, and the default budget if the plan has no DP."""
+        parts = [HelperSum() if _is_plain_mean(stage) else stage for stage in stages(aggregation)]
+        if isinstance(parts[0], HelperSum):
+            parts.insert(0, Clip(_DEFAULT_CLIP_NORM))
+        _check_stages(self, parts)
+
+        has_dp = privacy is not None or any(map(is_mechanism, parts))
+        if has_dp and not self.differential_privacy:
+            raise ConfigError(
+                f"{type(self).__name__}: differential_privacy = false contradicts the plan's [privacy] table or noise stage;"
+                " remove one of them"
+            )
+        if self.differential_privacy and not has_dp:
+            privacy = DEFAULT_BUDGET
+
+        return {"aggregation": compose(parts), "privacy": privacy}
+
+    def forecast(self, parties: int) -> str:
+        """Check that a simulation with this many devices can fill its rounds."""
+        needed = self.min_reports * min(self.separation, self.most_rounds)
+        if parties < needed:
+            raise ConfigError(
+                f"{type(self).__name__}: a round needs {self.min_reports} reports, and a device reports once in"
+                f" {self.separation} rounds, which takes {needed} devices; the data has {parties}. Lower cohort or"
+                " min_separation"
+            )
+        return ""
+
+
+def _is_plain_mean(stage: object) -> bool:
+    return stage in (WeightedMean(), WeightedMean("uniform"))
+
+
+def _check_stages(protocol: FleetProtocol, parts: list[Any]) -> None:
+    """Check that the aggregation has only the stages that devices and the helper carry out."""
+    kinds = [type(part) for part in parts]
+    if kinds in ([Clip, HelperSum], [Clip, HelperSum, Gaussian], [Clip, HelperSum, DPFTRL]):
+        return
+
+    names = ", ".join(schema.display_name(kind) for kind in kinds)
+    raise ConfigError(
+        f"{type(protocol).__name__}: devices cannot run the aggregation {names}; write clip and helper_sum, optionally"
+        " followed by gaussian or dp_ftrl"
+    )
+
+
+@final
+@dataclass(frozen=True)
+class FleetTerms:
+    """What every party of a fleet derives from its own copy of the plan."""
+
+    protocol: FleetProtocol
+    clip: Clip
+    secure_sum: HelperSum
+    noise: Gaussian | DPFTRL | None
+
+    @staticmethod
+    def of(protocol: FleetProtocol, aggregation: Aggregation[Any, Any]) -> FleetTerms:
+        """Return the terms of a plan with this protocol and aggregation."""
+        completed = protocol.fill_defaults(aggregation, privacy=None)["aggregation"]
+        clip, secure_sum, *noise = stages(completed)
+        return FleetTerms(protocol, clip, secure_sum, noise[0] if noise else None)
+
+    @property
+    def noise_multiplier(self) -> float:
+        """The standard deviation of a round's fresh noise on the sum of the unit vectors; 0 without DP."""
+        return 0.0 if self.noise is None else self.noise.noise_multiplier
+
+    @property
+    def summands(self) -> int:
+        """The number of unit vectors for which a fixed-point sum has room: the cohort's, and those for the noise."""
+        return self.protocol.cohort + math.ceil(_NOISE_HEADROOM * self.noise_multiplier)
+
+    @cached_property
+    def allowance(self) -> Allowance | None:
+        """The plan's budget, or else what its noise stage spends in the planned rounds; None without DP."""
+        if self.protocol.allowance is not None or self.noise is None:
+            return self.protocol.allowance
+
+        terms = self.protocol.terms()
+        release = self.noise.guarantee()
+        return Allowance(
+            epsilon=account(terms.event(release, population=1), _DELTA_WITHOUT_BUDGET).epsilon,
+            delta=_DELTA_WITHOUT_BUDGET,
+            release=structs.replace(terms, rounds=None).event(release, population=1),
+            rounds=self.protocol.most_rounds,
+            population=1,
+            separation=self.protocol.separation,
+        )
+
+    @cached_property
+    def privacy(self) -> Privacy:
+        """The terms that every task states."""
+        protocol = self.protocol
+        epsilon = None
+        delta = None
+        if self.allowance is not None:
+            delta = self.allowance.delta
+            epsilon = account(self.allowance.after(protocol.most_rounds), delta).epsilon
+
+            # The bound is rounded up, so that a helper that restarts on another machine writes the same task.
+            epsilon = min(math.ceil(epsilon * 1000) / 1000, self.allowance.epsilon)
+
+        return Privacy(
+            epsilon=epsilon,
+            delta=delta,
+            min_separation=protocol.separation,
+            max_participations=math.ceil(protocol.most_rounds / protocol.separation),
+            min_reports=protocol.min_reports,
+            has_independent_helper=self.secure_sum.independent_helper,
+        )
+
+    def check_size(self, size: int) -> None:
+        """Check that 32 bits can hold a sum of reports with ``size`` elements, without drowning each in rounding errors.
+
+        Raises:
+            ConfigError: they cannot.
+        """
+        if get_rounding_margin(self.summands, size) < _MIN_ROUNDING_MARGIN:
+            raise ConfigError(
+                f"{type(self.protocol).__name__}: a 32-bit sum is too coarse for {self.protocol.cohort:,} reports of"
+                f" {size:,} numbers; lower the cohort, or freeze a part of the model"
+            )
