@@ -31,6 +31,7 @@ _STAGES: Final[dict[str, tuple[Construction, ...]]] = {
     "encrypted_sum": (c.RLWE_SUM, c.RANDOM_CARRIES),
     "verifiable_sum": (c.NORM_PROOF, c.RANDOM_CARRIES),
     "two_server_sum": (c.TWO_SERVER_SUM, c.RANDOM_CARRIES),
+    "helper_sum": (c.HELPER_SUM,),
     "gaussian": _NOISE,
     "local_gaussian": _NOISE,
     "local_laplace": _NOISE,

@@ -21,7 +21,7 @@ not an enclave.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from typing import Final, NamedTuple
 
@@ -132,13 +132,21 @@ def decode_sum(total: Array, summands: int) -> Array:
     return FixedPoint(_BITS, summands).decode(total) / get_rounding_margin(summands, total.size)
 
 
-def make_report(task: Task, task_digest: bytes, vector: Array, secret: bytes) -> Report:
+def make_report(
+    task: Task,
+    task_digest: bytes,
+    vector: Array,
+    secret: bytes,
+    *,
+    encrypt: Callable[[bytes, X25519PublicKey, bytes], bytes] = _SUITE.encrypt,
+) -> Report:
     """Encode, mask and seal a vector.
 
     Args:
         task, task_digest: the verified task, and its :func:`digest_task`.
         vector: from :func:`assemble_vector`.
         secret: 32 fresh random bytes, from which the ID, the seed and the rounding derive.
+        encrypt: HPKE's encryption of (plaintext, public key, info). A simulation passes a deterministic one.
     """
     report_id = subkey(secret, "id")[:ID_BYTES]
     seed = subkey(secret, "mask")
@@ -147,7 +155,7 @@ def make_report(task: Task, task_digest: bytes, vector: Array, secret: bytes) ->
     add_keystream([masked], seed)
 
     helper_key = X25519PublicKey.from_public_bytes(task.report_key)
-    sealed_seed = _SUITE.encrypt(seed, helper_key, _make_info(task_digest, report_id))
+    sealed_seed = encrypt(seed, helper_key, _make_info(task_digest, report_id))
     return Report(report_id, sealed_seed, masked)
 
 

@@ -85,6 +85,9 @@ class Intercepted(Protocol):
         """The privacy budget that the programs enforce."""
         return self.protocol.allowance
 
+    def fill_defaults(self, aggregation: Aggregation[Any, Any], privacy: Any) -> Mapping[str, Any]:
+        return self.protocol.fill_defaults(aggregation, privacy)
+
     def within(self, allowance: Allowance | None) -> Intercepted:
         """Return a copy that enforces this privacy budget."""
         return replace(self, protocol=self.protocol.within(allowance))

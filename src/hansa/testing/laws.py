@@ -605,7 +605,8 @@ def _rosters(plan: Plan, data: Data) -> dict[str, Sequence[str]]:
     """Return the parties' names by role."""
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     populations = data if isinstance(data, Mapping) else dict.fromkeys(roles, data)
-    return {name: list(populations[name].names) if role.multi_party else [name] for name, role in roles.items()}
+    several = {name for name, role in roles.items() if role.multi_party and role.owns_data}
+    return {name: list(populations[name].names) if name in several else [name] for name in roles}
 
 
 def _list_dropout_candidates(rosters: Mapping[str, Sequence[str]]) -> list[str]:

@@ -73,6 +73,11 @@ RLWE_SUM: Final = Construction(
     specification="specs/rlwe-masking.md",
 )
 TWO_SERVER_SUM: Final = Construction("two-server secret sharing", "adapted", "Prio (2017) without its validity proofs")
+HELPER_SUM: Final = Construction(
+    "one-shot masking with a helper",
+    "adapted",
+    "Papaya (2022), with HPKE (RFC 9180) to a helper in place of an enclave",
+)
 NORM_PROOF: Final = Construction(
     "zero-knowledge norm proof",
     "own",

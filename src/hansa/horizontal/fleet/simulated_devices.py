@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import blake2b
 from typing import Final, final
 
@@ -22,6 +22,7 @@ from hansa.device.statistics import Categories, Mean, Statistic
 from hansa.device.task import HELPER, SERVER, TASK_LABEL, Task
 from hansa.errors import ConfigError, DeadlineExpired, nearest
 from hansa.horizontal.engine.sampling import RoundRobin
+from hansa.horizontal.fleet import seeded_hpke
 from hansa.horizontal.fleet.messages import DEVICE, Arrivals, DeviceReport, DeviceTask, MaskedSum, Publication
 from hansa.horizontal.fleet.settings import FleetProtocol
 
@@ -64,7 +65,8 @@ async def run_device(learner: Learner, me: Party) -> None:
         update = trained.delta.array[: work.update_size]
 
     vector = assemble_vector(work, update, _measure(me.data, work.statistics), model_metrics)
-    report = make_report(task, task_digest, vector, me.secret("report", task.round))
+    encrypt = partial(seeded_hpke.encrypt, me.secret("ephemeral key", task.round))
+    report = make_report(task, task_digest, vector, me.secret("report", task.round), encrypt=encrypt)
     await me.send(gateway, DeviceReport(task.round, report.id, report.sealed_seed, Tensor(report.masked)))
 
 
