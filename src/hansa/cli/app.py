@@ -73,6 +73,7 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         "status": Entry("federation.status.status", "Show each node's health and the runs that it blocks."),
         "revoke": Entry("federation.members.revoke", "Revoke a member's access immediately."),
         "node": Entry("federation.members.node", "Run a node, which joins the runs that its policy allows."),
+        "gateway": Entry("federation.members.gateway", "Run a gateway: a node through which devices join runs."),
         "pending": Entry("federation.approvals.pending", "List the runs awaiting your approval."),
         "approve": Entry("federation.approvals.approve", "Approve your node's participation in a pending run."),
         "reject": Entry("federation.approvals.reject", "Reject your node's participation in a pending run."),

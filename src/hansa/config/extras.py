@@ -45,6 +45,7 @@ MODULES: Final[Mapping[str, tuple[str, ...]]] = {
     "export": ("onnx", "onnxscript", "skl2onnx", "skops"),
     "console": ("starlette", "uvicorn"),
     "oidc": ("authlib", "joserfc"),
+    "gateway": ("aiohttp", "uvloop", "joserfc"),
     "testing": ("hypothesis",),
 }
 """The top-level modules that each extra installs. Of several extras with one module, the first is suggested."""

@@ -10,8 +10,7 @@ import asyncio
 import contextlib
 import os
 import sys
-from asyncio.subprocess import DEVNULL
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from importlib.util import find_spec
 from pathlib import Path
 from socket import gethostname
@@ -19,16 +18,15 @@ from typing import Final
 
 from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.process.address import Address
+from hansa.deployment.process.children import keep_running
 from hansa.deployment.process.listeners import local_socket
 from hansa.deployment.process.logs import Log
 from hansa.errors import MissingExtra
 
 INITIAL_BACKOFF: Final = 5.0
-"""Initial restart backoff in seconds, doubled after each consecutive crash. Also the grace period for termination."""
+"""Initial restart backoff in seconds, doubled after each consecutive crash."""
 MAX_BACKOFF: Final = 300.0
 """Maximum restart backoff, in seconds."""
-STABLE_AFTER: Final = 300.0
-"""Seconds of uptime after which the backoff is reset."""
 
 
 def require_console(home: Path, settings: HubSettings) -> None:
@@ -69,46 +67,14 @@ async def supervise_console(home: Path, health: Address | None, url: str, log: L
     socket = get_socket_path(home, health)
     with local_socket(socket) as listener:
         listener.listen()
-        task = asyncio.ensure_future(_run(home, url, listener.fileno(), log))
+        descriptor = listener.fileno()
+        command = (sys.executable, "-m", "hansa.console", str(home), url, str(descriptor), str(os.getpid()))
+        task = asyncio.ensure_future(
+            keep_running("console", command, descriptor, log, backoff=(INITIAL_BACKOFF, MAX_BACKOFF))
+        )
         try:
             yield
         finally:
             task.cancel()
             await asyncio.wait([task])
             socket.unlink(missing_ok=True)
-
-
-async def _run(home: Path, url: str, listener: int, log: Log) -> None:
-    """Run the console, restarting it with exponential backoff whenever it exits."""
-    command = (sys.executable, "-m", "hansa.console", str(home), url, str(listener), str(os.getpid()))
-    backoff = INITIAL_BACKOFF
-    now = asyncio.get_running_loop().time
-    while True:
-        start_time = now()
-        try:
-            status: int | str = await _run_once(command, listener)
-        except OSError as error:  # the system cannot spawn another process
-            status = str(error)
-
-        if now() - start_time >= STABLE_AFTER:
-            backoff = INITIAL_BACKOFF
-        log.warning("console exited; restarting", status=status, seconds=backoff)
-        await asyncio.sleep(backoff)
-        backoff = min(2 * backoff, MAX_BACKOFF)
-
-
-async def _run_once(command: Sequence[str], listener: int) -> int:
-    """Run the console until it exits, and return its exit status. Terminate it if this task is cancelled."""
-    process = await asyncio.create_subprocess_exec(
-        *command, stdin=DEVNULL, stdout=2, pass_fds=(listener,), start_new_session=True
-    )
-    try:
-        return await process.wait()
-    finally:
-        if process.returncode is None:
-            process.terminate()
-            try:
-                async with asyncio.timeout(INITIAL_BACKOFF):
-                    await process.wait()
-            except TimeoutError:
-                process.kill()

@@ -16,7 +16,7 @@ import os
 import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, final
@@ -27,6 +27,8 @@ from hansa.deployment.audit_log.reader import LOG_FILE
 from hansa.deployment.client import ADDRESS, is_free, listens_at
 from hansa.deployment.console_process import get_socket_path, require_console, supervise_console
 from hansa.deployment.doctor.identity import check_pins
+from hansa.deployment.gateway.metrics import scrape_gateway
+from hansa.deployment.gateway.supervision import prepare_gateway, supervise_gateway
 from hansa.deployment.health_reporter import report_periodically
 from hansa.deployment.hub.bootstrap import create, lock_bootstrap
 from hansa.deployment.hub.cosigning import PUBLISH_INTERVAL
@@ -46,6 +48,7 @@ from hansa.deployment.machine.settings import (
     load_hub,
     load_node,
     parse,
+    template_gateway,
     template_hub,
     template_node,
 )
@@ -81,6 +84,7 @@ RETRY_DELAY: Final = 60.0
 """Seconds before retrying a failed certificate renewal or checkpoint publication."""
 _ADDRESS_LINES: Final = {"listen": 'listen = "127.0.0.1:7400"', "address": 'address = ""', "tunnel": 'listen = ""'}
 """The line of the ``hub.toml`` template that holds each address."""
+_GATEWAY_ADDRESS_LINE: Final = 'listen = "127.0.0.1:7500"'
 _PRELOADS: Final = {"torch": "torch", "sklearn": "sklearn.linear_model"}
 """The package that a worker preloads for each learner, before it is assigned a party."""
 
@@ -95,12 +99,14 @@ class Started:
         name: "hub", or the node's name.
         address: for a hub, its listening address with the bound port; for a node, the hub that it connected to.
         health: the address of the health and metrics endpoints; empty if they are disabled.
+        gateway: the URL at which a gateway serves devices; empty for any other daemon.
     """
 
     federation: str
     name: str
     address: str
     health: str
+    gateway: str = field(default="", kw_only=True)
 
 
 OnStart = Callable[[Started], None]
@@ -391,6 +397,36 @@ def write_node_file(home: Path) -> Path:
     return file
 
 
+def gateway_settings(home: Path, listen: str = "") -> NodeSettings:
+    """Read the settings of the gateway in ``home``. If its owner has not edited ``node.toml``, first write a gateway's.
+
+    Args:
+        home: the home in which the node joined.
+        listen: overrides ``[gateway] listen``, and is written to a new file.
+
+    Raises:
+        IdentityError: no node has joined there.
+        ConfigError: ``node.toml`` or ``listen`` is invalid, or neither says where to listen.
+    """
+    address = Address.of(listen) if listen else None
+    file = home / NODE_FILE
+    if has_identity(home) and (not file.exists() or file.read_bytes() == template_node().encode()):
+        text = template_gateway()
+        if address is not None:
+            text = text.replace(_GATEWAY_ADDRESS_LINE, f'listen = "{address}"', 1)
+        write_private(file, text.encode(), replace=True)
+
+    settings = node_settings(home)
+    if address is not None:
+        return replace(settings, gateway=replace(settings.gateway, listen=address))
+    if settings.gateway.listen is None:
+        raise ConfigError(
+            f"{file} describes a node that is no gateway; set [gateway] {_GATEWAY_ADDRESS_LINE} there, or delete the "
+            "file to get a gateway's settings and policy"
+        )
+    return settings
+
+
 def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path | None = None) -> Ending:
     """Run the node in ``home`` until it receives a signal or the hub rejects it permanently.
 
@@ -415,6 +451,7 @@ async def _serve_node(
 ) -> Ending:
     """Open the node, recover its runs, and serve until a signal or a failure."""
     log = Log("node")
+    is_gateway = settings.gateway.listen is not None
     reloader = SettingsReloader(home / NODE_FILE, settings, log)
     workers = _create_node_workers(home, settings, log)
     _warn_of_settings(settings, log)
@@ -423,12 +460,12 @@ async def _serve_node(
     for finding in check_pins(node.credentials):
         log.warning("check the pinned keys", reason=finding.text)
 
-    async def announce_start(health: str) -> None:
+    async def announce_start(health: str, gateway: str) -> None:
         await node.connected.wait()
         address = node.dialled
         if ready is not None:
             _write_address(ready, address)
-        on_start(Started(node.credentials.identity.federation, node.name, address, health))
+        on_start(Started(node.credentials.identity.federation, node.name, address, health, gateway=gateway))
 
     def reload(change: Reload[NodeSettings]) -> None:
         node.reload(change)
@@ -437,15 +474,19 @@ async def _serve_node(
     def explain_unready() -> list[str]:
         return [] if node.connected.is_set() else ["not connected to the hub"]
 
+    def scrape() -> str:
+        return _scrape(node) + (scrape_gateway(home, time.time()) if is_gateway else "")
+
     async def work(notifier: Notifier) -> None:
         async with (
             owner_socket.listening(home, node, log),
-            _serve_health(settings.metrics_listen, explain_unready, lambda: _scrape(node), log) as health,
+            _serve_health(settings.metrics_listen, explain_unready, scrape, log) as health,
+            supervise_gateway(home, settings, log) as gateway,
         ):
             await _run_until_either(
                 node.run(),
                 _raise_result(node.disk_failure()),
-                announce_start(health),
+                announce_start(health, gateway),
                 report_periodically(node, home),
                 reloader.watch(reload),
                 notifier.run(),
@@ -454,6 +495,8 @@ async def _serve_node(
     try:
         with contextlib.suppress(OSError):
             UntrustedFolder(home / EXCHANGE_FOLDER).delete()  # left by a power failure
+        if is_gateway:
+            prepare_gateway(home, settings.gateway, log)
         notifier = Notifier(node, home)
         await node.start()
         workers.warm()

@@ -1,4 +1,4 @@
-"""``hansa hub``, ``join``, ``node``, ``members``, ``revoke``: a federation and its members."""
+"""``hansa hub``, ``join``, ``node``, ``gateway``, ``members``, ``revoke``: a federation and its members."""
 
 from __future__ import annotations
 
@@ -13,16 +13,21 @@ import typer
 
 from hansa.cli.home import Home, date, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, emit, show
+from hansa.config.extras import Need, require
 from hansa.errors import ConfigError, IdentityError
 
 if TYPE_CHECKING:
     from hansa.deployment.daemon import Started
+    from hansa.deployment.machine.settings import NodeSettings
     from hansa.deployment.process.signals import Ending
 
 STDIN: Final = "-"
 """The name of standard input on a command line."""
 ReadyFile = Annotated[
     Path | None, typer.Option(metavar="FILE", help="Create this file once ready, for scripts that wait.")
+]
+InvitationFile = Annotated[
+    Path | None, typer.Option("--join", metavar="FILE", help="First join with this invitation, unless done already.")
 ]
 
 
@@ -73,10 +78,7 @@ def node(
     ready_file: ReadyFile = None,
     json: Json = False,
     *,
-    invitation: Annotated[
-        Path | None,
-        typer.Option("--join", metavar="FILE", help="First join with this invitation, unless done already."),
-    ] = None,
+    invitation: InvitationFile = None,
 ) -> None:
     """Run a node, which joins the runs that its policy allows.
 
@@ -88,15 +90,50 @@ def node(
     if invitation is not None:
         _join_as_node(home_dir, invitation, json)
 
-    settings = daemon.node_settings(home_dir)
+    _run_node(home, home_dir, daemon.node_settings(home_dir), ready_file, json)
+
+
+def gateway(
+    home: Home = None,
+    listen: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT", help="Where devices connect, in place of node.toml's; port 0 picks a free port."
+        ),
+    ] = "",
+    invitation: InvitationFile = None,
+    ready_file: ReadyFile = None,
+    json: Json = False,
+) -> None:
+    """Run a gateway: a node through which devices join runs.
+
+    The first start writes its settings to the home's node.toml, and the secret of admission tokens to token-secret.
+    """
+    home_dir = home_of(home, "hansa gateway", settings="node.toml")
+    require("hansa gateway", [Need("gateway")])  # before the invitation is used up
+    from hansa.deployment import daemon
+
+    if invitation is not None:
+        _join_as_node(home_dir, invitation, json, contents="settings and policy")
+
+    _run_node(home, home_dir, daemon.gateway_settings(home_dir, listen), ready_file, json)
+
+
+def _run_node(home: Home, home_dir: Path, settings: NodeSettings, ready_file: Path | None, json: bool) -> None:
+    """Run the node in ``home_dir``, and announce its start. ``home`` is the option as the user gave it."""
+    from hansa.deployment import daemon
 
     def on_start(started: Started) -> None:
         if json:
             data = {"federation": started.federation, "name": started.name, "hub": started.address}
+            if started.gateway:
+                data["gateway"] = started.gateway
             emit({**data, "health": started.health})
             return
 
         show(f"node '{started.name}' of '{started.federation}' is connected to the hub at {started.address}")
+        if started.gateway:
+            show(f"devices connect at {started.gateway}")
         _show_health_urls(started)
         if any(policy.approval == "manual" for policy in settings.policy.variants):
             show(f"runs require your approval: hansa pending{same_home(home)}")
@@ -109,7 +146,7 @@ def _show_health_urls(started: Started) -> None:
         show(f"health at http://{started.health}/readyz, metrics at http://{started.health}/metrics")
 
 
-def _join_as_node(home: Path, file: Path, quiet: bool) -> None:
+def _join_as_node(home: Path, file: Path, quiet: bool, contents: str = "datasets and policy") -> None:
     """Join unless the home has done so. A service's command line thus stays valid after the invitation is deleted."""
     from hansa.deployment import client, daemon
     from hansa.deployment.identity.credentials import has_identity
@@ -134,7 +171,7 @@ def _join_as_node(home: Path, file: Path, quiet: bool) -> None:
     if credentials is not None and not quiet:
         assert credentials.certificate.sealing is not None
         show(f"joined as {credentials.identity}; key fingerprint: {credentials.certificate.sealing.fingerprint}")
-        show(f"datasets and policy: {settings_file}, applied when saved")
+        show(f"{contents}: {settings_file}, applied when saved")
 
 
 def _exit(ending: Ending) -> None:

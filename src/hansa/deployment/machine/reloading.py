@@ -168,6 +168,8 @@ def list_secrets(settings: HubSettings | NodeSettings) -> list[str]:
         source for binding in settings.data.values() for source in (binding.source, binding.train, binding.public)
     ]
     variables = [*list_variables(sources), settings.notifications.secret_variable, settings.oidc.client_secret_variable]
+    if isinstance(settings, NodeSettings):
+        variables.append(settings.gateway.token_secret_variable)
     if isinstance(settings, HubSettings) and settings.store.url:
         variables += _STORE_SECRETS
     return [name for name in variables if name]

@@ -11,7 +11,6 @@ import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from math import isfinite
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, TypeVar, final
 from urllib.parse import urlsplit
@@ -20,16 +19,25 @@ from hansa.config import schema
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.programs import Program
 from hansa.config.toml import Lines, describe_error, read_toml_text
-from hansa.config.units import in_bytes, in_seconds
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.identity.credentials import read_defaults_edition
+from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.notification_settings import Notifications
 from hansa.deployment.machine.policy import HubPolicy, Policy
 from hansa.deployment.machine.policy.defaults import fill_defaults
 from hansa.deployment.machine.policy.registered_names import (
     check_policy_table,
+)
+from hansa.deployment.machine.setting_types import (
+    AddressSetting,
+    Bytes,
+    OptionalAddress,
+    Seconds,
+    at_least,
+    positive,
+    require,
 )
 from hansa.deployment.oidc.settings import HUB_ROLES, NODE_ROLES, OidcSettings
 from hansa.deployment.process.address import Address, Route, TunnelUrl
@@ -41,22 +49,10 @@ from hansa.errors import ConfigError
 from hansa.monitoring.spans import traces_address
 
 
-def _parse_address(text: str) -> Address | None:
-    return Address.of(text) if text else None
-
-
 def _parse_collector(text: str) -> str:
     return traces_address(text) if text else ""
 
 
-Bytes = Annotated[int, schema.Text(in_bytes)]
-"""A number of bytes, or a string such as ``"8GB"``."""
-Seconds = Annotated[float, schema.Text(in_seconds)]
-"""A number of seconds, or a string such as ``"15min"``."""
-AddressSetting = Annotated[Address, schema.Text(Address.of, "127.0.0.1:7400")]
-"""An address, written as ``host:port``."""
-OptionalAddress = Annotated[Address | None, schema.Text(_parse_address, "127.0.0.1:7400")]
-"""An address, or the empty string for none."""
 Collector = Annotated[str, schema.Text(_parse_collector, "http://127.0.0.1:4318")]
 """The URL of an OpenTelemetry collector, or the empty string for none."""
 LogFormat = Literal["text", "json"]
@@ -69,26 +65,9 @@ _MIN_LIFETIME: Final = 60
 Kind = TypeVar("Kind")
 
 
-def _require(*checks: Iterable[str]) -> None:
-    """Raise one ConfigError with all errors from the checks, one per line. Each must start with its setting's name."""
-    errors = [error for check in checks for error in check]
-    if errors:
-        raise ConfigError("\n".join(errors))
-
-
-def _at_least(name: str, value: float, minimum: float) -> Iterator[str]:
-    if not (isfinite(value) and value >= minimum):
-        yield f"{name} must be at least {minimum:g}, not {value:g}"
-
-
-def _positive(name: str, value: float) -> Iterator[str]:
-    if not (isfinite(value) and value > 0):
-        yield f"{name} must be positive and finite, not {value:g}"
-
-
 def _check_retention(retention: float) -> Iterator[str]:
     if retention != 0:  # a user may mean a bare number as days, and would lose all runs within seconds
-        yield from _at_least('retention (0 for forever, or a duration such as "90d")', retention, 3600)
+        yield from at_least('retention (0 for forever, or a duration such as "90d")', retention, 3600)
 
 
 def _check_dialable(name: str, addresses: Iterable[Address | TunnelUrl]) -> Iterator[str]:
@@ -140,15 +119,15 @@ class NodeLimits:
     data_load_timeout: Seconds = field(default=DAY, kw_only=True)
 
     def __post_init__(self) -> None:
-        _require(
-            _at_least("threads", self.threads, 1),
-            _at_least("memory", self.memory, 0),
-            _positive("max_cpu_time", self.max_cpu_time),
+        require(
+            at_least("threads", self.threads, 1),
+            at_least("memory", self.memory, 0),
+            positive("max_cpu_time", self.max_cpu_time),
             check_gpus(self.gpus),
-            _positive("max_run_time", self.max_run_time),
-            _positive("data_load_timeout", self.data_load_timeout),
-            _at_least("max_concurrent_runs", self.max_concurrent_runs, 1),
-            _at_least("spool", self.spool, 10**6),
+            positive("max_run_time", self.max_run_time),
+            positive("data_load_timeout", self.data_load_timeout),
+            at_least("max_concurrent_runs", self.max_concurrent_runs, 1),
+            at_least("spool", self.spool, 10**6),
             _check_retention(self.retention),
         )
 
@@ -176,6 +155,7 @@ class NodeSettings:
         no_proxy: hosts, domains and networks that are reached without the proxy, besides the environment's.
         ca_file: a PEM file of CAs to trust for an ingress or an inspecting proxy, besides the system's.
         oidc: single sign-on for the node's console.
+        gateway: the HTTP server for devices, if the node is a gateway.
     """
 
     data: Mapping[str, Binding] = field(default_factory=dict)
@@ -194,12 +174,13 @@ class NodeSettings:
     ca_file: str = field(default="", kw_only=True)
     notifications: Notifications = field(default_factory=Notifications, kw_only=True)
     oidc: OidcSettings = field(default_factory=OidcSettings, kw_only=True)
+    gateway: GatewaySettings = field(default_factory=GatewaySettings, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.listen is None and self.address is not None:
             raise ConfigError("address is set, but the node does not listen; set listen too")
 
-        _require(
+        require(
             _check_advertised(self.listen, self.address),
             _check_dialable("hubs", self.hubs),
             self.oidc.check_roles(NODE_ROLES),
@@ -247,15 +228,15 @@ class Lifetimes:
             "user_lifetime": self.user_lifetime,
             "invitation": self.invitation,
         }
-        errors = list(_at_least("ca_lifetime", self.ca_lifetime, _MIN_LIFETIME))
+        errors = list(at_least("ca_lifetime", self.ca_lifetime, _MIN_LIFETIME))
         for name, seconds in lifetimes.items():
-            errors += _at_least(name, seconds, _MIN_LIFETIME)
-        errors += _at_least("node_grace_period", self.node_grace_period, 0)
-        errors += _at_least("user_grace_period", self.user_grace_period, 0)
+            errors += at_least(name, seconds, _MIN_LIFETIME)
+        errors += at_least("node_grace_period", self.node_grace_period, 0)
+        errors += at_least("user_grace_period", self.user_grace_period, 0)
         for name, seconds in lifetimes.items():
             if _MIN_LIFETIME <= self.ca_lifetime < seconds:
                 errors.append(f"{name} must not outlive the CA certificate (ca_lifetime), which signs it")
-        _require(errors)
+        require(errors)
 
 
 @final
@@ -298,21 +279,21 @@ class HubLimits:
     offline_timeout: Seconds = field(default=30.0, kw_only=True)
 
     def __post_init__(self) -> None:
-        _require(
-            _at_least("max_concurrent_runs", self.max_concurrent_runs, 1),
-            _at_least("max_runs_per_submitter", self.max_runs_per_submitter, 1),
-            _at_least("max_message_size", self.max_message_size, 1000),
-            _at_least("memory", self.memory, 0),
-            _positive("max_cpu_time", self.max_cpu_time),
+        require(
+            at_least("max_concurrent_runs", self.max_concurrent_runs, 1),
+            at_least("max_runs_per_submitter", self.max_runs_per_submitter, 1),
+            at_least("max_message_size", self.max_message_size, 1000),
+            at_least("memory", self.memory, 0),
+            positive("max_cpu_time", self.max_cpu_time),
             self._check_spool(),
             _check_retention(self.retention),
-            _positive("join_timeout", self.join_timeout),
-            _positive("approval_timeout", self.approval_timeout),
-            _positive("offline_timeout", self.offline_timeout),
-            _positive("max_run_time", self.max_run_time),
-            _at_least("connections", self.connections, 1),
-            _at_least("connections_per_minute", self.connections_per_minute, 1),
-            _at_least("enrolments_per_minute", self.enrolments_per_minute, 1),
+            positive("join_timeout", self.join_timeout),
+            positive("approval_timeout", self.approval_timeout),
+            positive("offline_timeout", self.offline_timeout),
+            positive("max_run_time", self.max_run_time),
+            at_least("connections", self.connections, 1),
+            at_least("connections_per_minute", self.connections_per_minute, 1),
+            at_least("enrolments_per_minute", self.enrolments_per_minute, 1),
         )
 
     def _check_spool(self) -> Iterator[str]:
@@ -401,7 +382,7 @@ class HubSettings:
     oidc: OidcSettings = field(default_factory=OidcSettings, kw_only=True)
 
     def __post_init__(self) -> None:
-        _require(
+        require(
             _check_advertised(self.listen, self.address),
             _check_dialable("extra_addresses", self.extra_addresses),
             self._check_failover(),
@@ -487,6 +468,11 @@ def load_hub(path: str | Path) -> HubSettings:
 def template_node() -> str:
     """Return a node's file with every setting and its meaning, for its owner to edit."""
     return Path(__file__).with_name("node.toml").read_text(encoding="utf-8")
+
+
+def template_gateway() -> str:
+    """Return a gateway's ``node.toml``, with every setting of its HTTP server and a policy that allows fleets."""
+    return Path(__file__).with_name("gateway.toml").read_text(encoding="utf-8")
 
 
 def template_hub() -> str:

@@ -20,6 +20,7 @@ from hansa.deployment.node.offer_checks import (
     require_allowed,
     require_bundle_allowed,
     require_consistent,
+    require_gateway,
     require_listed_peers,
     select_policy,
 )
@@ -93,6 +94,7 @@ class Examiner:
 
         # Check the plan against the policy.
         settings = self._settings()
+        require_gateway(settings, offer, described, self._name)
         require_bundle_allowed(settings, offer, described)
         require_allowed(settings.policy, offer, plan=described, roster=offer)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)

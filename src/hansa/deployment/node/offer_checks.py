@@ -20,7 +20,7 @@ from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.wire.charges import make_placeholders
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.worker_messages import Described
-from hansa.errors import IdentityError, MessageRefused
+from hansa.errors import IdentityError, MessageRefused, PolicyRefused
 
 MAX_WAITING_RUNS: Final = 1000
 """Maximum number of runs waiting at a node, for a slot or for approval."""
@@ -208,6 +208,23 @@ def require_bundle_allowed(settings: NodeSettings, offer: Offer, plan: Described
     """Check an offer's code bundle; see :func:`hansa.deployment.bundles.admission.require_acceptable`."""
     policy = select_policy(settings, offer, plan)
     require_acceptable(settings.bundles, offer, plan, code=policy.allowlist, min_batch_size=policy.min_batch_size)
+
+
+def require_gateway(settings: NodeSettings, offer: Offer, plan: Described, me: str) -> None:
+    """Check that this node serves devices, if the offer gives it a role that receives from them.
+
+    Raises:
+        PolicyRefused: it does not.
+    """
+    if settings.gateway.listen is not None:
+        return
+
+    for role in plan.roles_at(me, offer.hosts):
+        if plan.roles[role].serves_devices:
+            raise PolicyRefused(
+                f"the role {role} serves devices, but node {me} is no gateway; start it with `hansa gateway`, or name "
+                f"the gateways in the plan: [deployment.roles] {role} = {{ nodes = [...] }}"
+            )
 
 
 def require_listed_peers(
