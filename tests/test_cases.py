@@ -139,8 +139,11 @@ def test_churn_matches_centralized_training(play: Callable[..., list[str]], real
 @pytest.mark.slow
 def test_keyboards_learn_under_dp_ftrl(play: Callable[..., list[str]], real_data: Data) -> None:
     pytest.importorskip("torch")
-    before, after = check_readme("keyboards", play("keyboards", [real_data("tiny-shakespeare-roles") / "input.txt"]))
-    assert after > before + 0.1
+    outputs = play("keyboards", [real_data("tiny-shakespeare-roles") / "input.txt"])
+
+    _before, after = check_readme("keyboards", outputs)
+    assert after >= 0.46
+    assert "no party sees a single update" in outputs[0]
 
 
 @pytest.mark.slow

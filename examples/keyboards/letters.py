@@ -13,30 +13,54 @@ import hansa as hs
 from hansa.data import FederatedData
 
 LETTERS = " abcdefghijklmnopqrstuvwxyz"
-CONTEXT = 3
+CONTEXT = 4
+
+TABLES = ((27, 0.4), (729, 0.6), (2039, 1.0), (4093, 1.0))
+"""The number of rows and the scale of the table for contexts of 1, 2, 3 and 4 characters."""
 
 
 def phones() -> FederatedData:
-    """Return one client per speech. An example is ``CONTEXT`` characters, labelled with the next one."""
+    """Return one phone per speech. An example is ``CONTEXT`` characters, labelled with the next one."""
     parties = {}
     for number, speech in enumerate(Path("data/input.txt").read_text("ascii").split("\n\n")):
-        _, _, lines = speech.partition(":\n")
-        tokens = np.array([LETTERS.index(letter) for letter in re.sub("[^a-z]+", " ", lines.lower())[:200]])
-        if len(tokens) > 20:
-            windows = np.lib.stride_tricks.sliding_window_view(tokens, CONTEXT + 1)
-            parties[f"phone-{number}"] = windows[:, :-1], windows[:, -1]
+        _speaker, _, lines = speech.partition(":\n")
+        text = re.sub("[^a-z]+", " ", lines.lower())[:200]
+        if len(text) <= 20:
+            continue
+
+        # The leading space completes the context of the first target, which is the fourth character.
+        tokens = np.array([LETTERS.index(letter) for letter in " " + text])
+        windows = np.lib.stride_tricks.sliding_window_view(tokens, CONTEXT + 1)
+        parties[f"phone-{number}"] = windows[:, :-1], windows[:, -1]
+
     return hs.data.from_parties(parties, test=0.1, classes=tuple(LETTERS))
 
 
 class NextLetter(nn.Module):
-    """A log-linear model: the logits are the sum of one embedding per context position."""
+    """A log-linear n-gram model: the logits are a weighted sum of one table row for each length of context.
+
+    At zero, a table's gradient is the phone's n-gram counts, less their mean in each row. Counts add up over phones while
+    the noise does not grow, so a single pass over the fleet is enough.
+
+    Most long contexts never occur, so they share rows by a hash (Weinberger et al., "Feature Hashing for Large Scale
+    Multitask Learning", ICML 2009). Short contexts are frequent, and their gradients would fill the clip norm, so their
+    tables are scaled down.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self.last, self.second, self.third = (nn.Embedding(len(LETTERS), len(LETTERS)) for _ in range(CONTEXT))
-        for table in (self.last, self.second, self.third):
+        self.tables = nn.ModuleList()
+        for rows, _scale in TABLES:
+            table = nn.Embedding(rows, len(LETTERS))
             nn.init.zeros_(table.weight)
+            self.tables.append(table)
 
     def forward(self, context: torch.Tensor) -> torch.Tensor:
-        logits: torch.Tensor = self.last(context[:, -1]) + self.second(context[:, -2]) + self.third(context[:, -3])
-        return logits
+        terms = []
+        ngram = torch.zeros_like(context[:, 0])
+        for distance, (rows, scale) in enumerate(TABLES):
+            # The characters so far, read as a number in base 27.
+            ngram = ngram + context[:, -1 - distance] * len(LETTERS) ** distance
+            terms.append(scale * self.tables[distance](ngram % rows))
+
+        return torch.stack(terms).sum(dim=0)
