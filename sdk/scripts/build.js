@@ -1,0 +1,45 @@
+/** Build dist/: the SDK and its worker for browsers and for Node.js, ONNX Runtime's two files, and the licences of all. */
+
+import { copyFile, readdir, readFile, rm, writeFile } from "node:fs/promises";
+
+import { build } from "esbuild";
+
+const RUNTIME = "node_modules/onnxruntime-web";
+
+async function bundle(platform) {
+  const { metafile } = await build({
+    entryPoints: [`src/${platform}/index.ts`, `src/${platform}/worker.ts`],
+    outdir: `dist/${platform}`,
+    platform,
+    format: "esm",
+    target: "es2022",
+    bundle: true,
+    minify: platform === "browser",
+    sourcemap: platform === "browser",
+    metafile: true,
+  });
+  return Object.keys(metafile.inputs);
+}
+
+/** Return the name, version and licence of a bundled package. */
+async function describeLicence(folder) {
+  const { name, version, license } = JSON.parse(await readFile(`${folder}/package.json`, "utf8"));
+  const file = (await readdir(folder)).find((entry) => /^licen[sc]e/i.test(entry));
+
+  // ONNX Runtime's package has no licence file. Its notice is the comment with which its script begins.
+  const text = file
+    ? await readFile(`${folder}/${file}`, "utf8")
+    : (await readFile("dist/browser/onnxruntime.js", "utf8")).split("*/")[0] + "*/";
+  return `${name} ${version} (${license})\n\n${text}\n`;
+}
+
+await rm("dist", { recursive: true, force: true });
+const inputs = [...(await bundle("browser")), ...(await bundle("node"))];
+
+// The script gets the ending .js, because many web servers send .mjs with a type that browsers refuse to run.
+await copyFile(`${RUNTIME}/dist/ort.wasm.bundle.min.mjs`, "dist/browser/onnxruntime.js");
+await copyFile(`${RUNTIME}/dist/ort-wasm-simd-threaded.wasm`, "dist/browser/onnxruntime.wasm");
+
+const packages = new Set(inputs.flatMap((path) => path.match(/^.*node_modules\/(@[^/]+\/)?[^/]+/)?.[0] ?? []));
+const licences = await Promise.all([...packages, RUNTIME].map(describeLicence));
+await writeFile("dist/browser/LICENSES.txt", licences.join("\n"));

@@ -1,0 +1,65 @@
+/** The SDK for browsers. */
+
+import { BaseDevice } from "../device.js";
+import { HansaError } from "../errors.js";
+import type { CommonOptions } from "../options.js";
+import type { WorkerHost } from "../training/engine.js";
+import type { Reply } from "../training/jobs.js";
+import { DatabaseStorage } from "./database.js";
+
+export * from "../api.js";
+export { type Conditions, whenIdle } from "./conditions.js";
+
+export interface DeviceOptions extends CommonOptions {
+  /** The name of the IndexedDB database. The privacy limits hold per database. The default is "hansa". */
+  storage?: string;
+  /** The URL of a copy of the package's `dist/browser/`, on the page's origin, if the app hosts the worker and the runtime itself. */
+  assetsUrl?: string;
+}
+
+/** A browser as a device of a fleet. It trains in a Web Worker, and keeps its state in IndexedDB. */
+export class Device extends BaseDevice {
+  constructor(options: DeviceOptions) {
+    if (!isSecureContext) {
+      throw new HansaError(
+        "bad_options",
+        "browsers offer WebCrypto only to secure pages; serve the app over HTTPS or from localhost",
+      );
+    }
+    super(
+      options,
+      new DatabaseStorage(options.storage ?? "hansa", options.population),
+      makeWorkerHost(options.assetsUrl),
+    );
+  }
+}
+
+function makeWorkerHost(assetsUrl: string | undefined): WorkerHost {
+  // Bundlers recognize this form of URL, and copy the files unchanged.
+  let workerUrl = new URL("./worker.js", import.meta.url);
+  let runtimeUrl = new URL("./onnxruntime.js", import.meta.url);
+  let wasmUrl = new URL("./onnxruntime.wasm", import.meta.url);
+
+  if (assetsUrl !== undefined) {
+    const folder = new URL(assetsUrl.replace(/\/?$/, "/"), location.href);
+    workerUrl = new URL("worker.js", folder);
+    runtimeUrl = new URL("onnxruntime.js", folder);
+    wasmUrl = new URL("onnxruntime.wasm", folder);
+  }
+
+  return {
+    runtimeUrl: runtimeUrl.href,
+    wasmUrl: wasmUrl.href,
+
+    start(onReply, onCrash) {
+      const worker = new Worker(workerUrl, { type: "module", name: "hansa" });
+      worker.onmessage = (event: MessageEvent<Reply>) => {
+        onReply(event.data);
+      };
+      worker.onerror = (event) => {
+        onCrash(event.message || `${workerUrl.href} did not load`);
+      };
+      return { post: worker.postMessage.bind(worker), terminate: worker.terminate.bind(worker) };
+    },
+  };
+}

@@ -1,0 +1,97 @@
+/** The verification of tasks and models. Nothing in a payload is parsed before its signatures hold. */
+
+import { type Bytes, concatenate, fromText, sha256 } from "../bytes.js";
+import { Refusal } from "../errors.js";
+import {
+  type Envelope,
+  type ModelDocument,
+  modelSchema,
+  parseDocument,
+  type Task,
+  taskSchema,
+  versionSchema,
+} from "./documents.js";
+
+const TASK_LABEL = "fleet/task/1";
+const MODEL_LABEL = "fleet/model/1";
+const TASK_VERSION = 1;
+
+/** What the app ships: its population, and the raw Ed25519 public keys of the two signers. */
+export interface Trust {
+  population: string;
+  server: Bytes;
+  helper: Bytes;
+}
+
+export interface VerifiedTask {
+  run: string;
+  /** The SHA-256 of the signed bytes, which identifies the task. */
+  digest: Bytes;
+  task: Task;
+}
+
+/** Return the task in an envelope, or throw a {@link Refusal}. */
+export async function openTask(envelope: Envelope, trust: Trust): Promise<VerifiedTask> {
+  const digest = await sha256(envelope.payload);
+  await verify(envelope, trust, "server", TASK_LABEL, digest);
+  await verify(envelope, trust, "helper", TASK_LABEL, digest);
+
+  const { version } = parseDocument(versionSchema, envelope.payload, "the task");
+  if (version !== TASK_VERSION) {
+    throw new Refusal(
+      "unsupported_version",
+      `the task has version ${version}, and this SDK reads ${TASK_VERSION}; update the SDK`,
+    );
+  }
+
+  const task = parseDocument(taskSchema, envelope.payload, "the task");
+  checkPopulation(task.population, trust);
+  return { run: envelope.run, digest, task };
+}
+
+/** Return the model in an envelope, or throw a {@link Refusal}. */
+export async function openModel(envelope: Envelope, trust: Trust): Promise<ModelDocument> {
+  await verify(envelope, trust, "server", MODEL_LABEL, await sha256(envelope.payload));
+
+  const model = parseDocument(modelSchema, envelope.payload, "the model");
+  checkPopulation(model.population, trust);
+  return model;
+}
+
+async function verify(
+  envelope: Envelope,
+  trust: Trust,
+  party: "server" | "helper",
+  label: string,
+  digest: Bytes,
+): Promise<void> {
+  const fields = [envelope.run, party, label].map(withLength);
+  const message = concatenate([fromText("hansa statement v1\0"), ...fields, digest]);
+
+  const key = await crypto.subtle.importKey("raw", trust[party], "Ed25519", false, ["verify"]);
+  const signature = envelope.signatures[party];
+  if (signature === undefined || !(await crypto.subtle.verify("Ed25519", key, signature, message))) {
+    const option = party === "server" ? "federationKey" : "helperKey";
+    throw new Refusal(
+      "bad_signature",
+      `the ${party}'s signature is missing or invalid; compare ${option} with the output of "hansa fleet key"`,
+    );
+  }
+}
+
+/** Return the UTF-8 of a text after its length, a big-endian uint32. */
+function withLength(text: string): Bytes {
+  const encoded = fromText(text);
+  const length = new Uint8Array(4);
+  new DataView(length.buffer).setUint32(0, encoded.length);
+  return concatenate([length, encoded]);
+}
+
+function checkPopulation(population: string, trust: Trust): void {
+  if (population !== trust.population) {
+    throw new Refusal(
+      "wrong_population",
+      `the document is for the population "${population}", and this device is in "${trust.population}"`,
+    );
+  }
+}

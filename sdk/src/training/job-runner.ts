@@ -1,0 +1,98 @@
+/** The worker's side of the jobs: it loads ONNX Runtime, keeps a session per graph, and answers messages. */
+
+import type * as Ort from "onnxruntime-web";
+
+import { describeError } from "../errors.js";
+import { evaluate, type Feeds, predict, type RunGraph, train } from "./computations.js";
+import type { Job, JobMessage, Jobs, Reply } from "./jobs.js";
+
+/** How long a job computes before the worker reads its messages, so that a prediction need not wait for a training. */
+const SLICE_MILLISECONDS = 50;
+
+export class JobRunner {
+  private runtime: Promise<typeof Ort> | undefined;
+  private readonly graphs = new Map<string, RunGraph>();
+  private readonly active = new Set<number>();
+
+  constructor(
+    private readonly reply: (reply: Reply) => void,
+    private readonly readWasm: (url: string) => Promise<ArrayBuffer | Uint8Array>,
+  ) {}
+
+  async handle(message: JobMessage): Promise<void> {
+    const { id } = message;
+    if (message.kind === "cancel") {
+      this.active.delete(id);
+      return;
+    }
+
+    this.active.add(id);
+    try {
+      this.reply({ id, result: await this.perform(id, message) });
+    } catch (error) {
+      this.reply({ id, failure: describeError(error) });
+    } finally {
+      this.active.delete(id);
+    }
+  }
+
+  private perform(id: number, job: Job): Promise<unknown> {
+    switch (job.kind) {
+      case "load":
+        return this.load(job.input);
+      case "train":
+        return train(this.getGraph(id, job.input.graph), job.input);
+      case "evaluate":
+        return evaluate(this.getGraph(id, job.input.graph), job.input);
+      case "predict":
+        return predict(this.getGraph(id, job.input.graph), job.input);
+    }
+  }
+
+  private async load({ graph, content, runtimeUrl, wasmUrl }: Jobs["load"]["input"]): Promise<null> {
+    this.runtime ??= this.loadRuntime(runtimeUrl, wasmUrl);
+    const ort = await this.runtime;
+    const session = await ort.InferenceSession.create(content, { executionProviders: ["wasm"], logSeverityLevel: 3 });
+
+    this.graphs.set(graph, (feeds) => runSession(ort, session, feeds));
+    return null;
+  }
+
+  private async loadRuntime(runtimeUrl: string, wasmUrl: string): Promise<typeof Ort> {
+    const [ort, wasm] = await Promise.all([import(runtimeUrl) as Promise<typeof Ort>, this.readWasm(wasmUrl)]);
+    ort.env.wasm.wasmBinary = wasm;
+    ort.env.wasm.numThreads = 1; // threads would need a cross-origin isolated page, and would compete with the app
+    return ort;
+  }
+
+  /** Return the graph for one job. It pauses between batches now and then, and stops once the job is cancelled. */
+  private getGraph(id: number, graph: string): RunGraph {
+    const run = this.graphs.get(graph);
+    if (run === undefined) {
+      throw new Error(`the graph ${graph} is not loaded`);
+    }
+
+    let sliceStart = performance.now();
+    return async (feeds) => {
+      if (performance.now() - sliceStart > SLICE_MILLISECONDS) {
+        await new Promise((resolve) => setTimeout(resolve));
+        sliceStart = performance.now();
+      }
+      if (!this.active.has(id)) {
+        throw new Error("the job was cancelled");
+      }
+      return run(feeds);
+    };
+  }
+}
+
+async function runSession(ort: typeof Ort, session: Ort.InferenceSession, feeds: Feeds): ReturnType<RunGraph> {
+  const inputs: Record<string, Ort.Tensor> = {};
+  for (const name of session.inputNames) {
+    const { data, shape } = feeds[name];
+    inputs[name] = new ort.Tensor(data instanceof Float32Array ? "float32" : "int64", data, shape);
+  }
+
+  const outputs = await session.run(inputs);
+  return Object.fromEntries(Object.entries(outputs).map(([name, tensor]) => [name, tensor.data as Float32Array]));
+}
