@@ -14,6 +14,7 @@ from hansa.deployment.audit_log.reader import LOG_FILE
 from hansa.deployment.client import credentials_at
 from hansa.deployment.doctor.budgets import check_budgets
 from hansa.deployment.doctor.diagnostic import Diagnostic
+from hansa.deployment.doctor.gateway import check_gateway
 from hansa.deployment.doctor.identity import (
     check_authority,
     check_certificate,
@@ -100,7 +101,9 @@ def check_node(home: Path) -> Iterator[Diagnostic]:
     yield from check_code(without_wildcards, "[policy] allowed_imports")
 
     yield from check_witnessed_log(home)
-    yield from check_data(settings.data, is_node=True, timeout=settings.limits.data_load_timeout)
+    yield from check_gateway(home, settings.gateway)
+    if settings.data or settings.gateway.listen is None:  # a gateway needs no data
+        yield from check_data(settings.data, is_node=True, timeout=settings.limits.data_load_timeout)
     yield from check_budgets(home, settings)
 
 

@@ -14,6 +14,7 @@ from aiohttp import hdrs, web
 from hansa.deployment.gateway import bodies
 from hansa.deployment.gateway.bodies import CheckIn, Error, Receipt, Rejection, WaitAnswer
 from hansa.deployment.gateway.cors import allow_origins, answer_preflight
+from hansa.deployment.gateway.openapi import encode_description
 from hansa.deployment.gateway.selection import Selection, Selector
 from hansa.deployment.gateway.tokens import Bearer, InvalidToken, TokenVerifier
 from hansa.deployment.gateway.transfers import is_cached, receive_body, send_blob
@@ -29,7 +30,6 @@ Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
 _REPORT_ID: Final = re.compile(r"[0-9a-f]{32}")
-_CHECK_IN_DECODER: Final = msgspec.json.Decoder(CheckIn)
 _JSON: Final = "application/json"
 _JSON_HEADERS: Final = {hdrs.CONTENT_TYPE: _JSON}
 _CHALLENGE: Final = {"WWW-Authenticate": "Bearer"}
@@ -71,6 +71,7 @@ class DeviceApi:
             "/v1/blobs/{sha256}": (hdrs.METH_GET, self._get_blob),
             "/v1/tasks/{task}/reports/{report}": (hdrs.METH_PUT, self._put_report),
             "/healthz": (hdrs.METH_GET, _get_health),
+            "/openapi.json": (hdrs.METH_GET, _get_description),
         }
 
         application = web.Application()
@@ -125,10 +126,7 @@ class DeviceApi:
     async def _read_check_in(self, request: web.Request) -> CheckIn:
         body = bytearray()
         await receive_body(request, self._settings, bodies.MAX_CHECK_IN_BYTES, body.extend)
-        try:
-            return _CHECK_IN_DECODER.decode(body)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise Rejection("malformed", f"the check-in is invalid: {error}") from None
+        return bodies.decode_check_in(body)
 
     async def _get_model(self, request: web.Request) -> web.Response:
         population = request.match_info["population"]
@@ -227,6 +225,10 @@ def _make_error(rejection: Rejection) -> web.Response:
 
 async def _get_health(request: web.Request) -> web.Response:
     return web.Response(body=b'{"status":"ok"}', headers=_JSON_HEADERS)
+
+
+async def _get_description(request: web.Request) -> web.Response:
+    return web.Response(body=encode_description(), headers=_JSON_HEADERS)
 
 
 async def _answer_not_found(request: web.Request) -> web.Response:

@@ -105,3 +105,31 @@ class Rejection(Exception):
         self.code = code
         self.message = message
         self.headers = headers or {}
+
+
+def _read_number(text: str) -> float:
+    number = float(text)
+    return int(number) if number.is_integer() else number
+
+
+_CHECK_IN_DECODER: Final = msgspec.json.Decoder(CheckIn)
+_UNTYPED_DECODER: Final = msgspec.json.Decoder(float_hook=_read_number)
+
+
+def decode_check_in(body: bytes | bytearray) -> CheckIn:
+    """Return the check-in in a request's body.
+
+    >>> decode_check_in(b'{"sdk": "kotlin/1", "eligible_from": {"run": 12.0}}').eligible_from
+    {'run': 12}
+
+    Raises:
+        Rejection: it is invalid.
+    """
+    try:
+        try:
+            return _CHECK_IN_DECODER.decode(body)
+        except msgspec.ValidationError:
+            # For JSON Schema 12.0 is an integer, and some libraries write every number like that.
+            return msgspec.convert(_UNTYPED_DECODER.decode(body), CheckIn)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise Rejection("malformed", f"the check-in is invalid: {error}") from None

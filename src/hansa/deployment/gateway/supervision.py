@@ -31,19 +31,6 @@ _MAX_BACKOFF: Final = 30.0
 """The range of the seconds before the HTTP server is restarted."""
 
 
-def check_gateway(home: Path, settings: GatewaySettings) -> None:
-    """Check that the HTTP server can start, so that the node fails at once instead of restarting it forever.
-
-    Raises:
-        HansaError: the extra is missing, or a key or the certificate cannot be used.
-    """
-    require("a gateway", [Need("gateway")])
-    from hansa.deployment.gateway.tokens import load_keys
-
-    load_keys(home, settings)
-    load_tls_context(home, settings)
-
-
 def prepare_gateway(home: Path, settings: GatewaySettings, log: Log) -> None:
     """Create the token secret and the intake of a gateway if they are missing. Call it before any worker starts.
 
@@ -51,12 +38,15 @@ def prepare_gateway(home: Path, settings: GatewaySettings, log: Log) -> None:
         HansaError: the HTTP server could not start.
     """
     require("a gateway", [Need("gateway")])
-    from hansa.deployment.gateway.tokens import create_secret
+    from hansa.deployment.gateway.tokens import create_secret, load_keys, needs_new_secret
 
-    secret_file = create_secret(home, settings)
-    if secret_file is not None:
+    if needs_new_secret(home, settings):
+        secret_file = create_secret(home)
         log.info("created the secret of admission tokens; the app's backend and all gateways need it", file=secret_file)
-    check_gateway(home, settings)
+
+    # The node fails at once on what would make it restart the HTTP server forever.
+    load_keys(home, settings)
+    load_tls_context(home, settings)
 
     loss = recover(home, this_boot(), time.time())
     if loss:

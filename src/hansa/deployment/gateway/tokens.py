@@ -26,6 +26,7 @@ from joserfc.errors import JoseError
 from joserfc.jwk import ECKey, OctKey, OKPKey
 
 from hansa.deployment.identity.files import write_private
+from hansa.deployment.intake.folder import FOLDER
 from hansa.deployment.machine.gateway_settings import TOKEN_SECRET_FILE, GatewaySettings
 from hansa.errors import ConfigError
 
@@ -170,12 +171,19 @@ def _decode_segment(segment: bytes) -> bytes:
     return binascii.a2b_base64(segment.translate(_TO_STANDARD_BASE64) + padding, strict_mode=True)
 
 
-def create_secret(home: Path, settings: GatewaySettings) -> Path | None:
-    """Create the home's own token secret if the settings use it and it does not exist. Return the file if it is new."""
-    path = home / TOKEN_SECRET_FILE
-    if settings.token_secret_variable or settings.token_secret_file != TOKEN_SECRET_FILE or path.exists():
-        return None
+def needs_new_secret(home: Path, settings: GatewaySettings) -> bool:
+    """Return whether the settings use the home's own token secret, and the gateway's first start is to create it.
 
+    A secret that was lost later is not replaced, because the gateway would then reject every device.
+    """
+    uses_own_file = not settings.token_secret_variable and settings.token_secret_file == TOKEN_SECRET_FILE
+    has_started_before = (home / FOLDER).exists()
+    return uses_own_file and not has_started_before and not (home / TOKEN_SECRET_FILE).exists()
+
+
+def create_secret(home: Path) -> Path:
+    """Create the home's own token secret, and return its file."""
+    path = home / TOKEN_SECRET_FILE
     write_private(path, secrets.token_hex(MIN_SECRET_BYTES).encode())
     return path
 
@@ -195,7 +203,7 @@ def read_secrets(home: Path, settings: GatewaySettings) -> list[bytes]:
         try:
             text = path.read_bytes()
         except OSError as error:
-            raise ConfigError(f"{source} cannot be read: {error.strerror}; {_SECRET_HINT}") from None
+            raise ConfigError(f"{source} cannot be read: {error.strerror}; restore it, or {_SECRET_HINT}") from None
     else:
         return []
 

@@ -15,7 +15,6 @@ from aiohttp import web
 from hansa.core.party.intake import Arrival, ReportVerdict
 from hansa.deployment.gateway.bodies import Rejection
 from hansa.deployment.gateway.transfers import receive_body
-from hansa.deployment.intake.cleanup import delete_old_rounds
 from hansa.deployment.intake.folder import POLL_SECONDS
 from hansa.deployment.intake.server_side import IntakeView, ServedRound, SpooledReport
 from hansa.deployment.machine.gateway_settings import GatewaySettings
@@ -91,10 +90,9 @@ class Uploads:
             try:
                 self._synchronize()
 
-                # A run that has ended opens no further round, which would delete its last ones.
                 if time.monotonic() - last_cleanup > _CLEANUP_SECONDS:
                     last_cleanup = time.monotonic()
-                    delete_old_rounds(self._view.folder, time.time())
+                    self._view.delete_old_rounds(time.time())
             except (StoreError, OSError) as error:
                 self._log.warning("reports cannot be stored", reason=str(error))
                 await asyncio.sleep(_FAILURE_PAUSE_SECONDS)

@@ -10,8 +10,7 @@ from typing import Final
 import msgspec
 
 from hansa.deployment.intake import counters
-from hansa.deployment.intake.folder import FOLDER, IntakeFolder
-from hansa.errors import StoreError
+from hansa.deployment.intake.folder import DATABASE, FOLDER, IntakeFolder, find_damage
 
 KEPT_ROUNDS: Final = 200
 """The number of closed rounds whose tasks are remembered, so that a straggler hears "late" rather than "unknown task"."""
@@ -118,7 +117,7 @@ def recover(home: Path, boot: str, now: float) -> str:
     loss = ""
     if find_damage(home):
         shutil.rmtree(home / FOLDER, ignore_errors=True)
-        loss = f"the database in {home / FOLDER} was damaged, and is replaced; the next round publishes a model again"
+        loss = f"{home / FOLDER / DATABASE} was damaged, and is replaced; the next round publishes a model again"
 
     with contextlib.closing(IntakeFolder(home)) as folder:
         with folder.transaction():
@@ -137,16 +136,3 @@ def recover(home: Path, boot: str, now: float) -> str:
         delete_old_rounds(folder, now)
         delete_old_models(folder)
     return loss
-
-
-def find_damage(home: Path) -> str:
-    """Return what is wrong with the intake's database; empty if it is intact or does not exist."""
-    if not (home / FOLDER).exists():
-        return ""
-
-    try:
-        with contextlib.closing(IntakeFolder(home)) as folder:
-            finding: str = folder.execute("PRAGMA integrity_check(1)")[0][0]
-    except StoreError as error:
-        return str(error.__cause__ or error)
-    return "" if finding == "ok" else finding

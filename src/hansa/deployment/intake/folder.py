@@ -19,6 +19,7 @@ from hansa.errors import StoreError
 
 FOLDER: Final = "devices"
 """The folder's name in a node's home."""
+DATABASE: Final = "intake.db"
 LEASE_SECONDS: Final = 15.0
 """A round hands out tasks only for this long after its program's last call. A healthy program calls every few seconds."""
 POLL_SECONDS: Final = 0.02
@@ -79,6 +80,20 @@ CREATE TABLE IF NOT EXISTS boot (id TEXT NOT NULL);
 """
 
 
+def find_damage(home: Path) -> str:
+    """Return what is wrong with the database of the intake in ``home``; empty if it is intact or does not exist."""
+    path = home / FOLDER / DATABASE
+    if not path.exists():
+        return ""
+
+    try:
+        with contextlib.closing(sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro", uri=True)) as connection:
+            finding: str = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
+    except (sqlite3.Error, UnicodeDecodeError) as error:
+        return str(error)
+    return "" if finding == "ok" else finding
+
+
 @final
 class IntakeFolder:
     """One process's connection to the intake of the node in ``home``, which it creates if necessary.
@@ -95,7 +110,7 @@ class IntakeFolder:
         with self._explaining_errors():
             # A worker creates the connection in one thread, and then uses it only in its compute thread.
             self._connection = sqlite3.connect(
-                self.path / "intake.db", timeout=_BUSY_SECONDS, isolation_level=None, check_same_thread=False
+                self.path / DATABASE, timeout=_BUSY_SECONDS, isolation_level=None, check_same_thread=False
             )
             try:
                 self._connection.row_factory = sqlite3.Row

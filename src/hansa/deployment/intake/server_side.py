@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, final
 
 from hansa.core.party.intake import Arrival, ReportVerdict
-from hansa.deployment.intake import counters
+from hansa.deployment.intake import cleanup, counters
 from hansa.deployment.intake.folder import LEASE_SECONDS, IntakeFolder
 
 _RECENT_ROUNDS: Final = 5
@@ -158,6 +158,11 @@ class IntakeView:
         self._data_version = data_version
         return True
 
+    def delete_old_rounds(self, now: float) -> None:
+        """Clean up after the runs that have ended, which open no further round that would do so."""
+        cleanup.delete_old_rounds(self.folder, now)
+        self._data_version = -1  # it does not change with this connection's own commits
+
     def _store_changes(self) -> None:
         reports = self._new_reports
         self._new_reports = []
@@ -192,7 +197,8 @@ class IntakeView:
     def _read_changes(self) -> None:
         # Most commits change only verdicts and leases, so the rounds and models are read again only if these differ.
         (versions,) = self.folder.execute(
-            "SELECT max(id), count(closed), (SELECT max(id) FROM models WHERE is_served) FROM rounds"
+            "SELECT max(id), (SELECT group_concat(id) FROM rounds WHERE closed IS NULL),"
+            " (SELECT max(id) FROM models WHERE is_served) FROM rounds"
         )
         if tuple(versions) != self._table_versions:
             self._read_rounds()

@@ -2,7 +2,8 @@
 
 The archive is a tar file. Its first member is the manifest, which lists the others in order with their sizes and
 SHA-256 digests: the identity, a hub's CA and operator identity, the settings, the audit log, a database snapshot and
-the results of finished runs. It contains private keys and is as sensitive as the home itself.
+the results of finished runs. It contains private keys and is as sensitive as the home itself. Of a gateway's
+files it has the token secret, but not the spooled reports and models, which a run's next round replaces.
 
 :func:`take` first *stages* a copy of every file that may change, in an order that keeps the copies consistent with each
 other. It verifies the copies and the results, because rotating backups of a damaged home would in time replace the last
@@ -57,7 +58,7 @@ _IDENTITY: Final = r"identity/(authority\.pem|tls\.pem|sealing\.pem|hub\.json|pi
 _STATE: Final = rf"audit\.head|audit\.v1\.log|audit\.log(\.torn-[0-9]{{1,18}})?|spool/{NAME_PATTERN}"
 """The files that hubs and nodes both have: the audit log with its companions, and the results in the spool."""
 _HUB_FILES: Final = r"authority/authority\.key|hub\.toml|hub\.db|address|cosigned/[a-z0-9-]{1,63}(\.pem)?"
-_NODE_FILES: Final = r"node\.toml|node\.db|hub\.head(s|\.other|\.before)?"
+_NODE_FILES: Final = r"node\.toml|node\.db|token-secret|hub\.head(s|\.other|\.before)?"
 NAMES: Final = {
     "hub": rf"{_IDENTITY}|operator/{_IDENTITY}|{_HUB_FILES}|{_STATE}",
     "node": rf"{_IDENTITY}|{_NODE_FILES}|{_STATE}",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, final
 
@@ -33,7 +34,7 @@ class Rates:
         self._of = of
         # For each client: its tokens, the time at which they were counted, and its rejections since the last allowed
         # attempt. Each use reinserts the client, so the first key is the least recently used.
-        self._buckets: dict[str, tuple[float, float, int]] = {}
+        self._buckets: OrderedDict[str, tuple[float, float, int]] = OrderedDict()
 
     def count(self, client: str, what: str) -> None:
         """Consume a token for one attempt.
@@ -60,6 +61,6 @@ class Rates:
         else:
             self._buckets[client] = (tokens, now, rejected + 1)
         if len(self._buckets) > _MAX_BUCKETS:
-            self._buckets.pop(next(iter(self._buckets)))
+            self._buckets.popitem(last=False)
 
         return rejected if allowed else None
