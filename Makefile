@@ -8,7 +8,7 @@ WORKERS ?= 2
 PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-private install quick test slow sample mirrored generated protocols check lint types docs packaging smoke bench clean
+.PHONY: help demo demo-private install quick test slow sample mirrored generated protocols check lint types docs sdk packaging smoke bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -31,7 +31,9 @@ quick: $(VENV)/.hansa-dev ## run the tests that break most often, in under a min
 test: $(VENV)/.hansa-dev ## run all tests except the slow ones, and the doctests
 	@$(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "not slow"
 
-SLOW_NEEDS  := $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model
+# Without npm, the tests that need the TypeScript SDK skip.
+SDK         := sdk/dist/types/api.d.ts
+SLOW_NEEDS  := $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model $(if $(shell command -v npm),$(SDK))
 WITH_FLOWER := PYTHONPATH=$(abspath $(VENV)/flower)
 
 slow: $(SLOW_NEEDS) ## run the slow tests, and the property tests with many examples
@@ -65,6 +67,9 @@ types: $(VENV)/.hansa-dev
 docs: $(VENV)/.hansa-dev ## build the documentation into site/; a warning is an error
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict  # not --quiet, which hides the warnings from --strict too
 
+sdk: $(SDK) ## lint, type-check and test the TypeScript SDK; needs Node.js 20
+	@npm run --silent --prefix sdk check
+
 packaging: $(VENV)/packaging/.linters ## lint the Dockerfile, the compose file and the systemd units
 	@packaging/check $(VENV)/packaging/bin
 
@@ -75,7 +80,7 @@ bench: $(VENV)/.hansa-dev ## run the benchmarks, each with its reference figure
 	@$(BIN)/python -m bench
 
 clean: ## remove the virtual environment, the built site and caches
-	rm -rf $(VENV) site .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) site .mypy_cache .ruff_cache .pytest_cache .hypothesis sdk/dist sdk/node_modules
 
 $(BIN)/python:
 	@test -n "$(PYTHON)" || { echo "Hansa needs Python 3.11, 3.12 or 3.13 on the PATH, or: make PYTHON=/path/to/python"; exit 1; }
@@ -112,3 +117,12 @@ $(VENV)/packaging/.linters: packaging/linters.txt constraints.txt | $(BIN)/pytho
 	@$(BIN)/python -m venv $(VENV)/packaging
 	@$(VENV)/packaging/bin/python -m pip install --quiet --quiet --disable-pip-version-check --constraint constraints.txt --requirement packaging/linters.txt
 	@touch $@
+
+sdk/node_modules/.package-lock.json: sdk/package-lock.json
+	@command -v npm >/dev/null || { echo "the TypeScript SDK needs Node.js 20.19 or later, with npm, on the PATH"; exit 1; }
+	@echo "installing the packages of sdk/"
+	@npm ci --silent --ignore-scripts --no-audit --prefix sdk
+
+# The build writes the types last, so one of their files marks it as complete.
+$(SDK): sdk/node_modules/.package-lock.json $(wildcard sdk/src/*.ts sdk/src/*/*.ts sdk/scripts/* sdk/tsconfig*.json)
+	@npm run --silent --prefix sdk build

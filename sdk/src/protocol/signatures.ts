@@ -69,7 +69,7 @@ async function verify(
   const message = concatenate([fromText("hansa statement v1\0"), ...fields, digest]);
 
   const key = await crypto.subtle.importKey("raw", trust[party], "Ed25519", false, ["verify"]);
-  const signature = envelope.signatures[party];
+  const signature = envelope.signatures[party] as Bytes | undefined;
   if (signature === undefined || !(await crypto.subtle.verify("Ed25519", key, signature, message))) {
     const option = party === "server" ? "federationKey" : "helperKey";
     throw new Refusal(
