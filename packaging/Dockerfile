@@ -1,4 +1,4 @@
-# One image for a hub and for nodes. Build it from the repository's root:
+# One image for a hub, nodes and gateways. Build it from the repository's root:
 #   docker build --file packaging/Dockerfile --tag hansa:0.4.0 .
 # For more extras, add --build-arg EXTRAS=torch,xgboost.
 FROM python:3.12-slim-bookworm AS build
@@ -11,7 +11,7 @@ COPY src ./src
 COPY packaging/former_stubs.py ./packaging/
 ARG EXTRAS=""
 RUN /opt/hansa/bin/python -m pip install --constraint constraints.txt \
-    ".[net,privacy,vertical,analytics,sklearn,console,oidc,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]"
+    ".[net,privacy,vertical,analytics,sklearn,console,oidc,gateway,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]"
 
 FROM python:3.12-slim-bookworm
 

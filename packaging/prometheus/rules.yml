@@ -103,3 +103,43 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has had undelivered notifications for 30 minutes"
           action: Its log gives the reason. Check [notifications] url.
+
+      - alert: HansaGatewayRejectsReports
+        expr: >-
+          sum by (population) (rate(hansa_gateway_reports_total{outcome="rejected"}[10m]))
+          / sum by (population) (rate(hansa_gateway_reports_total[10m])) > 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over 10% of the reports of {{ $labels.population }} are rejected"
+          action: "See the causes in the run's Fleet section, or in the dashboard."
+
+      - alert: HansaGatewayReportsLate
+        expr: >-
+          sum by (population) (rate(hansa_gateway_reports_total{outcome="late"}[10m]))
+          / sum by (population) (rate(hansa_gateway_reports_total[10m])) > 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over half of the reports of {{ $labels.population }} are late"
+          action: "Raise the plan's deadline, or lower its over_selection."
+
+      - alert: HansaGatewayRejectsTokens
+        expr: >-
+          sum by (population) (rate(hansa_gateway_check_ins_total{outcome="invalid_token"}[10m]))
+          / sum by (population) (rate(hansa_gateway_check_ins_total[10m])) > 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over half of the check-ins of {{ $labels.population }} have invalid tokens"
+          action: "Check that the app's backend and all gateways have the same secret, and correct clocks."
+
+      - alert: HansaGatewayAwaitsHelper
+        expr: >-
+          sum by (population) (hansa_gateway_reports_pending) > 0
+          unless sum by (population) (rate(hansa_gateway_reports_total{outcome="accepted"}[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Reports of {{ $labels.population }} have waited for 15 minutes, and the helper has accepted none"
+          action: "Check the helper's node: hansa status"

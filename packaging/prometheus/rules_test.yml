@@ -146,3 +146,67 @@ tests:
             exp_annotations:
               summary: stuck has had undelivered notifications for 30 minutes
               action: Its log gives the reason. Check [notifications] url.
+
+  - interval: 1m
+    input_series:
+      - {series: 'hansa_gateway_reports_total{population="phones", outcome="rejected"}', values: "0+60x40"}
+      - {series: 'hansa_gateway_reports_total{population="phones", outcome="accepted"}', values: "0+40x40"}
+      - {series: 'hansa_gateway_reports_total{population="sensors", outcome="rejected"}', values: "0+5x40"}
+      - {series: 'hansa_gateway_reports_total{population="sensors", outcome="accepted"}', values: "0+95x40"}
+    alert_rule_test:
+      - {alertname: HansaGatewayRejectsReports, eval_time: 10m, exp_alerts: []}
+      - alertname: HansaGatewayRejectsReports
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, population: phones}
+            exp_annotations:
+              summary: "Over 10% of the reports of phones are rejected"
+              action: "See the causes in the run's Fleet section, or in the dashboard."
+
+  - interval: 1m
+    input_series:
+      - {series: 'hansa_gateway_reports_total{population="phones", outcome="late"}', values: "0+60x40"}
+      - {series: 'hansa_gateway_reports_total{population="phones", outcome="accepted"}', values: "0+40x40"}
+      - {series: 'hansa_gateway_reports_total{population="sensors", outcome="late"}', values: "0+5x40"}
+      - {series: 'hansa_gateway_reports_total{population="sensors", outcome="accepted"}', values: "0+95x40"}
+    alert_rule_test:
+      - {alertname: HansaGatewayReportsLate, eval_time: 10m, exp_alerts: []}
+      - alertname: HansaGatewayReportsLate
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, population: phones}
+            exp_annotations:
+              summary: "Over half of the reports of phones are late"
+              action: "Raise the plan's deadline, or lower its over_selection."
+
+  - interval: 1m
+    input_series:
+      - {series: 'hansa_gateway_check_ins_total{population="phones", outcome="invalid_token"}', values: "0+60x40"}
+      - {series: 'hansa_gateway_check_ins_total{population="phones", outcome="task"}', values: "0+40x40"}
+      - {series: 'hansa_gateway_check_ins_total{population="sensors", outcome="invalid_token"}', values: "0+5x40"}
+      - {series: 'hansa_gateway_check_ins_total{population="sensors", outcome="task"}', values: "0+95x40"}
+    alert_rule_test:
+      - {alertname: HansaGatewayRejectsTokens, eval_time: 10m, exp_alerts: []}
+      - alertname: HansaGatewayRejectsTokens
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, population: phones}
+            exp_annotations:
+              summary: "Over half of the check-ins of phones have invalid tokens"
+              action: "Check that the app's backend and all gateways have the same secret, and correct clocks."
+
+  - interval: 1m
+    input_series:
+      - {series: 'hansa_gateway_reports_pending{population="phones"}', values: "3x40"}
+      - {series: 'hansa_gateway_reports_total{population="phones", outcome="accepted"}', values: "9x40"}
+      - {series: 'hansa_gateway_reports_pending{population="sensors"}', values: "3x40"}
+      - {series: 'hansa_gateway_reports_total{population="sensors", outcome="accepted"}', values: "0+9x40"}
+    alert_rule_test:
+      - {alertname: HansaGatewayAwaitsHelper, eval_time: 10m, exp_alerts: []}
+      - alertname: HansaGatewayAwaitsHelper
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, population: phones}
+            exp_annotations:
+              summary: "Reports of phones have waited for 15 minutes, and the helper has accepted none"
+              action: "Check the helper's node: hansa status"

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +18,8 @@ from typing import Any
 import pytest
 import yaml
 
-from hansa.deployment.machine.settings import HubSettings, parse
+from hansa.deployment.gateway.tokens import issue_token
+from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse, template_gateway
 
 CHART = Path(__file__).resolve().parents[2] / "packaging" / "helm" / "hansa"
 HELM = shutil.which("helm")
@@ -37,11 +39,12 @@ def free_port() -> int:
 
 
 @contextlib.contextmanager
-def pod(folder: Path, ports: dict[str, int], name: str, **values: str) -> Iterator[Path]:
+def pod(folder: Path, ports: dict[str, int], name: str, ordinal: int = 0, **values: str) -> Iterator[Path]:
     """Run a pod's init containers and main process until it is ready, and yield its home directory."""
     (folder / "etc").mkdir(parents=True, exist_ok=True)
     replacements = {
         "/var/lib/hansa": str(folder / "volume"), "/etc/hansa/settings": str(folder / "etc"),
+        "/etc/hansa/tokens": str(folder / "etc"),
         "/etc/hansa/invitation": str(folder / "etc"), **{f"0.0.0.0:{port}": f"127.0.0.1:{real}" for port, real in ports.items()},
     }  # fmt: skip
 
@@ -57,12 +60,15 @@ def pod(folder: Path, ports: dict[str, int], name: str, **values: str) -> Iterat
         (folder / "etc" / file).write_text(localize(text))
     spec = manifests["StatefulSet"]["spec"]["template"]["spec"]
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    environment["HOSTNAME"] = f"{name}-{ordinal}"
     for step in spec["initContainers"]:
         subprocess.run([localize(part) for part in step["command"]], check=True, env=environment, capture_output=True)
     (main,) = spec["containers"]
     running = subprocess.Popen([sys.executable, "-m", "hansa", *map(localize, main["args"])], stderr=subprocess.DEVNULL)
     try:
-        ready, end = f"http://127.0.0.1:{ports['9464']}{main['readinessProbe']['httpGet']['path']}", time.time() + 30
+        probe = main["readinessProbe"]["httpGet"]
+        (probed_port,) = (port["containerPort"] for port in main["ports"] if port["name"] == probe["port"])
+        ready, end = f"http://127.0.0.1:{ports[str(probed_port)]}{probe['path']}", time.time() + 30
         while True:
             with contextlib.suppress(OSError), urllib.request.urlopen(ready, timeout=5) as answer:
                 assert answer.status == 200
@@ -86,6 +92,64 @@ def test_chart_starts_hub_and_node(tmp_path: Path) -> None:
         for _ in range(2):  # the second start has no invitation, as after a restart
             with pod(tmp_path / "node", {"9464": free_port()}, "north", role="node", invitation="north"):
                 (tmp_path / "node" / "etc" / "token").unlink(missing_ok=True)
+
+
+GATEWAYS = {"role": "gateway", "invitation": "gateways", "gateway.tokenSecret": "tokens"}
+
+
+def check_in(port: int, secret: bytes) -> int:
+    """Return the HTTP status of a check-in whose token is signed with ``secret``."""
+    request = urllib.request.Request(
+        f"http://127.0.0.1:{port}/v1/populations/phones/check-in",
+        data=b'{"sdk": "test/1", "eligible_from": {}}',
+        headers={"Authorization": f"Bearer {issue_token(secret, 'phones', 'device', 60)}"},
+    )
+    try:
+        with urllib.request.urlopen(request, timeout=5) as answer:
+            return int(answer.status)
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code
+
+
+@pytest.mark.slow
+def test_gateway_replica_joins_with_its_own_invitation_and_uses_the_shared_secret(tmp_path: Path) -> None:
+    port = free_port()
+    secret = b"s" * 64
+    mounted = tmp_path / "gateway" / "etc"
+    mounted.mkdir(parents=True)
+    (mounted / "secret").write_bytes(secret)
+
+    with pod(tmp_path / "hub", {"7400": port, "9464": free_port()}, "hub", address=f"127.0.0.1:{port}") as home:
+        invite = [sys.executable, "-m", "hansa", "invite", "gateway-1", "--home", str(home)]
+        subprocess.run([*invite, "--out", str(mounted / "token-1")], check=True, capture_output=True)
+
+        ports = {"7500": free_port(), "9464": free_port()}
+        with pod(tmp_path / "gateway", ports, "my-gateway", ordinal=1, **GATEWAYS):
+            assert check_in(ports["7500"], secret) == 200
+            assert check_in(ports["7500"], b"x" * 64) == 401
+
+
+def test_ingress_leads_to_gateways_with_the_default_policy() -> None:
+    values = {
+        "address": "https://devices.example.org",
+        "ingress.enabled": "true",
+        "gateway.settings.allowed_origins": "{https://app.example.org}",
+    }
+    rendered = render("gw", **GATEWAYS, **values).stdout
+    manifests = {(item["kind"], item["metadata"]["name"]): item for item in yaml.safe_load_all(rendered) if item}
+
+    settings = parse(NodeSettings, manifests["ConfigMap", "gw"]["data"]["node.toml"], Path("node.toml"))
+    defaults = parse(NodeSettings, template_gateway(), Path("node.toml"))
+    assert (settings.policy, settings.limits) == (defaults.policy, defaults.limits)
+    assert settings.gateway.allowed_origins == ("https://app.example.org",)
+
+    (rule,) = manifests["Ingress", "gw"]["spec"]["rules"]
+    backend = rule["http"]["paths"][0]["backend"]["service"]
+    (port,) = manifests["Service", backend["name"]]["spec"]["ports"]
+    assert port == {**backend["port"], "port": settings.gateway.listen.port}
+    assert manifests["StatefulSet", "gw"]["spec"]["replicas"] == 2
+    assert "set gateway.tokenSecret" in render("gw", role="gateway", invitation="gateways").stderr
 
 
 def test_manuals_ingress_leads_to_the_tunnel() -> None:

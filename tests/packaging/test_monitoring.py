@@ -6,13 +6,17 @@ import json
 import re
 import shutil
 import subprocess
+import tempfile
+from functools import cache
 from itertools import combinations
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from prometheus_client.parser import text_string_to_metric_families
 
+from hansa.deployment.gateway.metrics import scrape_gateway
 from hansa.deployment.process.metrics import Histogram, Metrics
 from hansa.deployment.store import ACTIVE, TERMINAL
 
@@ -24,14 +28,23 @@ QUERIES = [alert["expr"] for alert in ALERTS]
 PANELS = [target["expr"] for panel in BOARD["panels"] for target in panel["targets"]]
 
 
+@cache
 def exported_series() -> dict[str, set[str]]:
-    """Return the labels of each series that a hub or node exports."""
+    """Return the labels of each series that a hub, node or gateway exports."""
     series: dict[str, set[str]] = {"up": set()}
     for metric in vars(Metrics()).values():
         if isinstance(metric, Histogram):
             series[f"{metric.name}_bucket"] = {"le"}
         else:
             series[metric.name] = set(metric.labels)
+
+    with tempfile.TemporaryDirectory() as home:
+        scraped = scrape_gateway(Path(home), now=0.0)
+    for family in text_string_to_metric_families(scraped):
+        if not family.samples:  # a gauge has none before the first round
+            series[family.name] = {"population"}
+        for sample in family.samples:
+            series[sample.name] = set(sample.labels)
     return series
 
 

@@ -12,7 +12,7 @@ import yaml
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGING = ROOT / "packaging"
-UNITS = {"hub": "hansa-hub.service", "node": "hansa-node.service"}
+UNITS = {"hub": "hansa-hub.service", "node": "hansa-node.service", "gateway": "hansa-gateway.service"}
 
 
 def instructions() -> list[tuple[str, str]]:
@@ -42,6 +42,12 @@ def services() -> dict[str, dict[str, Any]]:
     return result
 
 
+def all_services() -> dict[str, dict[str, Any]]:
+    """Return the services of the compose file and of the fleet's addition to it."""
+    fleet = yaml.safe_load((PACKAGING / "compose.fleet.yaml").read_text(encoding="utf-8"))
+    return {**services(), **fleet["services"]}
+
+
 def unit(name: str) -> configparser.SectionProxy:
     parser = configparser.RawConfigParser(strict=False)
     parser.optionxform = str  # type: ignore[assignment,method-assign]
@@ -60,7 +66,10 @@ def test_image_installs_pinned_versions() -> None:
     installs = [rest for name, rest in instructions() if name == "RUN" and "pip install" in rest]
     assert len(installs) == 1
     assert "--constraint constraints.txt" in installs[0]
-    assert "[net,privacy,vertical,analytics,sklearn,console,oidc,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]" in installs[0]
+    assert (
+        "[net,privacy,vertical,analytics,sklearn,console,oidc,gateway,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]"
+        in installs[0]
+    )
 
 
 def test_image_runs_as_numeric_non_root_user() -> None:
@@ -113,9 +122,9 @@ def test_compose_has_hub_two_nodes_and_console() -> None:
     assert files == services()["console"]["secrets"] == list(compose()["secrets"]), "the console must serve TLS"
 
 
-@pytest.mark.parametrize("name", sorted(services()))
+@pytest.mark.parametrize("name", sorted(all_services()))
 def test_container_is_unprivileged(name: str) -> None:
-    service = services()[name]
+    service = all_services()[name]
     assert service["read_only"] is True
     assert service["cap_drop"] == ["ALL"]
     assert service["security_opt"] == ["no-new-privileges:true"]
@@ -133,6 +142,15 @@ def test_container_has_own_home_volume_and_read_only_data(name: str) -> None:
     assert home == f"{name}:/var/lib/hansa"
     assert name in compose()["volumes"]
     assert all(other.endswith(":ro") for other in others)
+
+
+def test_nginx_reaches_every_gateway_and_each_has_its_own_home() -> None:
+    gateways = {name: service for name, service in all_services().items() if "gateway" in service.get("command", ())}
+    upstreams = re.findall(r"server (\S+):(\d+);", (PACKAGING / "gateways.nginx.conf").read_text(encoding="utf-8"))
+
+    assert len(upstreams) == 2
+    assert upstreams == [(name, service["command"][-1].rpartition(":")[2]) for name, service in gateways.items()]
+    assert all(service["volumes"] == [f"{name}:/var/lib/hansa"] for name, service in gateways.items())
 
 
 HARDENING = {

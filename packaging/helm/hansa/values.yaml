@@ -1,11 +1,11 @@
-# One release is one machine of a federation: a hub, or the node of a party.
-role: hub # or "node"
+# One release is one machine of a federation: a hub or a node, such as a fleet's helper. Or it is a set of gateways.
+role: hub # or "node" or "gateway"
 image: hansa:0.4.0
 env: {} # environment variables, such as https_proxy and no_proxy
 secret: "" # an existing Secret whose keys become environment variables, such as PGPASSWORD or AWS_ACCESS_KEY_ID
 serviceAccount: "" # an existing ServiceAccount, such as one that is bound to an IAM role for S3
 
-# Hub only.
+# Hub only. Gateways use `service` and `ingress` too, with the `address` at which devices reach them: "https://devices.example.org".
 federation: hansa # the federation's name, set on first start
 operator: operator # the operator's name, set on first start
 address: "" # where nodes reach it, such as "hub.example.org:7400" or "wss://hansa.example.org/hansa"; goes into invitations
@@ -21,6 +21,12 @@ ingress: # for a wss:// address
 # Node only: the Secret with the invitation under the key "token", and the PersistentVolumeClaim with its data.
 invitation: ""
 data: ""
+
+# Gateways only. Each replica is a node of its own, so `invitation` has the keys "token-0", "token-1" and so on.
+gateway:
+  replicas: 2
+  tokenSecret: "" # an existing Secret with the secret of admission tokens under the key "secret"
+  settings: {} # other keys of [gateway], such as allowed_origins
 
 # The rest of hub.toml or node.toml, tables included. For a node, start from the template in docs/settings.md.
 settings: ""

@@ -1,9 +1,14 @@
 {{- $hub := eq .Values.role "hub" -}}
+{{- $gateway := eq .Values.role "gateway" -}}
+{{- $file := ternary "hub.toml" "node.toml" $hub -}}
 {{- $name := .Release.Name -}}
 {{- $labels := printf "{app.kubernetes.io/name: hansa, app.kubernetes.io/instance: %q}" $name -}}
 {{- $home := "/var/lib/hansa/home" -}}
 {{- if regexMatch "://[^/@\\s]*:[^/@\\s]*@|[?&]password=" .Values.settings -}}
 {{- fail "settings contains a password, which anyone who can read the ConfigMap would see; put it into a secret as PGPASSWORD, and set `secret` to its name" -}}
+{{- end -}}
+{{- if and $gateway (not .Values.gateway.tokenSecret) -}}
+{{- fail "all gateways must verify admission tokens with the same secret; set gateway.tokenSecret to a Secret that has it under the key `secret`" -}}
 {{- end -}}
 {{- range $key, $value := .Values.env -}}
 {{- if regexMatch "^([^/@\\s]*//)?[^/@\\s]*:[^/@\\s]*@" (toString $value) -}}
@@ -16,7 +21,7 @@ metadata:
   name: {{ $name }}
   labels: {{ $labels }}
 data:
-  {{ .Values.role }}.toml: |
+  {{ $file }}: |
     metrics_listen = "0.0.0.0:9464"
     log_format = "json"
     {{- if $hub }}
@@ -28,11 +33,21 @@ data:
     tunnel.keepalive = {{ toJson .Values.ingress.keepalive }}
     {{- end }}
     {{- end }}
+    {{- if $gateway }}
+    gateway.listen = "0.0.0.0:7500"
+    gateway.token_secret_file = "/etc/hansa/tokens/secret"
+    {{- range $key, $value := .Values.gateway.settings }}
+    gateway.{{ $key }} = {{ toJson $value }}
+    {{- end }}
+    {{- end }}
     {{- with .Values.settings }}
     {{- . | trim | nindent 4 }}
     {{- end }}
+    {{- if $gateway }}
+    {{- include "hansa.gatewayDefaults" . | trim | nindent 4 }}
+    {{- end }}
 ---
-{{- if $hub }}
+{{- if or $hub $gateway }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -42,14 +57,18 @@ spec:
   type: {{ .Values.service }}
   selector: {{ $labels }}
   ports:
+    {{- if $hub }}
     - {name: hansa, port: 7400}
+    {{- else }}
+    - {name: devices, port: 7500}
+    {{- end }}
 ---
 {{- end }}
 # Health and metrics have neither TLS nor authentication, so they stay inside the cluster.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}{{ if $hub }}-health{{ end }}
+  name: {{ $name }}{{ if or $hub $gateway }}-health{{ end }}
   labels: {{ $labels }}
 spec:
   clusterIP: None
@@ -64,7 +83,12 @@ metadata:
   labels: {{ $labels }}
 spec:
   serviceName: {{ $name }}
+  {{- if $gateway }}
+  replicas: {{ .Values.gateway.replicas }} # each has its own home and identity
+  podManagementPolicy: Parallel
+  {{- else }}
   replicas: 1 # only one process may use a home
+  {{- end }}
   selector:
     matchLabels: {{ $labels }}
   template:
@@ -99,8 +123,10 @@ spec:
             - |
               umask 077
               mkdir -p {{ $home }}
-              cat /etc/hansa/settings/{{ .Values.role }}.toml >{{ $home }}/{{ .Values.role }}.toml
-              {{- if not $hub }}
+              cat /etc/hansa/settings/{{ $file }} >{{ $home }}/{{ $file }}
+              {{- if $gateway }}
+              [ -e {{ $home }}/identity ] || hansa join "/etc/hansa/invitation/token-${HOSTNAME##*-}" --home {{ $home }}
+              {{- else if not $hub }}
               [ -e {{ $home }}/identity ] || hansa join /etc/hansa/invitation/token --home {{ $home }}
               {{- end }}
           volumeMounts:
@@ -121,20 +147,30 @@ spec:
             - {name: hansa, containerPort: 7400}
             - {name: health, containerPort: 9464}
           {{- else }}
-          args: [node, --home, {{ $home }}]
+          args: [{{ .Values.role }}, --home, {{ $home }}]
           ports:
+            {{- if $gateway }}
+            - {name: devices, containerPort: 7500}
+            {{- end }}
             - {name: health, containerPort: 9464}
           {{- end }}
           livenessProbe:
             httpGet: {path: /healthz, port: health}
             initialDelaySeconds: 30
           readinessProbe:
+            {{- if $gateway }}
+            httpGet: {path: /healthz, port: devices} # not /readyz, so that an offline hub does not cut the devices off
+            {{- else }}
             httpGet: {path: /readyz, port: health}
+            {{- end }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: home, mountPath: /var/lib/hansa}
             - {name: tmp, mountPath: /tmp}
+            {{- if $gateway }}
+            - {name: tokens, mountPath: /etc/hansa/tokens, readOnly: true}
+            {{- end }}
             {{- if .Values.data }}
             - {name: data, mountPath: /data, readOnly: true}
             {{- end }}
@@ -146,6 +182,10 @@ spec:
         {{- if not $hub }}
         - name: invitation
           secret: {secretName: {{ .Values.invitation }}, defaultMode: 0440, optional: true} # used at the first start only
+        {{- end }}
+        {{- if $gateway }}
+        - name: tokens
+          secret: {secretName: {{ .Values.gateway.tokenSecret | quote }}, defaultMode: 0440}
         {{- end }}
         {{- if .Values.data }}
         - name: data
