@@ -35,6 +35,15 @@ def _has_direction_by_name(metric: str) -> bool:
     return direction(metric) is not None
 
 
+def is_counter(metric: str) -> bool:
+    """Return whether a metric counts a fleet's events in one round, so that its values add up over the rounds.
+
+    >>> is_counter("reports_late"), is_counter("device_loss")
+    (True, False)
+    """
+    return metric in ("check_ins", "tasks") or metric.startswith("reports_")
+
+
 def list_metric_names(records: Sequence[RoundRecord]) -> list[str]:
     """Return every metric of the records, in the order of appearance."""
     return list(dict.fromkeys(metric for record in records for metric in record.metrics))

@@ -137,8 +137,12 @@ class Live:
 def format_metrics(metrics: Mapping[str, float], limit: int = 3, *, epsilon: bool = False) -> str:
     """Return the most important metrics in one line, and with ``epsilon`` the privacy budget spent so far."""
     names = [name for name in _PRIORITY_METRICS if name in metrics]
-    names += [name for name in metrics if name not in names and name.startswith(("test_", "party_", "train_"))]
+    names += [
+        name for name in metrics if name not in names and name.startswith(("test_", "party_", "train_", "device_"))
+    ]
     parts = [f"{printable(name)} {metrics[name]:.4f}" for name in names[:limit]]
+    if "reports_accepted" in metrics:
+        parts.append(f"{metrics['reports_accepted']:,.0f} reports")
     if epsilon and "epsilon" in metrics:
         budget = f" of {metrics['epsilon_limit']:g}" if "epsilon_limit" in metrics else ""
         parts.append(f"epsilon {metrics['epsilon']:.3g}{budget}")

@@ -299,6 +299,9 @@ def _chart_and_line(metric: str) -> tuple[str, str]:
     if metric in _PRIVACY_LINES:
         return "epsilon", _PRIVACY_LINES[metric]
 
+    if metric.startswith("reports_"):
+        return "reports", metric.removeprefix("reports_").replace("_", " ")
+
     if metric == "party_count":
         return "party count", ""
 

@@ -50,6 +50,7 @@ _BY_FAMILY: Final = {
 }
 _BY_PROTOCOL: Final = {
     **dict.fromkeys(("psi", "unbalanced_psi"), Kind("Private set intersection", "vertical", "other")),
+    "fleet_statistics": Kind("Federated analysis", "horizontal", "answer"),
     "cross_site": Kind("Cross-site evaluation", "horizontal", "other"),
     "federaser": Kind("Federated unlearning", "horizontal", "model"),
 }

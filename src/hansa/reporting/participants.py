@@ -10,7 +10,7 @@ from typing import Final
 
 from hansa.artifacts import metric_series
 from hansa.artifacts.saved_run import SavedRun
-from hansa.reporting import facts
+from hansa.reporting import facts, fleet
 from hansa.reporting.details import render_party_charts
 from hansa.reporting.html import count, paragraph, table
 from hansa.reporting.robust_verdicts import OUTLIER_SCORE, summarize_verdicts
@@ -27,7 +27,8 @@ def render_participants(run: SavedRun, recent: int | None) -> str:
     # Each invited party has its reason for not taking part, which is empty if it does.
     members = {str(name): str(reason or "") for name, reason in run.table("members").items()}
 
-    contributors = facts.list_contributors(run, recent)
+    is_fleet = fleet.is_fleet(run)
+    contributors = None if is_fleet else facts.list_contributors(run, recent)
     skips_rounds = recent is not None and len(run.records) > recent
     if skips_rounds and len(contributors or ()) != run.number("parties"):
         contributors = None  # The others may have contributed earlier.
@@ -47,7 +48,8 @@ def render_participants(run: SavedRun, recent: int | None) -> str:
     if is_networked:
         return "".join([*parts, _render_placement(run, members, contributors), chart])
 
-    parts.append(chart or _render_present(run, members, contributors))
+    if not (is_fleet and run.virtual):
+        parts.append(chart or _render_present(run, members, contributors))
     absent = [f"{name}: {reason}" for name, reason in members.items() if reason]
     if absent:
         parts += [paragraph("Invited, but not participating:", "above"), _render_names(absent[:MAX_NAMES])]
@@ -78,6 +80,8 @@ def _summarize(run: SavedRun, contributors: list[str] | None) -> str:
         return ""
     if not facts.has_started(run):
         return _summarize_before_start(run, n_joined)
+    if fleet.is_fleet(run):
+        return fleet.describe_participants(run)
 
     n_active: float | None = None
     if contributors is not None:

@@ -23,7 +23,7 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.errors import ConfigError
 from hansa.learners.metric_distribution import smaller_is_better
-from hansa.reporting import answers, classification, facts, svg_charts
+from hansa.reporting import answers, classification, facts, fleet, svg_charts
 from hansa.reporting.details import render_details
 from hansa.reporting.disclosures import render_disclosures
 from hansa.reporting.facts import get_table
@@ -129,6 +129,7 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
     return {
         "head": _render_header(run, live=bool(at)),
         "result": section("Result", _render_result(run, at), render_model_comparison(run.metrics)),
+        "fleet": section("Fleet", fleet.render_fleet(run, with_charts=not at)),
         "asked": section("Configuration", _render_configuration(run)),
         "members": section("Participants", render_participants(run, RECENT_ROUNDS if at else None)),
         "views": section("Data flows and privacy", render_disclosures(run)),
@@ -270,8 +271,9 @@ def _render_result(run: SavedRun, at: str) -> str:
     counters = figures(
         (label, number(run.metrics[name]), "") for name, label in _COUNTERS.items() if name in run.metrics
     )
+    device_metrics = fleet.render_device_metrics(run)
     if not metric:
-        return counters or paragraph(_explain_no_result(run))
+        return counters or device_metrics or paragraph(_explain_no_result(run))
 
     # The console draws the learning curves itself.
     charts = []
@@ -288,7 +290,7 @@ def _render_result(run: SavedRun, at: str) -> str:
             "There is no local-only baseline. Set baselines = true in [simulation] to add one.", "faint"
         )
 
-    return _render_lead(run, metric, points, baselines) + counters + grid + caveats
+    return _render_lead(run, metric, points, baselines) + device_metrics + counters + grid + caveats
 
 
 def _render_lead(run: SavedRun, metric: str, points: _Points, baselines: Mapping[str, float]) -> str:
@@ -337,7 +339,9 @@ def _explain_no_result(run: SavedRun) -> str:
 
     explanation = "The run reported no evaluation metric."
     has_dp = statement is not None and statement.dp
-    if has_dp and not run.virtual and facts.get_status(run) == "completed":
+    if fleet.is_fleet(run):
+        explanation += " Devices report none with metrics_share = 0, and a mean that noise dominates is withheld."
+    elif has_dp and not run.virtual and facts.get_status(run) == "completed":
         explanation += (
             " Under differential privacy the parties report none; to measure the model, give the server a test set."
         )
@@ -395,7 +399,9 @@ def _describe_rounds(run: SavedRun, protocol: Mapping[str, Any], query_settings:
         parts.append(f"up to {rounds:,.0f}")
 
     cohort = finite(protocol.get("cohort"))
-    if cohort:
+    if cohort and fleet.is_fleet(run):
+        parts.append(f"{count(cohort, 'device')} per round")
+    elif cohort:
         if facts.has_started(run):
             cohort = min(cohort, run.number("parties") or cohort)
 
@@ -445,7 +451,8 @@ def _privacy_figures(run: SavedRun) -> list[_Figure]:
         remarks.append("for this run alone, without its ancestors")
     limits = [value for _, value in metric_series.series(run.records, "epsilon_limit")]
     if limits and limits[-1] is not None:
-        remarks.append(f"of a budget of {limits[-1]:g} per party")
+        unit = "device" if fleet.is_fleet(run) else "party"
+        remarks.append(f"of a budget of {limits[-1]:g} per {unit}")
 
     scope = "" if run.statement is None else run.statement.budget_scope
     note = ", ".join(part for part in ("; ".join(remarks), scope) if part)
@@ -463,7 +470,7 @@ def _traffic_figures(run: SavedRun) -> list[_Figure]:
     rows = [(label, size(n_bytes), count(n_messages, "message"))]
 
     n_parties = run.number("parties")
-    if n_parties and (run.virtual or facts.get_kind(run).layout == "horizontal"):
+    if n_parties and not fleet.is_fleet(run) and (run.virtual or facts.get_kind(run).layout == "horizontal"):
         note = f"the total divided by {count(n_parties, 'party', 'parties')}"
         rows.append(("per party", size(n_bytes / n_parties), note))
 

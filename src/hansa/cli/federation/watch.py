@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from hansa.artifacts.metric_series import is_counter
 from hansa.artifacts.strict_json import dumps
 from hansa.cli.federation.runs import Run, fetch, show_next_steps
 from hansa.cli.home import Home, date, hint, home_of, same_home
@@ -167,7 +168,9 @@ def _format_round(event: Event, progress: Progress) -> str:
     """Return the log line of a round, with its first few metrics."""
     # Epsilon is omitted, because the hub states it with its scope when the run completes.
     metrics = [
-        f"{printable(name)} {value:.4f}" for name, value in progress.metrics.items() if not name.startswith("epsilon")
+        f"{printable(name)} {value:,.0f}" if name == "contributors" else f"{printable(name)} {value:.4f}"
+        for name, value in progress.metrics.items()
+        if not name.startswith("epsilon") and not is_counter(name) and name != "round_seconds"
     ]
     shown_metrics = "  ".join(metrics[:_LOGGED_METRICS])
     return f"round {event.round}  {shown_metrics}  {printable(event.text, _MAX_TEXT_LENGTH)}"

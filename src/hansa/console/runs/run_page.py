@@ -13,6 +13,7 @@ from hansa.reporting.svg_charts import text
 
 _SECTIONS: Final = {
     "result": "Result",
+    "fleet": "Fleet",
     "asked": "Plan",
     "members": "Parties",
     "views": "Privacy",

@@ -56,6 +56,7 @@ class FleetAnswer(Message, frozen=True):
             "devices": np.array([estimate.devices for estimate in self.estimates]),
         }
 
+    @property
     def sentences(self) -> list[str]:
         """Return one line for each estimate."""
         lines = [f"{self.reports:,} devices reported. Each counts once, and a standard error covers only the DP noise."]
@@ -68,7 +69,7 @@ class FleetAnswer(Message, frozen=True):
         return lines
 
     def __str__(self) -> str:
-        return "\n".join(self.sentences())
+        return "\n".join(self.sentences)
 
 
 @final

@@ -108,6 +108,11 @@ class FleetProtocol(Protocol):
         """The minimum batch size."""
         return share_of(self.cohort, self.quorum)
 
+    @property
+    def skips_rounds(self) -> bool:
+        """Whether the run goes on after a round with too few reports."""
+        return False
+
     def terms(self) -> Terms:
         return Terms(
             rounds=self.most_rounds,
@@ -115,6 +120,7 @@ class FleetProtocol(Protocol):
             cohort=self.cohort,
             quorum=self.quorum,
             sampling="turns",
+            skips=self.skips_rounds,
             min_parties=0,
             device_separation=self.separation,
         )

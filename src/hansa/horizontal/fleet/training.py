@@ -117,6 +117,11 @@ class Fleet(FleetProtocol):
             )
 
     @property
+    def skips_rounds(self) -> bool:
+        """Whether the run goes on after a round with too few reports."""
+        return self.missed_quorum == "skip"
+
+    @property
     def planned_rounds(self) -> int:
         return self.rounds
 
