@@ -42,7 +42,7 @@ MODULES: Final[Mapping[str, tuple[str, ...]]] = {
     "zstd": ("zstandard",),
     "ray": ("ray",),
     "search": ("optuna",),
-    "export": ("onnx", "onnxscript", "skl2onnx", "skops"),
+    "export": ("onnx", "onnxruntime", "onnxscript", "skl2onnx", "skops"),
     "console": ("starlette", "uvicorn"),
     "oidc": ("authlib", "joserfc"),
     "gateway": ("aiohttp", "uvloop", "joserfc"),

@@ -37,3 +37,9 @@ def save_states() -> Callable[[], None]:
         random.setstate(python_state)
 
     return restore
+
+
+def describe_states() -> str:
+    """Return a text that changes with every draw from either global RNG."""
+    _, key, *position = np.random.get_state()  # noqa: NPY002
+    return repr((np.asarray(key).tolist(), position, random.getstate()))
