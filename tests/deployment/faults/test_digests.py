@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 import sqlite3
 import time
 from collections.abc import Iterator
@@ -105,9 +106,13 @@ def test_no_run_starts_from_a_damaged_checkpoint(homes: UsedHomes, machine: str,
 
     assert_doctor_blames_only(homes, machine, run, file)
 
-    # A restore discards checkpoints, so the backup is still good.
+    # A restore discards the damaged state, so the backup is still good.
     (warning,) = backup.take(homes.folder / machine, homes.folder / "backup.tar", time.time()).warnings
     assert run in warning and file in warning
+
+    restore.restore(homes.folder / "backup.tar", homes.folder / "restored", time.time())
+    with contextlib.closing(Inspection(homes.folder / "restored" / DATABASES[machine])) as database:
+        assert {stored.kind for stored in database.list_stored_of(run)} <= {"result", "bundle"}
 
     async def scenario() -> None:
         async with used_homes.running(homes.folder) as fed:
@@ -116,6 +121,30 @@ def test_no_run_starts_from_a_damaged_checkpoint(homes: UsedHomes, machine: str,
             assert "model.safetensors" in await used_homes.fetch(fed, machine, run)
 
     drive(scenario())
+
+
+@pytest.mark.parametrize(("machine", "name"), TRAINING_RUNS)
+def test_restored_machines_keep_final_states_and_signatures(
+    used: UsedHomes, homes: UsedHomes, tmp_path: Path, machine: str, name: str
+) -> None:
+    run = homes.runs[name]
+    for restored in dict.fromkeys((machine, HUB)):  # a node also keeps its states when it learns of the hub's restore
+        archive = tmp_path / f"{restored}.tar"
+        backup.take(homes.folder / restored, archive, time.time())
+        shutil.rmtree(homes.folder / restored)
+        restore.restore(archive, homes.folder / restored, time.time())
+
+    async def fetch_model(folder: Path) -> object:
+        async with used_homes.running(folder) as fed:
+            files = await used_homes.fetch(fed, machine, run)
+            return files["model.safetensors"], files.get("features.json")
+
+    original = used.copy_to(tmp_path / "original")
+    assert drive(fetch_model(homes.folder)) == drive(fetch_model(original.folder))
+
+    assert "checkpoint" in {stored.kind for stored in list_stored(homes, machine, run)}
+    assert list_stored(homes, machine, run) == list_stored(original, machine, run)
+    assert not [finding for finding in used_homes.diagnose(homes.folder / machine) if finding.verdict == "problem"]
 
 
 def test_result_that_was_replaced_with_its_digest_contradicts_the_audit_log(homes: UsedHomes) -> None:

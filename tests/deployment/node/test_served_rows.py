@@ -132,9 +132,8 @@ def test_neither_new_service_nor_restore_resets_quota(tmp_path: Path) -> None:
             frozen = await fed.end(await fed.submit(SERVICE.to_toml(), roles=roles))
             assert "is frozen" in frozen.cause and "max_rows_per_day" in frozen.cause
 
-            # A restore keeps no saved states, so the host needs a new share of the model.
+            # The host still has its share of the model, so only the limit stops it.
             confirm_budget(host, ConfirmBudget(DATA))
-            assert (await fed.end(await fed.submit(model.to_toml(), roles=roles))).status == "completed"
             refused = await ask(await begin(), 8)
             assert "of at most 3 rows" in refused.problem and not refused.values.shape[0]
 

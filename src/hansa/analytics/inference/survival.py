@@ -48,7 +48,7 @@ from hansa.errors import ConfigError, RunError
 THREAT_MODEL: Final = ThreatModel(
     "The server sees each group's pooled number of events and of censored rows at and between the times, even one."
     " Without a grid, the server, all parties and the answer's readers learn the exact time of each event, though not"
-    " whose it is.",
+    " whose it is. A grid as fine as the recorded times, such as a daily one, reveals them too.",
     extends="hansa.analytics.inference.factors",
 )
 

@@ -1,8 +1,9 @@
 """Backups: a home's durable state in one archive, which can be taken while the machine is running.
 
 The archive is a tar file. Its first member is the manifest, which lists the others in order with their sizes and
-SHA-256 digests: the identity, a hub's CA and operator identity, the settings, the audit log, a database snapshot and
-the results of finished runs. It contains private keys and is as sensitive as the home itself. Of a gateway's
+SHA-256 digests: the identity, a hub's CA and operator identity, the settings, the audit log, a database snapshot,
+the results of finished runs, the final states of completed runs, and the signatures of a node's training data.
+It contains private keys and is as sensitive as the home itself. Of a gateway's
 files it has the token secret, but not the spooled reports and models, which a run's next round replaces.
 
 :func:`take` first *stages* a copy of every file that may change, in an order that keeps the copies consistent with each
@@ -29,6 +30,7 @@ from typing import Annotated, BinaryIO, Final, cast, final
 import msgspec
 
 from hansa.core.platforms import fsync
+from hansa.core.site import SIGNATURE_FOLDER
 from hansa.deployment.audit_log.reader import COSIGNED, HEAD_FILE, LOG_FILE
 from hansa.deployment.audit_log.reader import verify as verify_log
 from hansa.deployment.identity.authority import Authority
@@ -39,6 +41,7 @@ from hansa.deployment.machine.upgrade import recover_upgrade
 from hansa.deployment.process.disk import sync
 from hansa.deployment.process.spool import NAME_PATTERN, Spool
 from hansa.deployment.store.backends.blob_replicas import open_replicas
+from hansa.deployment.store.digests import Damage
 from hansa.deployment.store.inspection import Inspection
 from hansa.deployment.store.loss import explain_hub_loss, explain_node_loss
 from hansa.deployment.store.snapshot import epoch_of, find_damage, list_referenced_blobs, snapshot
@@ -56,12 +59,14 @@ _ANY_TIME: Final = 0.0
 
 _IDENTITY: Final = r"identity/(authority\.pem|tls\.pem|sealing\.pem|hub\.json|pins\.json)"
 _STATE: Final = rf"audit\.head|audit\.v1\.log|audit\.log(\.torn-[0-9]{{1,18}})?|spool/{NAME_PATTERN}"
-"""The files that hubs and nodes both have: the audit log with its companions, and the results in the spool."""
+"""The files that hubs and nodes both have: the audit log with its companions, and the results and states in the spool."""
 _HUB_FILES: Final = r"authority/authority\.key|hub\.toml|hub\.db|address|cosigned/[a-z0-9-]{1,63}(\.pem)?"
 _NODE_FILES: Final = r"node\.toml|node\.db|token-secret|hub\.head(s|\.other|\.before)?"
+_SIGNATURES: Final = rf"{SIGNATURE_FOLDER}/[0-9a-f]{{16}}/(features|digests)\.json"
+"""The columns and encodings that a node recorded for each run, which its fetched models carry."""
 NAMES: Final = {
     "hub": rf"{_IDENTITY}|operator/{_IDENTITY}|{_HUB_FILES}|{_STATE}",
-    "node": rf"{_IDENTITY}|{_NODE_FILES}|{_STATE}",
+    "node": rf"{_IDENTITY}|{_NODE_FILES}|{_SIGNATURES}|{_STATE}",
     **dict.fromkeys(("operator", "submitter", "observer"), _IDENTITY),
 }
 """For each kind of home, the pattern of the only file names that its backup may contain."""
@@ -101,9 +106,10 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 @final
 @dataclass(frozen=True)
 class BackupResult:
-    """A completed backup, with its ``size`` in bytes and the number of run ``results`` in it.
+    """A completed backup, with its ``size`` in bytes and the number of large ``results`` and final states in it.
 
-    ``warnings`` describe damaged checkpoints and uploaded models. A restore discards those anyway, so the backup is sound.
+    ``warnings`` describe damaged checkpoints and uploaded models. A restore discards the states of their runs, and
+    keeps everything else.
     """
 
     manifest: Manifest
@@ -185,8 +191,9 @@ def _stage_files(home: Path, staged: Path, kind: str) -> tuple[dict[str, Path], 
 
     if database is not None and (store.url or (home / database).exists()):
         sources[database] = staged / database
-        warnings = _stage_database(home, store, sources[database])
-        blob_sizes = list_referenced_blobs(sources[database])
+        damaged_states = _stage_database(home, store, sources[database])
+        warnings = [str(damage) for damage in damaged_states]
+        blob_sizes = list_referenced_blobs(sources[database], damaged_runs={damage.run for damage in damaged_states})
 
     for name in sorted(_list_files(home, kind), key=_get_copy_order):
         if name.startswith("spool/") or name in DATABASES.values():
@@ -194,7 +201,7 @@ def _stage_files(home: Path, staged: Path, kind: str) -> tuple[dict[str, Path], 
         sources[name] = staged / name.replace("/", "~")  # the staging folder is flat
         _copy(home / name, sources[name], whole_lines=name == LOG_FILE, locked=name == HEAD_FILE)
 
-    # Results are read in place; `_write_archive` fails if one changes meanwhile.
+    # Results and final states are read in place; `_write_archive` fails if one changes meanwhile.
     for blob, size in blob_sizes.items():
         path = home / "spool" / blob
         if not path.is_file() or path.stat().st_size != size:
@@ -237,8 +244,8 @@ def _get_copy_order(name: str) -> tuple[int, str]:
     return rank, name
 
 
-def _stage_database(home: Path, store: Store, target: Path) -> list[str]:
-    """Write a snapshot of the database to ``target``, verify what it stores for runs, and return the warnings.
+def _stage_database(home: Path, store: Store, target: Path) -> list[Damage]:
+    """Write a snapshot of the database to ``target``, verify what it stores for runs, and return the damage to states.
 
     Files that are intact only in the object store are downloaded to the spool.
 
@@ -264,7 +271,7 @@ def _stage_database(home: Path, store: Store, target: Path) -> list[str]:
     if essential:
         others = f" ({len(essential) - 1} more are damaged; see: hansa doctor --deep)" if essential[1:] else ""
         raise StoreError(f"the home is damaged, so no backup was written: {essential[0]}{others}")
-    return [str(damage) for damage in discarded]
+    return discarded
 
 
 def snapshot_postgresql(url: str, target: Path) -> str:
@@ -287,7 +294,8 @@ def snapshot_postgresql(url: str, target: Path) -> str:
 
 def _list_files(home: Path, kind: str) -> Iterator[str]:
     """Yield the names, relative to the home, of its files that belong in a backup. The spool is not searched."""
-    for folder in ("", "identity", "authority", "operator/identity", "cosigned"):
+    signature_folders = [f"{SIGNATURE_FOLDER}/{path.name}" for path in (home / SIGNATURE_FOLDER).glob("*")]
+    for folder in ("", "identity", "authority", "operator/identity", "cosigned", *signature_folders):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             for path in (home / folder).iterdir():
                 name = f"{folder}/{path.name}" if folder else path.name

@@ -654,8 +654,10 @@ class Node:
             end = End(record.run, self.runs.attempt(record.run), "failed", "the hub was restored from a backup")
             self.active_runs.end(end)
 
+        # No run can resume from its checkpoints now, but later runs may still start from the final state of a completed one.
         for run in self.journal.runs():
-            self.journal.forget(run)
+            if not self.runs.is_completed(run):
+                self.journal.forget(run)
 
         self.offers.consider_next()
 

@@ -1,7 +1,9 @@
 """Database snapshots for backup, online or offline, and their reset on restore.
 
-A restored database has no record of the traffic since the snapshot, so the restore discards all sequence numbers and
-program checkpoints. It keeps the members, the runs with their events, and the results of finished runs.
+A restored database has no record of the traffic since the snapshot, so the restore discards all sequence numbers. It
+also discards the checkpoints of runs that had not completed, because a party that resumed from one could repeat a step
+with secrets that it has already used. It keeps the members, the runs with their events, the results of finished runs,
+and the final states of completed runs, which never resume but which later runs may name as inputs.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, final
@@ -21,11 +23,11 @@ from hansa.deployment.process.spool import Spool
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from hansa.deployment.store.backends.sqlite import explain_error
 from hansa.deployment.store.database import Database
-from hansa.deployment.store.digests import Damage
+from hansa.deployment.store.digests import Damage, list_states
 from hansa.deployment.store.inspection import Inspection
 from hansa.deployment.store.tables.mailbox import Mailbox
 from hansa.deployment.store.tables.members import MemberTable
-from hansa.deployment.store.tables.node_runs import UNDER_WAY
+from hansa.deployment.store.tables.node_runs import COMPLETED, UNDER_WAY
 from hansa.deployment.store.tables.runs import ACTIVE, Record, RunTable
 from hansa.deployment.wire.events import Ended
 from hansa.errors import StoreError
@@ -36,8 +38,6 @@ _CLEARED_TABLES: Final = (
     "outbox",
     "notifications",
     "sequences",
-    "programs",
-    "states",
     "deliveries",
     "steps",
     "recalls",
@@ -48,11 +48,14 @@ _OWN_EPOCH: Final = "peer = ''"
 """Selects the database's own row in ``epochs``; the other rows hold the epochs of its peers."""
 _NODE_ACTIVE_STATES: Final = ", ".join(f"'{state}'" for state in UNDER_WAY)
 _HUB_ACTIVE_STATES: Final = ", ".join(f"'{status}'" for status in ("queued", *ACTIVE))
-_NEEDED: Final = f"""
+_RESULT_FILES: Final = f"""
     SELECT blob, size FROM runs WHERE blob != '' AND status NOT IN ({_HUB_ACTIVE_STATES}) UNION ALL
     SELECT blob, size FROM results WHERE blob != '' AND run NOT IN (SELECT run FROM node_runs WHERE state IN ({_NODE_ACTIVE_STATES}))
 """  # noqa: S608 - constant SQL
-"""Selects the spool files that a restored home needs: the results of the runs that have ended."""
+"""Selects the spool files of the results of the runs that have ended."""
+_COMPLETED_RUNS: Final = f"""
+    SELECT run FROM runs WHERE status = 'completed' UNION SELECT run FROM node_runs WHERE {COMPLETED}
+"""  # noqa: S608 - constant SQL
 
 
 @final
@@ -91,17 +94,26 @@ def snapshot(source: Path, target: Path) -> None:
         raise StoreError(f"{source} cannot be copied: {explain_error(source, error)}") from None
 
 
-def list_referenced_blobs(copy: Path) -> dict[str, int]:
-    """Return the spool files that a snapshot references, with their sizes."""
+def list_referenced_blobs(copy: Path, *, damaged_runs: Collection[str] = ()) -> dict[str, int]:
+    """Return the spool files that a restore of a snapshot needs, with their sizes.
+
+    These are the results, and the final states of completed runs other than the ``damaged_runs``.
+    """
     with contextlib.closing(sqlite3.connect(copy)) as connection:
-        query = _NEEDED
-        if has_legacy_schema(connection):
-            query = query.replace("node_runs", RENAMED_TABLES["node_runs"])
-        return {str(blob): int(size) for blob, size in connection.execute(query)}
+        if has_legacy_schema(connection):  # the conversion of such a backup drops its states
+            return dict(connection.execute(_RESULT_FILES.replace("node_runs", RENAMED_TABLES["node_runs"])))
+
+        sizes: dict[str, int] = dict(connection.execute(_RESULT_FILES))
+        query = f"SELECT run, blob, size FROM states WHERE blob != '' AND run IN ({_COMPLETED_RUNS})"  # noqa: S608
+        for run, blob, size in connection.execute(query):
+            if run not in damaged_runs:
+                sizes[blob] = size
+
+        return sizes
 
 
 def find_damage(copy: Inspection, spool: Spool, log: Path) -> tuple[list[Damage], list[Damage]]:
-    """Verify what a snapshot stores for runs, and return the damage to what a restore keeps, and to what it discards.
+    """Verify what a snapshot stores for runs, and return the damage that prevents a restore, and that to what it can discard.
 
     Of a run in progress only the bundle is checked, because its checkpoints are replaced while the backup is taken.
 
@@ -178,6 +190,8 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
     for name in _CLEARED_TABLES:
         database.write(f"DELETE FROM {name}")  # noqa: S608 - our own names
 
+    _keep_only_final_states(database, spool)
+
     # The new epoch tells the peers that this machine has lost its state.
     database.write(f"UPDATE epochs SET epoch = ? WHERE {_OWN_EPOCH}", secrets.token_hex(16))  # noqa: S608
     _charge_reservations(database)
@@ -202,6 +216,21 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
         lost=lost,
         invitations=members.void_invitations(now),
     )
+
+
+def _keep_only_final_states(database: Database, spool: Spool) -> None:
+    """Delete the saved states, except those of each completed run whose states are all intact.
+
+    A backup lacks a state's file if that was damaged, or if a release before 0.4.0 took the backup.
+    """
+    database.write(f"DELETE FROM states WHERE run NOT IN ({_COMPLETED_RUNS})")  # noqa: S608 - constant SQL
+
+    for (run,) in database.read("SELECT DISTINCT run FROM states"):
+        if any(state.check("the backup", spool) for state in list_states(database.read, run)):
+            database.write("DELETE FROM states WHERE run = ?", run)
+
+    # A program's row holds the role in which the party saved its state. Its secret was erased when the run completed.
+    database.write("DELETE FROM programs WHERE run NOT IN (SELECT run FROM states)")
 
 
 def _charge_reservations(database: Database) -> None:
@@ -244,9 +273,10 @@ def _end_node_runs(database: Database, cause: str) -> list[str]:
 
 
 def _recount_blobs(database: Database, spool: Spool) -> None:
-    """Rebuild the reference counts from the results that remain, and check that their files are complete."""
+    """Rebuild the reference counts from the results and states that remain, and check that their files are complete."""
+    files = f"{_RESULT_FILES} UNION ALL SELECT blob, size FROM states WHERE blob != ''"  # noqa: S608 - constant SQL
     database.write("DELETE FROM blobs")
-    database.write(f"INSERT INTO blobs SELECT blob, COUNT(*), MAX(size) FROM ({_NEEDED}) GROUP BY blob")  # noqa: S608
+    database.write(f"INSERT INTO blobs SELECT blob, COUNT(*), MAX(size) FROM ({files}) GROUP BY blob")  # noqa: S608
 
     for name, size in database.read("SELECT name, size FROM blobs"):
         path = spool.path(name)

@@ -25,6 +25,8 @@ from hansa.deployment.wire.worker_messages import Body, Described
 
 UNDER_WAY: Final = ("offered", "examined", "pending", "approved", "accepted", "started")
 """The states of a run that is still in progress at its node."""
+COMPLETED: Final = "state = 'ended' AND reason = ''"
+"""The SQL condition for a run that has completed. Every other end of a run has a cause."""
 _OFFER_CACHE_SIZE: Final = 16
 """Maximum number of offers cached in memory."""
 _OWNER: Final = ""
@@ -170,6 +172,10 @@ class NodeRunTable:
         """Return the run's local start time in POSIX seconds, or None if it has not started."""
         rows = self._db.read("SELECT began FROM node_runs WHERE run = ?", run)
         return None if not rows or rows[0][0] is None else float(rows[0][0])
+
+    def is_completed(self, run: str) -> bool:
+        """Return whether a run has completed with this node, so that it can never resume."""
+        return bool(self._db.read(f"SELECT 1 FROM node_runs WHERE run = ? AND {COMPLETED}", run))  # noqa: S608
 
     def set_state(self, run: str, state: str, reason: str = "", *, code: Code | None = None) -> None:
         """Set the state of a run; ``code`` is that of the reason."""
