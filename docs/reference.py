@@ -21,7 +21,7 @@ SECTIONS = {
         "learners.keras", "learners.boosting", "learners.script", "learners.flower",
         "horizontal", "vertical", "decentralized", "distillation", "analytics", "aggregation", "aggregation.robust",
         "privacy", "auditing", "attacks", "attacks.poisoning", "incentives", "simulation", "search", "unlearning",
-        "monitoring", "export", "export.protection", "deployment", "remote",
+        "monitoring", "export", "export.protection", "deployment", "remote", "device",
     ),
     "For extension authors": (
         "algorithms", "core.protocol", "core.party", "core.message", "core.patterns.phase", "core.terms", "core.pipeline", "core.update",

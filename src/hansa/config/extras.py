@@ -46,6 +46,7 @@ MODULES: Final[Mapping[str, tuple[str, ...]]] = {
     "console": ("starlette", "uvicorn"),
     "oidc": ("authlib", "joserfc"),
     "gateway": ("aiohttp", "uvloop", "joserfc"),
+    "device": ("cryptography", "onnxruntime"),
     "testing": ("hypothesis",),
 }
 """The top-level modules that each extra installs. Of several extras with one module, the first is suggested."""

@@ -1,4 +1,9 @@
 """The Python SDK for devices, and the formats that devices share with a fleet's servers.
 
-It needs NumPy, onnxruntime and cryptography, but neither PyTorch nor gRPC.
+An app creates one :class:`Device`. The SDK needs the ``device`` extra, which has onnxruntime and cryptography, but
+neither PyTorch nor gRPC.
 """
+
+from hansa import _lazy
+
+__all__, __getattr__, __dir__ = _lazy.attach(__name__, {"cryptography": "device"})

@@ -22,6 +22,8 @@ HELPER: Final = "helper"
 TASK_LABEL: Final = "fleet/task/1"
 MODEL_LABEL: Final = "fleet/model/1"
 """The labels under which they sign."""
+NEVER: Final = 2**31 - 1
+"""In a check-in, the round from which a device is eligible for a run that it will not join again."""
 
 Count = Annotated[int, Meta(ge=0)]
 Positive = Annotated[int, Meta(ge=1)]
@@ -148,6 +150,13 @@ class Model(msgspec.Struct, frozen=True):
     def size(self) -> int:
         """The number of trainable parameters."""
         return self.parameters.size // 4
+
+    @property
+    def blobs(self) -> tuple[Blob, ...]:
+        """The files that a device downloads: the parameters, the training graph and the inference graph."""
+        if self.graphs is None:
+            return (self.parameters,)
+        return (self.parameters, self.graphs.training, self.graphs.inference)
 
 
 class Work(msgspec.Struct, frozen=True):

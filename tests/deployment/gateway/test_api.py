@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 
 from hansa.core.party.intake import OpenRound, ReportVerdict
-from hansa.deployment.gateway.bodies import NEVER, TaskAnswer
+from hansa.deployment.gateway.bodies import TaskAnswer
 from hansa.deployment.gateway.metrics import scrape_gateway
 from hansa.deployment.process.logs import write_logs
-from hansa.device.task import Envelope, Model
+from hansa.device.task import NEVER, Envelope, Model
 from tests.deployment.gateway.running import (
     RUN,
     Answer,

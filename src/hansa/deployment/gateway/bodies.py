@@ -8,10 +8,8 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from hansa.device.task import Envelope
+from hansa.device.task import NEVER, Envelope
 
-NEVER: Final = 2**31 - 1
-"""The round from which a device is eligible for a run that it will not join again."""
 MAX_CHECK_IN_BYTES: Final = 64 * 1024
 
 STATUS_OF_ERROR: Final[Mapping[str, int]] = {

@@ -6,10 +6,11 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, final
 
-from hansa.deployment.gateway.bodies import NEVER, WaitReason
+from hansa.deployment.gateway.bodies import WaitReason
 from hansa.deployment.gateway.pace_steering import HEADROOM, Pacer
 from hansa.deployment.intake.server_side import IntakeView, ServedRound
 from hansa.deployment.machine.gateway_settings import GatewaySettings
+from hansa.device.task import NEVER
 
 _MIN_ROUND_SECONDS: Final = 0.25
 """The round time that pace steering assumes at least."""

@@ -1,0 +1,14 @@
+from hansa.device.backoff import Backoff as Backoff
+from hansa.device.events import Event as Event
+from hansa.device.events import Outcome as Outcome
+from hansa.device.events import Trained as Trained
+from hansa.device.events import TrainingFailed as TrainingFailed
+from hansa.device.events import Uploading as Uploading
+from hansa.device.failures import ComputationFailed as ComputationFailed
+from hansa.device.failures import Refusal as Refusal
+from hansa.device.failures import RequestFailed as RequestFailed
+from hansa.device.ledger import Ledger as Ledger
+from hansa.device.local_model import LocalModel as LocalModel
+from hansa.device.policy import Policy as Policy
+from hansa.device.sdk import Device as Device
+from hansa.device.task import GraphInterface as GraphInterface

@@ -1,0 +1,131 @@
+"""The verification of tasks and models. A payload is parsed only after its signatures are verified."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+
+from hansa.crypto.primitives.signed_statements import verify_statement
+from hansa.device.failures import Refusal
+from hansa.device.report import digest_task
+from hansa.device.task import HELPER, MODEL_LABEL, SERVER, TASK_LABEL, Envelope, Model, Task
+from hansa.errors import ConfigError, IdentityError
+
+D = TypeVar("D")
+
+_KEY_BYTES: Final = 32
+_KEY_SETTINGS: Final = {SERVER: "federation_key", HELPER: "helper_key"}
+
+
+class VerifiedTask(NamedTuple):
+    """An authentic task, with the ID of its run and the digest that identifies it."""
+
+    run: str
+    digest: bytes
+    task: Task
+
+
+class VerifiedModel(NamedTuple):
+    """An authentic model, with the ID of its run."""
+
+    run: str
+    model: Model
+
+
+class _Versioned(msgspec.Struct):
+    version: int
+
+
+class Trust(NamedTuple):
+    """What an app ships in order to recognize its federation: the population's name and two raw Ed25519 public keys."""
+
+    population: str
+    federation_key: bytes
+    helper_key: bytes
+
+    @staticmethod
+    def from_hex(population: str, federation_key: str, helper_key: str) -> Trust:
+        """Return the trust for keys as ``hansa fleet key`` prints them.
+
+        Raises:
+            ConfigError: a key is malformed.
+        """
+        return Trust(population, _parse_key("federation_key", federation_key), _parse_key("helper_key", helper_key))
+
+    def open_task(self, envelope: Envelope) -> VerifiedTask:
+        """Return the task in an envelope.
+
+        Raises:
+            Refusal: the server and the helper have not both signed it, or it is not a valid task for this population.
+        """
+        _verify(envelope, SERVER, self.federation_key, TASK_LABEL)
+        _verify(envelope, HELPER, self.helper_key, TASK_LABEL)
+
+        version = parse_document(envelope.payload, _Versioned, "the task").version
+        if version != 1:
+            raise Refusal("unsupported_version", f"the task has version {version!r}, and this SDK reads 1; upgrade it")
+
+        task = parse_document(envelope.payload, Task, "the task")
+        self._check_population(task.population)
+        if task.work.model is not None:
+            self._check_model(task.work.model)
+        if task.work.size == 0:
+            raise Refusal("malformed", "the task asks for neither an update nor a statistic")
+
+        return VerifiedTask(envelope.run, digest_task(envelope.payload), task)
+
+    def open_model(self, envelope: Envelope) -> VerifiedModel:
+        """Return the model in an envelope.
+
+        Raises:
+            Refusal: the server has not signed it, or it is not a valid model for this population.
+        """
+        _verify(envelope, SERVER, self.federation_key, MODEL_LABEL)
+
+        model = parse_document(envelope.payload, Model, "the model")
+        self._check_model(model)
+        return VerifiedModel(envelope.run, model)
+
+    def _check_model(self, model: Model) -> None:
+        self._check_population(model.population)
+        if model.graphs is None:
+            raise Refusal("malformed", "the model has no graphs; submit its plan with hansa submit, which exports them")
+        if model.parameters.size % 4:
+            raise Refusal("malformed", f"{model.parameters.size} bytes of parameters are no whole number of float32")
+
+    def _check_population(self, population: str) -> None:
+        if population != self.population:
+            message = f"the document is for the population {population!r}, and this device is in {self.population!r}"
+            raise Refusal("wrong_population", message)
+
+
+def parse_document(content: bytes, kind: type[D], name: str) -> D:
+    """Return the document that some JSON holds.
+
+    Raises:
+        Refusal: it is not of this kind.
+    """
+    try:
+        return msgspec.json.decode(content, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise Refusal("malformed", f"{name} is malformed: {error}") from None
+
+
+def _verify(envelope: Envelope, party: str, key: bytes, label: str) -> None:
+    try:
+        verify_statement(key, envelope.run, party, label, envelope.payload, envelope.signatures.get(party, b""))
+    except IdentityError:
+        remedy = f"check that {_KEY_SETTINGS[party]} is what hansa fleet key prints on its machine"
+        raise Refusal("bad_signature", f"the {party}'s signature is missing or invalid; {remedy}") from None
+
+
+def _parse_key(name: str, text: str) -> bytes:
+    try:
+        key = bytes.fromhex(text)
+    except (TypeError, ValueError):
+        key = b""
+
+    if len(key) != _KEY_BYTES:
+        raise ConfigError(f"{name} must be the {2 * _KEY_BYTES} hex digits that hansa fleet key prints")
+    return key
