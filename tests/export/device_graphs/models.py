@@ -207,7 +207,7 @@ CASES = {
     "softmax": apply(lambda x: x.softmax(1) + x.log_softmax(2) + x.logsumexp(1, keepdim=True)),
     "normalize": apply(lambda x: F.normalize(x, dim=2) + F.cosine_similarity(x, x.flip(1), dim=2)[..., None]),
     "moments": apply(
-        lambda x: torch.stack([x.std(1), x.var(1), x.amax(1), x.min(1).values, x.norm(p=1, dim=1)])[0:5].sum(0)
+        lambda x: torch.stack([x.std(1), x.var(1), x.amax(1), x.min(1).values, x.norm(p=1, dim=1)]).sum(0)
     ),
     "views": apply(
         lambda x: torch.cat([x[:, ::3, 1::4].flatten(1), x.diagonal(0, 1, 2), x.unfold(2, 3, 2).flatten(1)], 1)
@@ -245,6 +245,7 @@ CASES = {
     "weight norm": on_signals(lambda: nn.utils.parametrizations.weight_norm(nn.Conv1d(4, 4, 2))),
     "frozen layers": Case(FrozenBase, (2, 5, 5)),
     "hashed n-grams": on_tokens(hash_ngrams),
+    "embedding bag": Case(lambda: classify(nn.EmbeddingBag(VOCABULARY, 4)), (4,), has_tokens=True),
     "one-hot": on_tokens(lambda self, x: self.embedding(x) * F.one_hot(x, VOCABULARY)[..., :8]),
     "gru": recurrent(lambda: nn.GRU(8, 5, 2, batch_first=True, bidirectional=True)),
     "lstm": recurrent(lambda: nn.LSTM(8, 5, 2, batch_first=True, bidirectional=True)),
@@ -254,6 +255,9 @@ CASES = {
     "last token": on_tokens(take_last_token, rnn=lambda: nn.GRU(8, 5, batch_first=True)),
     "attention": on_tokens(attend_with_padding, attention=lambda: nn.MultiheadAttention(8, 2, batch_first=True)),
     "language model": Case(LanguageModel, (4,), True, "tokens", {"loss": nn.CrossEntropyLoss(ignore_index=0)}),
+    "weighted tokens": Case(
+        LanguageModel, (4,), True, "tokens", {"loss": nn.CrossEntropyLoss(torch.arange(1.0, 12.0), label_smoothing=0.1)}
+    ),
     "class weights": with_loss(nn.CrossEntropyLoss(CLASS_WEIGHTS, label_smoothing=0.1), accumulate_grad_batches=2),
     "summed loss": with_loss(nn.CrossEntropyLoss(reduction="sum")),
     "soft labels": with_loss("cross_entropy", "soft"),

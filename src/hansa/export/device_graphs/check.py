@@ -84,7 +84,7 @@ def check_graphs(files: GraphFiles, params: Params, run_trial: RunTrial) -> None
             if len(mismatches) == _ATTEMPTS:
                 raise ConfigError(
                     f"the export for devices disagrees with the learner: {mismatches[0]}; make the model and the loss depend"
-                    " only on their arguments and parameters, and not on the number of examples or on earlier calls"
+                    " only on their arguments and parameters, and not on the number of examples or on counts over a batch"
                 )
 
 

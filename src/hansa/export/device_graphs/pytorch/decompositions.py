@@ -244,7 +244,7 @@ def _backpropagate_convolution(
     if is_needed[1]:
         # The sum over examples becomes a convolution's sum over channels, in which stride and dilation change places.
         image, window = (grad, x) if transposed else (x, grad)
-        image = image.unflatten(1, (groups, -1)).transpose(0, 2).flatten(1, 2)
+        image = torch.unflatten(image, 1, (groups, -1)).transpose(0, 2).flatten(1, 2)
         products = torch.convolution(
             image, window.transpose(0, 1), None, dilation, padding, stride, False, no_padding, groups
         )
@@ -255,7 +255,9 @@ def _backpropagate_convolution(
 
 
 def _crop(x: Tensor, plane: Sequence[int]) -> Tensor:
-    return x[(..., *(slice(length) for length in plane))]
+    for axis, length in enumerate(plane, start=2):
+        x = x.narrow(axis, 0, length)
+    return x
 
 
 # Max pooling

@@ -12,7 +12,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
 
 
-class EagerMode(TorchDispatchMode):
+class EagerMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """A dispatch mode for code that is never compiled."""
 
     @classmethod

@@ -36,7 +36,7 @@ def compute_step_loss(loss: Loss, output: Tensor, target: Tensor, batch_size: in
     if len(output) <= batch_size:
         return loss.mean(output, target).reshape(())
 
-    batches = list(zip(output.split(batch_size), target.split(batch_size), strict=True))
+    batches = list(zip(torch.split(output, batch_size), torch.split(target, batch_size), strict=True))
     terms = [count_terms(loss, batch_target) for _, batch_target in batches]
     total = output.new_zeros(())
     for (batch_output, batch_target), count in zip(batches, terms, strict=True):
@@ -46,22 +46,22 @@ def compute_step_loss(loss: Loss, output: Tensor, target: Tensor, batch_size: in
     return total
 
 
-def trace_loss(tracer: Tracer, loss: Loss, batch: PaddedBatch, batch_size: int) -> tuple[Tensor, Tensor]:
-    """Trace a batch's loss, and return it with its gradient with respect to the output."""
-    output = batch.output.detach().requires_grad_()
-    if _takes_labels(loss, batch.target):
+def trace_loss(tracer: Tracer, loss: Loss, batch: PaddedBatch, batch_size: int, *, training: bool) -> list[Tensor]:
+    """Trace a batch's loss. Return it, followed in ``training`` by its gradient with respect to the output."""
+    output = batch.output.detach().requires_grad_(training)
+    if loss.kind == "classes" and not batch.target.is_floating_point():
         labels = batch.target.masked_fill(_align(batch.weight, batch.target) == 0, loss.ignore_index)
-        has_labels = (labels != loss.ignore_index).any()
-        value = loss.mean(output, labels)
+        results = _append_gradient(loss.mean(output, labels), output)
 
         # PyTorch's mean over no labels is NaN. As in the learner, such a batch changes nothing.
-        return value.where(has_labels, 0.0), _differentiate(value, output).where(has_labels, 0.0)
+        has_labels = (labels != loss.ignore_index).any()
+        return [result.where(has_labels, 0.0) for result in results]
 
     if loss.each is not None:
         value = (loss.each(output, batch.target) * batch.weight).sum() / batch.weight.sum()
-        return value, _differentiate(value, output)
+        return _append_gradient(value, output)
 
-    return _trace_each_size(tracer, loss, batch, batch_size)
+    return _trace_each_size(tracer, loss, batch._replace(output=output), batch_size)
 
 
 def compute_accuracy(loss: Loss, kind: str, batch: PaddedBatch) -> Tensor:
@@ -79,19 +79,20 @@ def compute_accuracy(loss: Loss, kind: str, batch: PaddedBatch) -> Tensor:
     return (is_correct * counts).sum() / counts.sum().clamp_min(1.0)
 
 
-def _trace_each_size(tracer: Tracer, loss: Loss, batch: PaddedBatch, batch_size: int) -> tuple[Tensor, Tensor]:
-    graph = tracer.graph
+def _trace_each_size(tracer: Tracer, loss: Loss, batch: PaddedBatch, batch_size: int) -> list[Tensor]:
     rows = len(batch.output)
+    training = batch.output.requires_grad
+    shapes = [(), tuple(batch.output.shape)] if training else [()]
     output_value = tracer.read(batch.output)
     target_value = tracer.read(batch.target)
 
-    def trace_case(count: int) -> list[str]:
+    def compute_case(count: int) -> list[Tensor]:
         # Each case has its own copies, because a loss may change its arguments.
-        output = tracer.bind(batch.output, output_value).requires_grad_()
+        output = tracer.bind(batch.output, output_value).requires_grad_(training)
         target = tracer.bind(batch.target, target_value)
         try:
             value = compute_step_loss(loss, output[:count].clone(), target[:count], batch_size)
-            gradient = _differentiate(value, output)
+            return _append_gradient(value, output)
         except ConfigError:
             raise
         except (RuntimeError, ValueError, IndexError, ZeroDivisionError):
@@ -99,18 +100,16 @@ def _trace_each_size(tracer: Tracer, loss: Loss, batch: PaddedBatch, batch_size:
                 raise
 
             # The learner fails on such a batch too, as a pairwise loss may on one example. A device discards NaN.
-            value = torch.tensor(torch.nan)
-            gradient = torch.full_like(output, torch.nan)
-        return [tracer.read(value), tracer.read(gradient)]
+            return [torch.full(shape, torch.nan) for shape in shapes]
 
-    count = tracer.read((batch.weight > 0).sum())
-    types = [TensorType("float32", ()), TensorType("float32", tuple(batch.output.shape))]
-    value, gradient = graph.switch(count, range(1, rows + 1), trace_case, types)
-    return tracer.bind(batch.output.new_zeros(()), value), tracer.bind(torch.zeros_like(batch.output), gradient)
+    def trace_case(count: int) -> list[str]:
+        with tracer.scope():
+            return [tracer.read(result) for result in compute_case(count)]
 
-
-def _takes_labels(loss: Loss, target: Tensor) -> bool:
-    return loss.kind == "classes" and not target.is_floating_point()
+    n_examples = tracer.read((batch.weight > 0).sum())
+    types = [TensorType("float32", shape) for shape in shapes]
+    values = tracer.graph.switch(n_examples, range(1, rows + 1), trace_case, types)
+    return [tracer.bind(batch.output.new_zeros(shape), value) for shape, value in zip(shapes, values, strict=True)]
 
 
 def _align(weight: Tensor, target: Tensor) -> Tensor:
@@ -118,6 +117,8 @@ def _align(weight: Tensor, target: Tensor) -> Tensor:
     return weight.reshape(-1, *[1] * (target.ndim - 1))
 
 
-def _differentiate(value: Tensor, output: Tensor) -> Tensor:
-    (gradient,) = torch.autograd.grad(value, output)
-    return gradient
+def _append_gradient(value: Tensor, output: Tensor) -> list[Tensor]:
+    """Return a loss, followed by its gradient with respect to ``output`` if that requires one."""
+    if not output.requires_grad:
+        return [value]
+    return [value, *torch.autograd.grad(value, output)]

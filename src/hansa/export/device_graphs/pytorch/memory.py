@@ -127,6 +127,10 @@ class Memory:
         storage.last_writers.as_strided(*view).fill_(len(storage.writes))
         storage.writes.append((view, value))
 
+    def forget(self, storage: int) -> None:
+        """Stop tracking a storage, which may then be freed."""
+        self._storages.pop(storage, None)
+
     def _apply_writes(self, storage: _Storage) -> None:
         graph = self._graph
         content = graph.reshape(storage.content, (-1,))

@@ -63,8 +63,16 @@ def export_torch(learner: Torch, params: Params, example: Examples) -> GraphFile
             inference = _Trace(config, cached, interface, x, y).build_inference_graph()
             files = GraphFiles(training, inference, interface)
 
-            reference.check_rows_are_independent(interface)
+            reference.check_independence(interface)
             check_graphs(files, params, partial(reference.run_trial, interface))
+    except ConfigError:
+        raise
+    except (RuntimeError, ValueError, IndexError, TypeError) as error:
+        cause = str(error).strip().partition("\n")[0]
+        raise ConfigError(
+            f"the export for devices ran the model and the loss on synthetic examples, and they failed ({cause}); check that"
+            f" they train on a batch of any size up to {learner.batch_size}"
+        ) from error
     finally:
         cached.load(start)  # the learner goes on using this module
 
@@ -110,7 +118,9 @@ class _Trace:
             with noise:
                 batch = self._run_model()
 
-            loss, output_gradient = trace_loss(self._tracer, self._config.loss, batch, self._config.batch_size)
+            loss, output_gradient = trace_loss(
+                self._tracer, self._config.loss, batch, self._config.batch_size, training=True
+            )
             gradients = torch.autograd.grad(batch.output, cached.trained, output_gradient, materialize_grads=True)
             gradient = torch.cat([part.reshape(-1) for part in gradients])
 
@@ -123,7 +133,7 @@ class _Trace:
         loss = self._config.loss
         with self._record(training=False):
             batch = self._run_model()
-            value, _ = trace_loss(self._tracer, loss, batch, self._interface.rows)
+            (value,) = trace_loss(self._tracer, loss, batch, self._interface.rows, training=False)
 
         outputs = {"output": batch.output, "loss": value}
         if self._interface.is_classifier:

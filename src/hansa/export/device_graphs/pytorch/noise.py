@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, final
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch._ops import OpOverload
@@ -24,7 +25,7 @@ _SMALLEST_GAP: Final = 2.0**-24
 
 
 @final
-class NoiseFeeder(EagerMode):
+class NoiseFeeder(EagerMode):  # type: ignore[no-untyped-call]
     """Replaces dropout, and draws from the Bernoulli, uniform and normal distributions.
 
     Args:
@@ -35,7 +36,7 @@ class NoiseFeeder(EagerMode):
     """
 
     def __init__(self, take: Callable[[int, int], Tensor]) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self._take = take
         self.size = 0
 
@@ -83,5 +84,6 @@ def _allocate_result(arguments: Mapping[str, Any]) -> Tensor:
     if "size" in arguments:
         return torch.empty(arguments["size"], dtype=arguments["dtype"])
 
-    tensors = torch.broadcast_tensors(*(value for value in arguments.values() if isinstance(value, Tensor)))
-    return torch.empty_like(tensors[0], dtype=arguments.get("dtype"))
+    tensors = [value for value in arguments.values() if isinstance(value, Tensor)]
+    shape = np.broadcast_shapes(*(tensor.shape for tensor in tensors))
+    return tensors[0].new_empty(shape, dtype=arguments.get("dtype"))

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, TypeAlias, TypeVar, final
 
 import torch
 from torch import Tensor
@@ -20,6 +20,7 @@ from hansa.export.device_graphs.pytorch.memory import Memory, name_dtype
 
 Operand: TypeAlias = Tensor | float
 Rule: TypeAlias = Callable[..., str | Sequence[str]]
+R = TypeVar("R", bound=Rule)
 
 RULES: Final[dict[str, Rule]] = {}
 """The rules, by the operator's name with or without its overload."""
@@ -60,8 +61,8 @@ class Call:
         return self.graph.reject_negative(value, size) if self.memory.is_tracked(indices) else value
 
 
-def _translates(*names: str) -> Callable[[Rule], Rule]:
-    def register(rule: Rule) -> Rule:
+def _translates(*names: str) -> Callable[[R], R]:
+    def register(rule: R) -> R:
         RULES.update(dict.fromkeys(names, rule))
         return rule
 

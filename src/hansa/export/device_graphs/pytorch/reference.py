@@ -97,8 +97,8 @@ class Reference:
         inference: dict[str, Any] = {"output": predict_outputs(self._config, cached, data.x.copy()), **scores}
         return Trial(data.x, data.y, noise, training, inference)
 
-    def check_rows_are_independent(self, interface: GraphInterface) -> None:
-        """Check that an example's output in training does not depend on the batch's other rows, which may be padding.
+    def check_independence(self, interface: GraphInterface) -> None:
+        """Check that an example's output in training depends neither on earlier batches nor on its batch's other rows.
 
         Raises:
             ConfigError: it does.
@@ -109,8 +109,14 @@ class Reference:
         kept = (interface.rows + 1) // 2
 
         output = self._run_training_pass(x, noise)[:kept]
+        if not _are_close(output, self._run_training_pass(x, noise)[:kept]):
+            raise ConfigError(
+                f"devices cannot run this model: {name_of(self._cached.module)} keeps state from one batch to the next,"
+                " which a graph cannot; remove the attributes that its forward changes"
+            )
+
         padded_output = self._run_training_pass(pad_batch(x[:kept], interface.rows), noise)[:kept]
-        if not torch.allclose(output, padded_output, rtol=1e-4, atol=1e-6, equal_nan=True):
+        if not _are_close(output, padded_output):
             raise ConfigError(
                 f"devices cannot run this model: {name_of(self._cached.module)} mixes the examples of a batch, so padding"
                 " would change its results; replace BatchNorm with GroupNorm or LayerNorm, and check that recurrent and"
@@ -176,6 +182,10 @@ class Reference:
             f"the export for devices checks the {part} on synthetic examples, but it fails on all of them ({failure});"
             " make it accept values from 0 to 1"
         )
+
+
+def _are_close(left: Tensor, right: Tensor) -> bool:
+    return torch.allclose(left, right, rtol=1e-4, atol=1e-5, equal_nan=True)
 
 
 def _draw(sampler: _Sampler, tensor: ExampleTensor, count: int, rng: np.random.Generator) -> Array:

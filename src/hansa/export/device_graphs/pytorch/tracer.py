@@ -42,7 +42,7 @@ _USE_WHERE: Final = (
 )
 _REMEDIES: Final = {
     "_pack_padded_sequence": "run the layer on the padded sequences, and gather each one's last output",
-    "_embedding_bag": "use nn.Embedding, followed by a sum or a mean",
+    "_embedding_bag": "give it a matrix of indices, without offsets or a padding_idx",
     "_sparse_coo_tensor_with_dims_and_tensors": "remove sparse=True",
     "embedding_renorm_": "remove max_norm",
 }
@@ -53,11 +53,11 @@ class _Untranslatable(Exception):
 
 
 @final
-class Tracer(EagerMode):
+class Tracer(EagerMode):  # type: ignore[no-untyped-call]
     """Adds the operators that run within :meth:`record` to ``graph``."""
 
     def __init__(self, graph: GraphBuilder, locations: Locations) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self.graph = graph
         self._memory = Memory(graph)
         self._locations = locations
@@ -65,7 +65,7 @@ class Tracer(EagerMode):
 
         # The storages that the traced code has created. Holding them keeps their addresses from being used again.
         self._created: dict[int, torch.UntypedStorage] = {}
-        self._inputs: list[Tensor] = []
+        self._read_only: list[Tensor] = []
 
     @contextmanager
     def record(self) -> Iterator[None]:
@@ -73,15 +73,25 @@ class Tracer(EagerMode):
         with _FunctionInterceptor(self._reject_conversion), self:
             yield
 
+    @contextmanager
+    def scope(self) -> Iterator[None]:
+        """Free the tensors that the context creates when it ends. Only their values in the graph may be used afterwards."""
+        earlier = set(self._created)
+        yield
+        for storage in self._created.keys() - earlier:
+            self._memory.forget(storage)
+            del self._created[storage]
+
     def bind(self, tensor: Tensor, value: str, *, is_writable: bool = True) -> Tensor:
         """Return a copy of ``tensor`` that stands for a value of the graph."""
         with _disable_current_modes():
             bound = tensor.detach().clone(memory_format=torch.contiguous_format)
             self._memory.write(bound, value)
 
-        self._inputs.append(bound)
         if is_writable:
             self._created[identify_storage(bound)] = bound.untyped_storage()
+        else:
+            self._read_only.append(bound)
         return bound
 
     def read(self, tensor: Tensor) -> str:
@@ -104,7 +114,7 @@ class Tracer(EagerMode):
 
     def _dispatch(self, func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         # Autograd normally resolves a composite operator, but a decomposition runs below it.
-        if func.namespace == "aten" and torch._C._dispatch_has_kernel_for_dispatch_key(func.name(), _COMPOSITE):
+        if func.namespace == "aten" and torch._C._dispatch_has_kernel_for_dispatch_key(func._name, _COMPOSITE):
             with self:
                 return func._op_dk(_COMPOSITE, *args, **kwargs)
 
@@ -222,7 +232,7 @@ class _FunctionInterceptor(TorchFunctionMode):
     """Handles the functions that read a tensor's values outside an operator.
 
     It reports conversions to lists and arrays, whose results would pass for constants. It replaces ``one_hot``, which
-    reads the labels only to validate them.
+    reads the labels only to validate them, and ``embedding_bag``, whose backward pass has shapes that depend on them.
     """
 
     def __init__(self, report: Callable[[Tensor, str], None]) -> None:
@@ -234,6 +244,9 @@ class _FunctionInterceptor(TorchFunctionMode):
     ) -> Any:
         if func is F.one_hot:
             return _encode_one_hot(*args, **(kwargs or {}))
+
+        if func is F.embedding_bag and _is_plain_bag(args[0], kwargs or {}):
+            return _reduce_bags(*args, **(kwargs or {}))
 
         if func in (Tensor.tolist, Tensor.numpy, Tensor.__array__):
             self._report(args[0], func.__name__)
@@ -249,9 +262,24 @@ def _encode_one_hot(tensor: Tensor, num_classes: int = -1) -> Tensor:
     return (tensor.unsqueeze(-1) == torch.arange(num_classes)).long()
 
 
+def _is_plain_bag(indices: Tensor, options: Mapping[str, Any]) -> bool:
+    unusual = ("offsets", "max_norm", "padding_idx", "per_sample_weights")
+    return indices.ndim == 2 and all(options.get(name) is None for name in unusual)
+
+
+def _reduce_bags(indices: Tensor, table: Tensor, mode: str, **_options: object) -> Tensor:
+    embedded = F.embedding(indices, table)
+    if mode == "max":
+        return embedded.max(1).values
+    return embedded.sum(1) if mode == "sum" else embedded.mean(1)
+
+
 def _list_written(func: OpOverload, arguments: Mapping[str, Any]) -> list[Tensor]:
-    parameters = [parameter for parameter in func._schema.arguments if parameter.alias_info is not None]
-    return list_tensors([arguments[parameter.name] for parameter in parameters if parameter.alias_info.is_write])
+    written = []
+    for parameter in func._schema.arguments:
+        if parameter.alias_info is not None and parameter.alias_info.is_write:
+            written += list_tensors(arguments[parameter.name])
+    return written
 
 
 def _look_up(table: Mapping[str, Callable[..., Any]], func: OpOverload) -> Callable[..., Any] | None:
