@@ -75,8 +75,10 @@ class MockGateway:
         return [request for request in self.requests if request.kind == kind]
 
     def open_last_report(self) -> np.ndarray:
-        """Return the vector of the last upload, as the helper and the server together would find it."""
-        upload = self.list_requests("tasks")[-1]
+        return self.open_report(self.list_requests("tasks")[-1])
+
+    def open_report(self, upload: Request) -> np.ndarray:
+        """Return the vector of an upload, as the helper and the server together would find it."""
         *_, digest, _, report_id = upload.path.split("/")
         seed = open_seed(REPORT_KEY, bytes.fromhex(digest), bytes.fromhex(report_id), upload.body[:SEALED_SEED_BYTES])
         masked = np.frombuffer(upload.body[SEALED_SEED_BYTES:], "<u4")

@@ -91,6 +91,7 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         "resume": Entry("federation.runs.resume", "Resume a stopped or failed run from its last checkpoint."),
         "delete": Entry("federation.runs.delete", "Delete a finished run from the hub."),
         "fetch": Entry("federation.runs.fetch", "Download a run's model, metrics and report."),
+        "fleet": Entry("fleet.command.fleet", "Get keys and tokens for devices, or run virtual devices."),
         "quarantine": Entry(
             "federation.quarantine.quarantine", "List or release the parties that a run has quarantined."
         ),

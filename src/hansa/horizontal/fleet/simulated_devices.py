@@ -64,7 +64,7 @@ async def run_device(learner: Learner, me: Party) -> None:
         trained = await me.compute(learner.fit, invitation.params, me.data.train, LocalWork(round=task.round), key)
         update = trained.delta.array[: work.update_size]
 
-    vector = assemble_vector(work, update, _measure(me.data, work.statistics), model_metrics)
+    vector = assemble_vector(work, update, measure_columns(me.data, work.statistics), model_metrics)
     encrypt = partial(seeded_hpke.encrypt, me.secret("ephemeral key", task.round))
     report = make_report(task, task_digest, vector, me.secret("report", task.round), encrypt=encrypt)
     await me.send(gateway, DeviceReport(task.round, report.id, report.sealed_seed, Tensor(report.masked)))
@@ -76,7 +76,7 @@ def _read_task(payload: bytes) -> tuple[Task, bytes]:
     return msgspec.json.decode(payload, type=Task), digest_task(payload)
 
 
-def _measure(shard: Shard, statistics: Sequence[Statistic]) -> dict[str, Array]:
+def measure_columns(shard: Shard, statistics: Sequence[Statistic]) -> dict[str, Array]:
     """Return the measurements that an app would supply, from the columns of all the device's examples."""
     measurements = {}
     for statistic in statistics:

@@ -1,0 +1,1 @@
+"""``hansa fleet``: keys and tokens for devices, and virtual devices."""
