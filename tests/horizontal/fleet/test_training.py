@@ -141,6 +141,10 @@ def test_epsilon_follows_the_devices_separation_and_not_the_size_of_the_populati
         (lambda: hs.Plan(hs.FedAvg(rounds=1, cohort=4), LEARNER, hs.clip(1.0) | helper_sum()), "fleet"),
         (lambda: hs.Plan(make_fleet(differential_privacy=False), LEARNER, privacy=PrivacyBudget(1)), "contradicts"),
         (lambda: hs.Plan(make_fleet(differential_privacy=False), replace(LEARNER, keep_optimizer=True)), "keep_opt"),
+        (
+            lambda: hs.Plan(make_fleet(differential_privacy=False), hs.learners.Softmax(class_weights="balanced")),
+            "class_weights",
+        ),
         (lambda: make_fleet(population="My Phones"), "population"),
         (lambda: make_fleet(cohort=2, quorum=0.5), "one report"),
         (lambda: make_fleet(train=False, server_optimizer=ServerAdam(0.1)), "server_optimizer"),

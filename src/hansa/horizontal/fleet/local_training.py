@@ -34,6 +34,11 @@ def check_learner(learner: Learner) -> None:
         if getattr(learner, setting, None) not in (None, False, "float32"):
             raise ConfigError(f"Fleet: {reason}; remove {name}.{setting}")
 
+    if getattr(learner, "class_weights", None) == "balanced":
+        raise ConfigError(
+            f"Fleet: a device's graph sees one batch, so it cannot balance the classes; give {name}.class_weights as numbers"
+        )
+
     has_step_schedule = optimizer.describe().schedule_unit == "steps"
     if has_step_schedule and getattr(learner, "steps", None) is None:
         raise ConfigError(f"Fleet: a schedule over steps needs their number; set {name}.steps, or schedule over rounds")
