@@ -94,6 +94,7 @@ nav:
       - Node policy and approvals: policy.md
       - Review a run: review.md
       - Firewalls, proxies and ingresses: network.md
+      - Gateways for devices: gateway.md
       - Waiting runs, failures and offline nodes: waiting.md
       - systemd, Docker, Kubernetes and monitoring: running.md
       - Audit log, witnesses and timestamping: audit.md

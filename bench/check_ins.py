@@ -15,7 +15,6 @@ import os
 import re
 import shutil
 import socket
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -64,11 +63,13 @@ def measure(size: Size) -> Figures:
             for algorithm, tokens in token_files.items():
                 for outcome, program in programs.items():
                     pairs = []
-                    for _ in range(size.of(3, 1)):
+                    for _ in range(size.of(5, 1)):
                         program.wait_for_reports(1, 0, 1)  # renews the round's lease
                         pairs.append((_load(gateway, outcome, tokens), _load(empty, outcome, tokens)))
 
-                    rate, reference = map(statistics.median, zip(*pairs, strict=True))
+                    # The machine's speed drifts, so the figure is the pair with the median ratio.
+                    pairs.sort(key=lambda pair: pair[0] / pair[1])
+                    rate, reference = pairs[len(pairs) // 2]
                     name = f"fleet/check_ins/{algorithm.lower()}/{outcome}"
                     yield Figure(name, rate, "check-ins/s", "an empty endpoint", reference)
 

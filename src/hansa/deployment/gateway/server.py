@@ -100,7 +100,7 @@ class _ConnectionLimit:
     def __init__(self, server: web.Server, max_connections: int) -> None:
         self._server = server
         self._max_connections = max_connections
-        self._estimate = 0  # never below the number of connections
+        self._estimate = 0  # the connections at the last count, and those that have been made since
 
     def make_protocol(self) -> asyncio.BaseProtocol:
         """Return the protocol for a new connection."""

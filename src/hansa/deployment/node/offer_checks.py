@@ -219,8 +219,8 @@ def require_gateway(settings: NodeSettings, offer: Offer, plan: Described, me: s
     if settings.gateway.listen is not None:
         return
 
-    for role in plan.roles_at(me, offer.hosts):
-        if plan.roles[role].serves_devices:
+    for role, parties in offer.roles.items():
+        if plan.roles[role].serves_devices and any(offer.hosts[party] == me for party in parties):
             raise PolicyRefused(
                 f"the role {role} serves devices, but node {me} is no gateway; start it with `hansa gateway`, or name "
                 f"the gateways in the plan: [deployment.roles] {role} = {{ nodes = [...] }}"
