@@ -15,6 +15,7 @@ import torch
 
 from bench import __main__ as command
 from bench import loop, peers, work
+from bench.browser import find_obstacle
 from bench.clock import BlockTimer, time_interleaved
 from bench.figure import LABELS, Disagreement, Figure, Size, Unavailable, as_json, as_text
 from bench.postgresql import require_installed
@@ -63,6 +64,8 @@ def test_every_suite_prints_well_formed_figures(suite: str, capsys: pytest.Captu
             require_installed()
         except Unavailable as error:
             pytest.skip(str(error))
+    if suite == "fleet/browser" and find_obstacle():
+        pytest.skip(find_obstacle())
     assert command.main(["--quick", "--json", suite]) == 0
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert lines

@@ -1,0 +1,233 @@
+/** The golden vectors in vectors/, which the Python implementation has written. */
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { test } from "node:test";
+
+import { Aes128Gcm, CipherSuite, DhkemX25519HkdfSha256, HkdfSha256 } from "@hpke/core";
+import * as v from "valibot";
+
+import { fromHex, toHex } from "../src/bytes.js";
+import { Refusal } from "../src/errors.js";
+import { findNextRound, Ledger } from "../src/ledger.js";
+import { FolderStorage } from "../src/node/folder.js";
+import { checkTask, completePolicy } from "../src/policy.js";
+import {
+  envelopeSchema,
+  localTrainingSchema,
+  privacySchema,
+  statisticSchema,
+  taskSchema,
+  workSchema,
+} from "../src/protocol/documents.js";
+import { assembleVector, encodeVector, expandSeed, makeReport } from "../src/protocol/report.js";
+import { openModel, openTask } from "../src/protocol/signatures.js";
+import { encodeStatistic, type Measurements } from "../src/protocol/statistics.js";
+import { iterateMinibatches, permute } from "../src/training/minibatches.js";
+import { Optimizer } from "../src/training/optimizer.js";
+import { makeFolder } from "./setup.js";
+
+const name = v.string();
+const number = v.number();
+const numbers = v.array(number);
+const hex = v.pipe(v.string(), v.transform(fromHex));
+const refusal = v.nullable(v.string());
+const measurements = v.custom<Measurements>((value) => typeof value === "object");
+
+function listOf<Entries extends v.ObjectEntries>(entries: Entries) {
+  return v.pipe(v.array(v.object(entries)), v.minLength(1));
+}
+
+function read<Entries extends v.ObjectEntries>(file: string, entries: Entries) {
+  return v.parse(v.object(entries), JSON.parse(readFileSync(`vectors/${file}.json`, "utf8")));
+}
+
+function assertClose(actual: ArrayLike<number>, expected: number[], tolerance: number, label: string): void {
+  assert.equal(actual.length, expected.length, label);
+  expected.forEach((value, index) => {
+    assert.ok(
+      Math.abs(actual[index] - value) <= tolerance,
+      `${label}: element ${index} is ${actual[index]}, not ${value}`,
+    );
+  });
+}
+
+async function findRefusal(action: () => Promise<unknown>): Promise<string | null> {
+  try {
+    await action();
+    return null;
+  } catch (error) {
+    assert.ok(error instanceof Refusal, String(error));
+    return error.code;
+  }
+}
+
+const envelopes = read("envelopes", {
+  population: name,
+  federation_key: hex,
+  helper_key: hex,
+  tasks: listOf({ name, envelope: envelopeSchema, refusal }),
+  models: listOf({ name, envelope: envelopeSchema, refusal }),
+});
+const trust = { population: envelopes.population, server: envelopes.federation_key, helper: envelopes.helper_key };
+
+test("envelopes", async () => {
+  for (const given of envelopes.tasks) {
+    assert.equal(await findRefusal(() => openTask(given.envelope, trust)), given.refusal, given.name);
+  }
+  for (const given of envelopes.models) {
+    assert.equal(await findRefusal(() => openModel(given.envelope, trust)), given.refusal, given.name);
+  }
+});
+
+test("participation", async (context) => {
+  const offers = listOf({
+    run: name,
+    round: number,
+    privacy: privacySchema,
+    refusal,
+    eligible_from: v.nullable(number),
+  });
+  const { task, cases } = read("participation", {
+    task: taskSchema,
+    cases: listOf({ name, policy: v.record(name, v.unknown()), offers }),
+  });
+
+  for (const given of cases) {
+    const settings = Object.entries(given.policy).map(
+      ([key, value]) => [key.replace(/_./g, (pair) => pair[1].toUpperCase()), value] as const,
+    );
+    const policy = completePolicy(Object.fromEntries(settings));
+    const ledger = new Ledger(new FolderStorage(await makeFolder(context), task.population), policy);
+
+    for (const { run, round, privacy, ...expected } of given.offers) {
+      const offered = { ...task, round, privacy };
+      const code = await findRefusal(async () => {
+        checkTask(offered, policy);
+        await ledger.record({ run, digest: new Uint8Array(32), task: offered });
+      });
+
+      const joined = (await ledger.read()).runs.find((participation) => participation.run === run);
+      const eligibleFrom =
+        joined === undefined ? null : Math.min(findNextRound(joined.privacy, joined.rounds), 2 ** 31 - 1);
+      assert.deepEqual({ refusal: code, eligible_from: eligibleFrom }, expected, given.name);
+    }
+  }
+});
+
+test("shuffle", () => {
+  const steps = listOf({ indices: numbers, learning_rate: number });
+  const { permutations, minibatches } = read("shuffle", {
+    permutations: listOf({ key: hex, examples: number, epoch: number, order: numbers }),
+    minibatches: listOf({ name, key: hex, examples: number, rows: number, training: localTrainingSchema, steps }),
+  });
+
+  for (const { key, examples, epoch, order } of permutations) {
+    assert.deepEqual(permute(key, examples, epoch), order);
+  }
+  for (const given of minibatches) {
+    const expected = given.steps.map((step) => ({ indices: step.indices, learningRate: step.learning_rate }));
+    assert.deepEqual(
+      [...iterateMinibatches(given.examples, given.rows, given.training, given.key)],
+      expected,
+      given.name,
+    );
+  }
+});
+
+test("optimizers", () => {
+  const steps = listOf({ gradient: numbers, learning_rate: number, parameters: numbers });
+  const { cases } = read("optimizers", {
+    cases: listOf({ name, training: localTrainingSchema, parameters: numbers, steps }),
+  });
+
+  for (const given of cases) {
+    const parameters = Float32Array.from(given.parameters);
+    const optimizer = new Optimizer(parameters, given.training);
+    for (const step of given.steps) {
+      optimizer.step(Float32Array.from(step.gradient), step.learning_rate);
+      assertClose(parameters, step.parameters, 1e-6, given.name);
+    }
+  }
+});
+
+test("statistics", () => {
+  const { cases } = read("statistics", {
+    cases: listOf({ statistic: statisticSchema, values: v.array(v.unknown()), encoding: numbers }),
+  });
+
+  for (const { statistic, values, encoding } of cases) {
+    assertClose(encodeStatistic(statistic, values), encoding, 1e-12, JSON.stringify(values));
+  }
+});
+
+test("assembly", () => {
+  const { cases } = read("assembly", {
+    cases: listOf({
+      name,
+      work: workSchema,
+      update: v.nullable(numbers),
+      measurements,
+      model_metrics: measurements,
+      vector: numbers,
+    }),
+  });
+
+  for (const given of cases) {
+    const update = given.update === null ? null : Float64Array.from(given.update);
+    assertClose(
+      assembleVector(given.work, update, given.measurements, given.model_metrics),
+      given.vector,
+      1e-12,
+      given.name,
+    );
+  }
+});
+
+test("rounding", async () => {
+  const { cases } = read("rounding", {
+    cases: listOf({ name, vector: numbers, summands: number, seed: hex, integers: numbers }),
+  });
+
+  for (const given of cases) {
+    const integers = await encodeVector(Float64Array.from(given.vector), given.summands, given.seed);
+    assert.deepEqual([...integers], given.integers, given.name);
+  }
+});
+
+test("mask", async () => {
+  for (const { seed, offset, words } of read("mask", { cases: listOf({ seed: hex, offset: number, words: numbers }) })
+    .cases) {
+    const mask = await expandSeed(seed, offset + words.length);
+    assert.deepEqual([...mask.subarray(offset)], words);
+  }
+});
+
+test("report", async () => {
+  const given = read("report", {
+    envelope: envelopeSchema,
+    task_digest: name,
+    report_private_key: hex,
+    vector: numbers,
+    report_id: hex,
+    rounding_seed: hex,
+    mask_seed: hex,
+    info: hex,
+    body: hex,
+  });
+
+  const verified = await openTask(given.envelope, trust);
+  assert.equal(toHex(verified.digest), given.task_digest);
+
+  const secrets = { id: given.report_id, maskSeed: given.mask_seed, roundingSeed: given.rounding_seed };
+  const { body } = await makeReport(verified, Float64Array.from(given.vector), secrets);
+  assert.deepEqual(body.subarray(80), given.body.subarray(80));
+
+  // HPKE draws a new ephemeral key, so the two sealed seeds differ. Both must open to the mask's seed.
+  const suite = new CipherSuite({ kem: new DhkemX25519HkdfSha256(), kdf: new HkdfSha256(), aead: new Aes128Gcm() });
+  const recipientKey = await suite.kem.deserializePrivateKey(given.report_private_key);
+  for (const upload of [body, given.body]) {
+    const seed = await suite.open({ recipientKey, enc: upload.slice(0, 32), info: given.info }, upload.slice(32, 80));
+    assert.deepEqual(new Uint8Array(seed), given.mask_seed);
+  }
+});
