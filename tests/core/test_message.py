@@ -10,6 +10,7 @@ import tracemalloc
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -163,6 +164,18 @@ def test_only_locally_stored_frames_may_omit_new_fields() -> None:
     assert decode(stored_frame, Now, own=True) == Now(3)
     with pytest.raises(MalformedMessage, match="not canonical"):
         decode(stored_frame, Now)
+
+
+def test_struct_with_many_unset_fields_has_a_minimal_header() -> None:
+    optional_fields = [(f"field_{index}", int | msgspec.UnsetType, msgspec.UNSET) for index in range(16)]
+    attributes = {"tag": "test.wide/1", "discloses": "a number"}
+    narrow = msgspec.defstruct("Narrow", [("share", float)], bases=(Message,), namespace=attributes)
+    wide = msgspec.defstruct("Wide", [("share", float), *optional_fields], bases=(Message,), namespace=attributes)
+
+    # An int in a float field makes the decoder check that the body is minimal.
+    frame = encode(wide(1))
+    assert frame == encode(narrow(1))
+    assert decode(frame, wide) == wide(1.0)
 
 
 def test_oversized_frame_is_rejected_before_parsing() -> None:

@@ -32,9 +32,10 @@ Any invalid input raises a :class:`MessageError`.
 from __future__ import annotations
 
 import math
+import re
 import struct
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, ClassVar, Final, Literal, TypeAlias, TypeVar, overload
 
@@ -57,6 +58,8 @@ _MAGIC: Final = b"HNSA"
 _VERSION: Final = 1
 _TAG_LENGTH_OFFSET: Final = 5
 _ALIGN: Final = 16
+_LONG_HEADER_OF_SMALL_MAP: Final = re.compile(rb"\xde\x00[\x00-\x0f]")
+"""Matches a "map 16" header with fewer than 16 entries, for which MessagePack has a shorter form."""
 
 _TENSOR_EXTENSION: Final = 1
 _EXTENSION_FIXED_BYTES: Final = 10
@@ -142,7 +145,7 @@ def parts(message: Message) -> list[bytes | memoryview]:
         return _make_extension(value, offset)
 
     try:
-        body = msgspec.msgpack.Encoder(enc_hook=encode_custom, order="deterministic").encode(message)
+        body = _encode_body(message, encode_custom)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise MalformedMessage(f"cannot encode {type(message).__name__}: {error}") from None
     if len(body) > MAX_BODY:
@@ -294,7 +297,7 @@ def _check_canonical(body: memoryview, message: Message) -> None:
         section_length += _align(value.nbytes)
         return _make_extension(value, offset)
 
-    canonical = msgspec.msgpack.Encoder(enc_hook=encode_custom, order="deterministic").encode(message)
+    canonical = _encode_body(message, encode_custom)
     if canonical == body:
         return
 
@@ -303,6 +306,18 @@ def _check_canonical(body: memoryview, message: Message) -> None:
     is_minimal = msgspec.msgpack.encode(sent) == body
     if not is_minimal or not _are_equivalent(sent, msgspec.msgpack.decode(canonical)):
         raise MalformedMessage(f"{type(message).tag}: the body is not canonical MessagePack")
+
+
+def _encode_body(message: Message, encode_custom: Callable[[Any], Any]) -> bytes:
+    """Return a message's fields as minimal MessagePack.
+
+    msgspec chooses a struct's map header before it omits unset fields, so a struct with 16 or more fields keeps the long
+    header even if fewer remain. Such a body is encoded again from plain values. :func:`wire_size` counts the long header.
+    """
+    body = msgspec.msgpack.Encoder(enc_hook=encode_custom, order="deterministic").encode(message)
+    if _LONG_HEADER_OF_SMALL_MAP.search(body):  # a chance match inside a value only costs time
+        return msgspec.msgpack.encode(msgspec.msgpack.decode(body))
+    return body
 
 
 def _are_equivalent(sent: Any, expected: Any) -> bool:
