@@ -17,7 +17,7 @@ class _Columns(NamedTuple):
     """Each device's last round and number of participations, in one run under one set of terms."""
 
     last_round: Array
-    count: Array
+    participations: Array
 
 
 @final
@@ -40,8 +40,9 @@ class Records:
         runs = {}
         with self._lock:
             for (run, privacy), columns in self._joined.items():
-                if columns.count[device]:
-                    runs[run] = Participation(privacy, int(columns.last_round[device]), int(columns.count[device]))
+                count = int(columns.participations[device])
+                if count:
+                    runs[run] = Participation(privacy, int(columns.last_round[device]), count)
         return Ledger(runs)
 
     def write_ledger(self, device: int, ledger: Ledger) -> None:
@@ -53,7 +54,7 @@ class Records:
                     self._joined[key] = _Columns(*np.zeros((2, self._n_devices), np.uint32))
 
                 self._joined[key].last_round[device] = entry.last_round
-                self._joined[key].count[device] = entry.count
+                self._joined[key].participations[device] = entry.count
 
     def list_refused_runs(self, device: int) -> list[str]:
         """Return the runs that a device has refused."""
