@@ -28,6 +28,7 @@ from hansa.aggregation import quantize as quantize
 from hansa.aggregation import secure_groups as secure_groups
 from hansa.aggregation import secure_sum as secure_sum
 from hansa.aggregation import skellam as skellam
+from hansa.aggregation import helper_sum as helper_sum
 from hansa.aggregation import two_server_sum as two_server_sum
 from hansa.aggregation import verifiable_sum as verifiable_sum
 from hansa.aggregation import zstd as zstd

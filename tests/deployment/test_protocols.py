@@ -47,11 +47,14 @@ TESTED_ELSEWHERE = {
     "fedex_lora",
     "flora",
     "hetlora",
+    "fleet",
+    "fleet_statistics",
 }
 """Protocols that need their own setup and are deployed in their own tests.
 
 FedBN needs a model that the policy lists, analytics trains none, cross-site evaluation has many, boosting grows trees,
-GoSGD depends on arrival order, the distillation protocols learn from predictions, and the LoRA variants need adapters.
+GoSGD depends on arrival order, the distillation protocols learn from predictions, the LoRA variants need adapters, and a fleet
+needs devices.
 """
 PROTOCOLS = sorted(
     name

@@ -11,7 +11,7 @@ FAMILIES = ("hansa.horizontal", "hansa.decentralized", "hansa.distillation")
 ALGORITHMS = [
     name
     for name, target in registry.BUILT_IN["protocols"].items()
-    if target.startswith(FAMILIES) and name != "cross_site"  # it evaluates, and trains no common model
+    if target.startswith(FAMILIES) and name not in ("cross_site", "fleet_statistics")  # they train no common model
 ]
 
 

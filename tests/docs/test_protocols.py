@@ -53,7 +53,7 @@ def test_diagram_shows_every_message_and_report(name: str, shown: dict[str, Show
         "prediction_service",
         "unbalanced_psi",
     }
-    assert rounds == ([] if name in one_step else ["1"] if name in ("one_shot", "cross_site") else ["1", "2"])
+    assert rounds == ([] if name in one_step else ["1"] if name in ("one_shot", "cross_site", "fleet_statistics") else ["1", "2"])
     assert {entry.kind for entry in entries if entry.to != OBSERVER} == {
         text.split()[0] for text in labels if text.endswith(" B")
     }
@@ -65,10 +65,13 @@ def test_page_documents_disclosures_and_settings(name: str, shown: dict[str, Sho
     for role in shown[name].roles.values():
         for kind in role.receives:
             assert f"| `{kind.__name__}` |" in text and disclosed(kind, shown[name].plan) in text
-    assert "## Threat model\n\nSemi-honest " in text
-    aggregates = "aggregation" in shown[name].plan.protocol.uses
-    assert ("no secure aggregation, so" in text) == ("learner" in shown[name].plan.protocol.uses)
-    assert ("The stage `mean`: The server sees" in text) == aggregates
+    protocol = shown[name].plan.protocol
+    if protocol.terms().has_devices:  # a fleet has secure aggregation by default
+        assert "The stage `helper_sum`: The server and the gateways may be malicious" in text
+    else:
+        assert "## Threat model\n\nSemi-honest " in text
+        assert ("no secure aggregation, so" in text) == ("learner" in protocol.uses)
+        assert ("The stage `mean`: The server sees" in text) == ("aggregation" in protocol.uses)
     assert ">>> " not in text and ":mod:" not in text and ":class:" not in text
     for line in text.splitlines():
         if line.startswith("| `") and line.count("|") == 4:

@@ -21,8 +21,9 @@ PARTIES, ROUNDS, ROWS = 7, 8, 280
 OWN_FIXTURES = {
     "keras", "jax", "lightning", "hugging_face", "script", "flower", "pretrained",
     "fedbn", "rolora", "fedex_lora", "flora", "hetlora", "cross_site", "federaser", "secure_groups",
+    "fleet", "fleet_statistics", "helper_sum",
 }  # fmt: skip
-"""Components that need a framework's start-up time, adapters, an earlier run or dozens of parties. See
+"""Components that need a framework's start-up time, adapters, an earlier run, devices or dozens of parties. See
 ``tests/learners/test_compatibility.py`` and their own tests."""
 
 

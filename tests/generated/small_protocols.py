@@ -10,6 +10,7 @@ LORA = ("rolora", "fedex_lora", "flora", "hetlora")
 SETTINGS = {
     "fedex_lora": {"scale": 1.5},
     "flora": {"scale": 1.5},
+    "fleet": {"population": "phones", "differential_privacy": False},
     "fedbuff": {"concurrency": PARTIES, "buffer": 2},
     "fedgkt": {"width": FEATURES},  # the plan's learner is the server's model, which reads the clients' features
     "hierarchical": {"edges": 2, "cohort": 2},
@@ -20,7 +21,8 @@ SETTINGS = {
 def list_horizontal_protocols():
     """Return the protocols whose parties hold different examples, and train a learner on them."""
     paths = registry.BUILT_IN["protocols"]
-    return [name for name, path in paths.items() if not path.startswith(("hansa.vertical", "hansa.analytics"))]
+    others = ("hansa.vertical", "hansa.analytics", "hansa.horizontal.fleet.analytics")
+    return [name for name, path in paths.items() if not path.startswith(others)]
 
 
 def build_protocol(name, parties=PARTIES, **changes):

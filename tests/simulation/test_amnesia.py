@@ -20,6 +20,7 @@ from tests.simulation.cases import FLEET, federation
 
 SETTINGS = {
     "rounds": 3, "cohort": 4, "concurrency": 5, "buffer": 2, "mu": 0.1, "server_learning_rate": 0.1, "codec": hs.quantize(8), "pace": 0.5,
+    "population": "phones",
     "edges": {"east": tuple(f"client-{i}" for i in range(6)), "west": tuple(f"client-{i}" for i in range(6, 12))},
 }  # fmt: skip
 """A value for each setting that a registered protocol requires."""
@@ -49,7 +50,7 @@ def build_minimal_protocol(name: str) -> Protocol:
     quick = {"local_steps": 3, "inner_steps": 2} if name == "pfedme" else {}
     scale = {"scale": 1.5} if any(field.name == "scale" for field in fields(kind)) else {}
     public = {"generated": 9} if any(field.name == "generated" for field in fields(kind)) else {}
-    quorum = {"quorum": 0.5} if name == "cross_site" else {}  # its default quorum is 1, and this run drops messages
+    quorum = {"quorum": 0.5} if name in ("cross_site", "fleet") else {}  # their defaults are higher, and this run drops messages
     protocol: Protocol = kind(
         **{setting: SETTINGS[setting] for setting in required}, **turns, **quick, **scale, **public, **quorum
     )
@@ -63,6 +64,7 @@ def build_minimal_protocol(name: str) -> Protocol:
         name
         for name, target in registry.names("protocols").items()
         if not target.startswith(("hansa.vertical", "hansa.analytics", "hansa.horizontal.gbdt.server"))
+        and name != "fleet_statistics"  # it has one round, and no learner
     ),
 )
 def test_restart_at_every_save_sends_same_messages(name: str) -> None:

@@ -369,5 +369,22 @@ VERTICAL = {
     "protocols:analysis:record_level_dp": Change(RecordLevelDP(5.0)),
 }
 
-CHANGES = ROUNDS_AND_EVALUATION | OPTIMIZERS | HORIZONTAL | MANAGED_LEARNERS | OTHER_LEARNERS | STAGES | VERTICAL
+FLEETS = {
+    "protocols:fleet*:population": Change("the-tablets-of-another-app", "messages"),
+    "protocols:fleet*:over_selection": Change(2.0, "records", {"data": make_data(12), ".over_selection": 1.0}),
+    "protocols:fleet*:deadline": Change(10.0, "course", _slow_down(**{".deadline": 900.0})),
+    "protocols:fleet*:differential_privacy": Change(aspect="privacy statement"),
+    "protocols:fleet:min_separation": Change(2, "privacy statement", {"data": make_data(12), ".differential_privacy": True}),
+    "protocols:fleet:server_optimizer": Change(hs.learners.ServerAdam(0.1)),
+    "protocols:fleet:metrics_share": Change(0.0, "records"),
+    "protocols:fleet:max_loss": Change(0.1, "records"),
+    "protocols:fleet:missed_quorum": Change("stop", "course", _crash(1.0)),
+    "protocols:fleet_statistics:cohort": Change(3, "records", {"data": make_data(12)}),
+    "protocols:fleet_statistics:quorum": Change(1.0, "course", _crash(0.5) | {".cohort": 4, "data": make_data(4)}),
+    "protocols:fleet_statistics:means": Change({"target": (0.0, 2.0), "b": (-1.0, 1.0)}, "messages"),
+    "protocols:fleet_statistics:histograms": Change({"a": (0.0,)}),
+    "stages:helper_sum:independent_helper": Change(aspect="privacy statement"),
+}
+
+CHANGES = ROUNDS_AND_EVALUATION | OPTIMIZERS | HORIZONTAL | MANAGED_LEARNERS | OTHER_LEARNERS | STAGES | VERTICAL | FLEETS
 """By pattern ``group:component:setting``. The last pattern that matches a case applies."""

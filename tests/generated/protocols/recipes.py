@@ -74,6 +74,8 @@ SPECIAL = {
     **{name: _set(name, learner=LORA) for name in ("rolora", "hetlora")},
     **{name: _set(name, {"generated": 9}) for name in ("fedmd", "feddf", "one_shot")},
     **{name: _set(name, {"local_steps": 2}) for name in ("perfedavg", "pfedme")},
+    "fleet": _set("fleet", {"population": "phones"}),
+    "fleet_statistics": _set("fleet_statistics", {"population": "phones", "means": {"target": [0.0, 2.0]}}),
     "fedbn": _set("fedbn", learner=BATCH_NORM),
     "gosgd": _set("gosgd", tolerance=None),  # a peer mixes whatever has arrived
     "boosting": _set("boosting", {"shown": True}, learner={"name": "boosted_trees", "depth": 2, "bins": 8}),
@@ -157,6 +159,8 @@ OPTIONS = {
 }
 """Settings with computations of their own, which only the replay test runs."""
 NAMES = [*registry.names("protocols"), *VARIANTS]
+FLEETS = ("fleet", "fleet_statistics")
+"""Their data is on devices and not on nodes, so ``tests/fleet`` runs them over a network."""
 
 
 def get_family(protocol):
@@ -227,7 +231,7 @@ def write_plan(folder, name, model=""):
     recipe = get_recipe(name)
     nodes, uses = list(NODES[: recipe.nodes]), registry.find("protocols", recipe.protocol["name"]).uses
     tables = {"name": name, "seed": 7, "protocol": recipe.protocol}
-    if isinstance(uses, property) or "learner" in uses:
+    if recipe.protocol["name"] != "fleet_statistics" and (isinstance(uses, property) or "learner" in uses):
         tables["learner"] = recipe.learner
     if recipe.aggregation:
         tables["aggregation"] = list(recipe.aggregation)

@@ -129,7 +129,7 @@ def helper_sum(*, independent_helper: bool = True) -> Aggregation[Bounded, Mean[
     noise that the helper has added. The module's threat model has the exact terms.
 
     >>> import hansa as hs
-    >>> pipeline = hs.clip(1.0) | hs.aggregation.helper_sum()
+    >>> pipeline = hs.clip(1.0) | hs.helper_sum()
 
     Args:
         independent_helper: whether the helper must run on a machine of its own. With False it may run on the hub, for a

@@ -60,7 +60,7 @@ class OpenRound(NamedTuple):
     max_pending: int
 
 
-class RoundTotal(NamedTuple):
+class RoundTotal(msgspec.Struct, frozen=True):
     """What a gateway has received in a round.
 
     Args:

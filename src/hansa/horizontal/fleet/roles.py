@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 
 from hansa.core.learner import Learner
+from hansa.core.message import Message
 from hansa.core.protocol import Role, Withdraw, sent_by
 from hansa.device.task import HELPER, SERVER
 from hansa.horizontal.fleet import messages
@@ -18,7 +19,7 @@ from hansa.horizontal.fleet.simulated_devices import Participation, run_device
 
 def make_roles(terms: FleetTerms, learner: Learner, server: Role) -> dict[str, Role]:
     """Return the roles of a fleet, given the program, the state and the result of its ``server``."""
-    server_receives = {
+    server_receives: dict[type[Message], tuple[str, ...]] = {
         **sent_by(HELPER, kinds=(messages.SignedTask, messages.Tally, messages.MaskRelease)),
         **sent_by(GATEWAY, kinds=(messages.MaskedSum, messages.Published)),
         Withdraw: (HELPER, GATEWAY),
@@ -47,7 +48,7 @@ def make_roles(terms: FleetTerms, learner: Learner, server: Role) -> dict[str, R
     )
 
     device = Role(
-        partial(run_device, learner),
+        partial(run_device, learner, terms.aggregation),
         receives={messages.DeviceTask: (GATEWAY,)},
         invitations=(messages.DeviceTask,),
         multi_party=True,

@@ -47,7 +47,7 @@ class ServedModel(NamedTuple):
     graphs: GraphFiles | None
 
 
-class RoundSum(NamedTuple):
+class RoundSum(msgspec.Struct, frozen=True):
     """The outcome of a round.
 
     Args:

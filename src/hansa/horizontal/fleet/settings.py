@@ -182,6 +182,7 @@ class FleetTerms:
     """What every party of a fleet derives from its own copy of the plan."""
 
     protocol: FleetProtocol
+    aggregation: Aggregation[Any, Any]
     clip: Clip
     secure_sum: HelperSum
     noise: Gaussian | DPFTRL | None
@@ -191,7 +192,7 @@ class FleetTerms:
         """Return the terms of a plan with this protocol and aggregation."""
         completed = protocol.fill_defaults(aggregation, privacy=None)["aggregation"]
         clip, secure_sum, *noise = stages(completed)
-        return FleetTerms(protocol, clip, secure_sum, noise[0] if noise else None)
+        return FleetTerms(protocol, completed, clip, secure_sum, noise[0] if noise else None)
 
     @property
     def noise_multiplier(self) -> float:

@@ -6,11 +6,13 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from hashlib import blake2b
-from typing import Final, final
+from typing import Any, Final, final
 
 import msgspec
 import numpy as np
 
+from hansa.aggregation.dp.failures import conceal_failure
+from hansa.core.protocol import Aggregation
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.message import Message
@@ -40,7 +42,7 @@ class Participation(Message, frozen=True):
     count: int
 
 
-async def run_device(learner: Learner, me: Party) -> None:
+async def run_device(learner: Learner, aggregation: Aggregation[Any, Any], me: Party) -> None:
     """Answer a task as an SDK would: verify it, keep the participation limits, and send one report."""
     gateway, invitation = await me.recv(DeviceTask, within=None)
     for signer in (SERVER, HELPER):
@@ -56,13 +58,15 @@ async def run_device(learner: Learner, me: Party) -> None:
     model_metrics: Mapping[str, float] = {}
     evaluation_data = me.data.test if len(me.data.test) else me.data.train
     if work.model is not None and work.statistics and len(evaluation_data):
-        model_metrics = await me.compute(learner.evaluate, invitation.params, evaluation_data)
+        with conceal_failure(aggregation, me):
+            model_metrics = await me.compute(learner.evaluate, invitation.params, evaluation_data)
 
     update = None
     if work.clip_norm is not None:
         key = fit_key(me, learner, task.round)
-        trained = await me.compute(learner.fit, invitation.params, me.data.train, LocalWork(round=task.round), key)
-        update = trained.delta.array[: work.update_size]
+        with conceal_failure(aggregation, me):
+            trained = await me.compute(learner.fit, invitation.params, me.data.train, LocalWork(round=task.round), key)
+            update = trained.delta.array[: work.update_size]
 
     vector = assemble_vector(work, update, measure_columns(me.data, work.statistics), model_metrics)
     encrypt = partial(seeded_hpke.encrypt, me.secret("ephemeral key", task.round))

@@ -6,9 +6,6 @@ In round t, each of n devices trains the model w and reports its clipped update.
 
 where q is the share of a report's squared norm that holds the loss and the accuracy.
 
-*Differences from the papers*: the sum is divided by the number of reports, which the gateways know anyway, and not by the
-expected one. Devices have equal weights. Devices choose when to check in, so the accounting assumes no amplification by sampling.
-
 Sources: Bonawitz et al., "Towards Federated Learning at Scale: System Design", MLSys 2019 (check-in, pace steering and
 over-selection); Xu et al., "Federated Learning of Gboard Language Models with Differential Privacy", ACL 2023 (DP-FTRL with a
 minimum separation that each device keeps).
@@ -71,6 +68,10 @@ class Fleet(FleetProtocol):
 
     A simulation takes each party of its data as one device. In a deployment, devices run an SDK and reach the federation
     through its gateways.
+
+    *Differences from the paper*: as in DP-FedAvg, devices have equal weights. The sum is divided by the number of reports,
+    which the gateways know anyway, and not by the expected one. Devices choose when to check in, so the accounting assumes no
+    amplification by sampling.
 
     >>> import hansa as hs
     >>> plan = hs.Plan(Fleet(population="keyboards", rounds=24, cohort=500, min_separation=12), hs.learners.Softmax())
