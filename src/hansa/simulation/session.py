@@ -14,6 +14,7 @@ run's model comes from these parties, and their saves trigger the checkpoints.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from dataclasses import replace as replaced
@@ -504,7 +505,7 @@ def _build_network(settings: Simulation, plan: Plan) -> Network:
     key = Key.root(plan.seed).child("network")
 
     return Network(
-        faults=settings.faults,
+        faults=_restrict_to_devices(settings.faults, plan),
         devices=settings.devices,
         key=key,
         epochs=epochs if isinstance(epochs, int) else 1,
@@ -512,6 +513,23 @@ def _build_network(settings: Simulation, plan: Plan) -> Network:
         steps=capabilities.get_setting("steps"),
         accumulation=capabilities.get_setting("accumulate_grad_batches", 1),
     )
+
+
+def _restrict_to_devices(faults: FaultPlan, plan: Plan) -> FaultPlan:
+    """Return a fleet's faults, whose random ones affect only the devices' messages unless they name others.
+
+    The links between a fleet's servers retransmit, so a phone's rate of losses says nothing about them.
+    """
+    if faults.only or not plan.protocol.terms().has_devices:
+        return faults
+
+    roles = plan.protocol.roles(plan.learner, plan.aggregation)
+    kinds = []
+    for role in roles.values():
+        for kind, senders in role.receives.items():
+            if role.anonymous or any(sender in roles and roles[sender].anonymous for sender in senders):
+                kinds.append(kind.__name__)
+    return dataclasses.replace(faults, only=tuple(kinds))
 
 
 def _is_sampling_secret(plan: Plan, parties: int) -> bool:

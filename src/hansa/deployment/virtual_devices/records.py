@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import NamedTuple, final
 
 import numpy as np
@@ -13,7 +14,8 @@ from hansa.device.ledger import Ledger, Participation
 from hansa.device.task import Privacy
 
 
-class _Columns(NamedTuple):
+@dataclass(frozen=True)
+class _Columns:
     """Each device's last round and number of participations, in one run under one set of terms."""
 
     last_round: Array

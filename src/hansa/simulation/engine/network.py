@@ -159,7 +159,8 @@ class FaultPlan:
         delay: (min, max) extra delay in seconds, drawn uniformly for each message.
         crashes: party crashes.
         partitions: temporary network partitions.
-        only: the message class names that ``drop``, ``duplicate`` and ``delay`` apply to; empty for all.
+        only: the message class names that ``drop``, ``duplicate`` and ``delay`` apply to; empty for all, or in a fleet
+            for all that devices send and receive.
     """
 
     drop: float = 0.0
