@@ -66,6 +66,7 @@ nav:
   - User guide:
       - Data and non-IID partitioning: data.md
       - Models and LoRA fine-tuning: models.md
+      - A fleet of devices: devices.md
       - Models that devices can train: device-models.md
       - Choosing an algorithm: choose.md
       - Algorithms, personalization and fairness: algorithms.md

@@ -346,7 +346,9 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     if plan.code and not guarantee.startswith(phrases.NO_GUARANTEE):
         sentences.append(_BUNDLE_ASSUMPTION)
 
-    components = (plan.protocol, plan.protocol.question, *pipeline)
+    # The threat models of clipping and noise assume a trusted server. That of a fleet's aggregation covers both instead.
+    own_threats = [stage for stage in pipeline if isinstance(stage, Aggregation) or not terms.has_devices]
+    components = (plan.protocol, plan.protocol.question, *own_threats)
     threats = dict.fromkeys(text for component in components for text in find_threat_model(component))
     constructions = _list_constructions(plan, population)
 
@@ -390,6 +392,8 @@ def _list_protections(
         template = stage.effect
         if has_fixed_point_sums and stage.effect_on_sums:
             template = stage.effect_on_sums
+        if plan.protocol.terms().has_devices and stage.effect_on_fleet:
+            template = stage.effect_on_fleet
 
         name = schema.type_name(type(stage)) or type(stage).__name__
         effect = template.format(**_format_settings(stage))

@@ -117,6 +117,7 @@ def test_a_plan_has_secure_aggregation_and_dp_by_default_and_keeps_them_in_its_t
     assert 7.9 < claim.epsilon <= 8
     assert run.metrics["epsilon"] == claim.epsilon
     assert any("Fabricated devices" in threat for threat in statement(plan).threats)
+    assert "the server adds" not in str(statement(plan)) and "trusts the server" not in str(statement(plan))
 
 
 @pytest.mark.slow

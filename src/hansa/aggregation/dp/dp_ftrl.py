@@ -53,6 +53,10 @@ class DPFTRL(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
         "DP-FTRL: the server adds Gaussian noise of {noise_multiplier:g} times the clip norm to the sum; most of it"
         " cancels in later rounds, by {correlation}"
     )
+    effect_on_fleet: ClassVar[str] = (
+        "DP-FTRL: the helper adds Gaussian noise of {noise_multiplier:g} times a report's norm to the sum; most of it"
+        " cancels in later rounds, by {correlation}"
+    )
 
     def __post_init__(self) -> None:
         check_multiplier("dp_ftrl", self.noise_multiplier)

@@ -42,6 +42,9 @@ class Gaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
     called: ClassVar[str] = "gaussian"
     ordering_hint: ClassVar[str] = "noise is calibrated to the clip norm, so clip before the aggregation"
     effect: ClassVar[str] = "the server adds Gaussian noise of {noise_multiplier:g} times the clip norm to the sum"
+    effect_on_fleet: ClassVar[str] = (
+        "the helper adds Gaussian noise of {noise_multiplier:g} times a report's norm to the sum"
+    )
 
     def __post_init__(self) -> None:
         check_multiplier("gaussian", self.noise_multiplier)

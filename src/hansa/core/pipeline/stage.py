@@ -43,11 +43,13 @@ class Stage(ABC):
         ordering_hint: why the stage requires its input type; it ends the error for an ill-typed pipeline.
         effect: the description for ``hansa explain``, with settings as ``{placeholders}``.
         effect_on_sums: replaces ``effect``, if set, for exact sums under secure aggregation.
+        effect_on_fleet: replaces ``effect``, if set, in a fleet of devices.
     """
 
     ordering_hint: ClassVar[str]
     effect: ClassVar[str] = ""
     effect_on_sums: ClassVar[str] = ""
+    effect_on_fleet: ClassVar[str] = ""
 
     # hansa.core.pipeline.composition provides these two for the operator |. It imports this module, so this one cannot import it.
     _concatenate: ClassVar[Callable[[Any, Any], Any]]
