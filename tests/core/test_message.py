@@ -10,7 +10,6 @@ import tracemalloc
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -22,6 +21,7 @@ import hansa
 from hansa.core.message import MAX_BODY, Message, decode, encode, parts, wire_size
 from hansa.core.params import Layout, Params
 from hansa.core.tensor import BFLOAT16, Dense, Tensor, is_half
+from hansa.core.terms import Terms
 from hansa.errors import MalformedMessage, MessageError, OversizedMessage, UnknownMessage
 
 
@@ -166,16 +166,16 @@ def test_only_locally_stored_frames_may_omit_new_fields() -> None:
         decode(stored_frame, Now)
 
 
-def test_struct_with_many_unset_fields_has_a_minimal_header() -> None:
-    optional_fields = [(f"field_{index}", int | msgspec.UnsetType, msgspec.UNSET) for index in range(16)]
-    attributes = {"tag": "test.wide/1", "discloses": "a number"}
-    narrow = msgspec.defstruct("Narrow", [("share", float)], bases=(Message,), namespace=attributes)
-    wide = msgspec.defstruct("Wide", [("share", float), *optional_fields], bases=(Message,), namespace=attributes)
+def test_terms_keep_their_short_map_header() -> None:
+    class Offered(Message, frozen=True):
+        tag = "test.offered/1"
+        discloses = "a run's terms"
+        terms: Terms
 
     # An int in a float field makes the decoder check that the body is minimal.
-    frame = encode(wide(1))
-    assert frame == encode(narrow(1))
-    assert decode(frame, wide) == wide(1.0)
+    frame = encode(Offered(Terms(2, 600)))
+    assert b"\xa5terms\x8c" in frame
+    assert decode(frame, Offered) == Offered(Terms(2, 600.0))
 
 
 def test_oversized_frame_is_rejected_before_parsing() -> None:

@@ -58,8 +58,8 @@ _MAGIC: Final = b"HNSA"
 _VERSION: Final = 1
 _TAG_LENGTH_OFFSET: Final = 5
 _ALIGN: Final = 16
-_LONG_HEADER_OF_SMALL_MAP: Final = re.compile(rb"\xde\x00[\x00-\x0f]")
-"""Matches a "map 16" header with fewer than 16 entries, for which MessagePack has a shorter form."""
+_LONG_HEADER_OF_TERMS: Final = re.compile(rb"\xde\x00[\x00-\x0f]\xa6rounds")
+"""Matches a "map 16" header with fewer than 16 entries before the first field of :class:`~hansa.core.terms.Terms`."""
 
 _TENSOR_EXTENSION: Final = 1
 _EXTENSION_FIXED_BYTES: Final = 10
@@ -309,13 +309,15 @@ def _check_canonical(body: memoryview, message: Message) -> None:
 
 
 def _encode_body(message: Message, encode_custom: Callable[[Any], Any]) -> bytes:
-    """Return a message's fields as minimal MessagePack.
+    """Return a message's fields as MessagePack, in the form that earlier releases wrote.
 
     msgspec chooses a struct's map header before it omits unset fields, so a struct with 16 or more fields keeps the long
-    header even if fewer remain. Such a body is encoded again from plain values. :func:`wire_size` counts the long header.
+    header even if fewer remain. ``Terms`` has 16 with the keyword fields of its renames, but was released with the short
+    header, so a body that contains it is encoded again from plain values. :func:`wire_size` counts the long header.
+    Other structs must keep theirs, because some were released and stored with it.
     """
     body = msgspec.msgpack.Encoder(enc_hook=encode_custom, order="deterministic").encode(message)
-    if _LONG_HEADER_OF_SMALL_MAP.search(body):  # a chance match inside a value only costs time
+    if _LONG_HEADER_OF_TERMS.search(body):
         return msgspec.msgpack.encode(msgspec.msgpack.decode(body))
     return body
 
