@@ -392,7 +392,7 @@ def _list_protections(
         template = stage.effect
         if has_fixed_point_sums and stage.effect_on_sums:
             template = stage.effect_on_sums
-        if plan.protocol.terms().has_devices and stage.effect_on_fleet:
+        if plan.protocol.terms().has_devices and isinstance(stage, Stage) and stage.effect_on_fleet:
             template = stage.effect_on_fleet
 
         name = schema.type_name(type(stage)) or type(stage).__name__
