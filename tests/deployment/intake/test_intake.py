@@ -130,7 +130,8 @@ def test_program_may_crash_before_any_step(tmp_path: Path, monkeypatch: pytest.M
         machine.program.open_round(make_round(1))
         machine.accept(1, 0, 1)
         machine.accept(1, 0, 1, 2)
-        return machine.program.close_round(1)[:2]
+        total = machine.program.close_round(1)
+        return total.count, total.masked_sum
 
     for crash_at in itertools.count():
         with contextlib.ExitStack() as stack:
