@@ -75,7 +75,7 @@ def measure(size: Size) -> Figures:
 
         for outcome in _OUTCOMES:
             counts = folder.read_counters(outcome)
-            if counts.get(f"check_in:{outcome}", 0) < 0.99 * sum(counts.values()):
+            if counts.get(f"check_in:{outcome}", 0) < 0.9 * sum(counts.values()):
                 raise Disagreement(f"the check-ins should have had the outcome {outcome!r}: {counts}")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -38,6 +39,8 @@ _SLOW_PREFIXES = (
     "learners/private",
     "learners/jax",
     "learners/own_loop",
+    "fleet/check_ins",
+    "fleet/browser",
 )
 INSTALLED = [
     pytest.param(
@@ -64,6 +67,8 @@ def test_every_suite_prints_well_formed_figures(suite: str, capsys: pytest.Captu
             require_installed()
         except Unavailable as error:
             pytest.skip(str(error))
+    if suite == "fleet/check_ins" and shutil.which("wrk") is None:
+        pytest.skip("the load generator wrk is not installed")
     if suite == "fleet/browser" and find_obstacle():
         pytest.skip(find_obstacle())
     assert command.main(["--quick", "--json", suite]) == 0
