@@ -64,9 +64,6 @@ def nginx(folder: Path, port: int, tunnel_port: int, edits: Mapping[str, str] | 
     Raises:
         Unavailable: nginx is not installed, or does not start.
     """
-    if NGINX is None:
-        raise Unavailable("nginx is not installed")
-
     ca_file, server_file = issue_certificate(folder, "ingress", "localhost", "hansa.example.org")
     (server,) = re.findall(r"```nginx\n(.*?)```", _MANUAL.read_text(encoding="utf-8"), re.DOTALL)
     local = {"listen 443": f"listen 127.0.0.1:{port}", ":7480": f":{tunnel_port}"}
@@ -77,6 +74,20 @@ def nginx(folder: Path, port: int, tunnel_port: int, edits: Mapping[str, str] | 
     }.items():
         assert old in server, old
         server = server.replace(old, new)
+
+    with run_nginx(folder, port, server):
+        yield ca_file
+
+
+@contextlib.contextmanager
+def run_nginx(folder: Path, port: int, server: str) -> Iterator[None]:
+    """Run nginx with ``server`` in its ``http`` block, from the moment that it accepts connections on ``port``.
+
+    Raises:
+        Unavailable: nginx is not installed, or does not start.
+    """
+    if NGINX is None:
+        raise Unavailable("nginx is not installed")
 
     paths = "".join(
         f"{name}_temp_path {folder}/{name};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -93,7 +104,7 @@ def nginx(folder: Path, port: int, tunnel_port: int, edits: Mapping[str, str] | 
                 if process.poll() is not None:
                     raise Unavailable(f"nginx did not start: {log.read_text()}")
                 time.sleep(0.01)
-            yield ca_file
+            yield
         finally:
             process.kill()
 

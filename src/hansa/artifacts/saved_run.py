@@ -35,6 +35,7 @@ from hansa.core.renames.interfaces import with_standard_names
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, PlanError, nearest
 from hansa.learners.metrics import Better
+from hansa.plan.exported_learner import EXPORTED, find_original_learner, restore_learner
 from hansa.privacy.lineage import make_unknown, select_data_inputs
 from hansa.privacy.statement import Statement
 
@@ -61,6 +62,7 @@ class SavedRun:
     Args:
         folder: the run folder.
         plan: the plan's TOML in the canonical spelling, whichever one ``plan.toml`` has; empty if the file is missing.
+            A learner that was exported for devices is replaced by its original.
         status: the content of ``status.json``; empty if the file is missing.
         records: one record per round, in order. Non-finite metrics are read as NaN.
         traffic: message and byte counts by message type.
@@ -571,7 +573,7 @@ class IncrementalReader:
         trailing, malformed = read_lines([partial_line])
 
         traffic = _read_traffic(folder)
-        plan = respell_text(read_text(folder / "plan.toml"), "canonical")
+        plan = _read_plan(folder)
         environment_file = folder / "environment.json"
         environment = formats.ENVIRONMENT.unmark(read_json_object(environment_file), environment_file)
         model_files = [folder / model_file.FILE, folder / model_file.BEST]
@@ -638,6 +640,15 @@ class IncrementalReader:
         self._last_line = b""
         self._records = []
         self._malformed = 0
+
+
+def _read_plan(folder: Path) -> str:
+    """Return the text for :attr:`SavedRun.plan`."""
+    text = respell_text(read_text(folder / "plan.toml"), "canonical")
+    tables = tables_of(text) if EXPORTED in text else {}
+    if find_original_learner(tables) is None:
+        return text
+    return plans.to_toml(restore_learner(tables))
 
 
 def _read_traffic(folder: Path) -> dict[str, dict[str, int]]:

@@ -80,7 +80,10 @@ def daemon_needs(file: Path) -> Iterator[Need]:
 
 def model_needs(run: Path) -> Iterator[Need]:
     """Yield the extras required to load a run directory's learner."""
-    yield from part_needs("learners", subtable(read_tables(run / "plan.toml"), "learner").get("name"))
+    from hansa.plan.exported_learner import restore_learner
+
+    tables = restore_learner(read_tables(run / "plan.toml"))
+    yield from part_needs("learners", subtable(tables, "learner").get("name"))
 
 
 def export_needs(run: Path, suffix: str, key: bool, home: bool) -> Iterator[Need]:

@@ -257,3 +257,8 @@ ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
         "mpaf": "hansa.attacks.poisoning:MPAF",
     },
 }
+
+UNLISTED: Final[Mapping[str, Mapping[str, str]]] = {
+    "learners": {"exported": "hansa.horizontal.fleet.exported:Exported"},
+}
+"""The components that only Hansa itself writes into a plan. No listing or error suggests them."""

@@ -25,7 +25,7 @@ from types import ModuleType
 from typing import Any, Final, Literal, get_args
 
 from hansa.config import spellings
-from hansa.config.built_in_entries import ENTRIES
+from hansa.config.built_in_entries import ENTRIES, UNLISTED
 from hansa.errors import ConfigError, nearest
 
 Group = Literal[
@@ -137,7 +137,7 @@ def find(group: str, name: str) -> Any:
         MissingExtra: the library of the entry is not installed.
     """
     entries = names(group)
-    import_path = entries.get(normalize_name(name))
+    import_path = UNLISTED.get(group, {}).get(name) or entries.get(normalize_name(name))
     if import_path is None:
         if ":" in name:  # an import path, which plans do not take here
             hint = f"register your own class with an entry point in the group 'hansa.{group}' of its package"
@@ -237,7 +237,7 @@ def name_of(group: str, kind: type) -> str | None:
     """Return the canonical name of ``kind`` in ``group``, or None if it is no entry of the group."""
     import_path = f"{kind.__module__}:{kind.__qualname__}"
     entries = names(group)
-    for name, entry_path in entries.items():
+    for name, entry_path in (*entries.items(), *UNLISTED.get(group, {}).items()):
         if entry_path == import_path:
             return canonical_name(group, name)
 
@@ -261,7 +261,7 @@ def may_find(group: str, name: str) -> bool:
 
 def is_built_in(group: str, name: str) -> bool:
     """Return whether ``name``, in either spelling, is an entry of Hansa itself."""
-    return canonical_name(group, normalize_name(name)) in BUILT_IN[group]
+    return canonical_name(group, normalize_name(name)) in BUILT_IN[group] or name in UNLISTED.get(group, {})
 
 
 @cache

@@ -28,6 +28,9 @@ from hansa.errors import ConfigError
 
 SCHEME: Final = "sha256:"
 """The prefix of a plan input that names a model file by its hex SHA-256."""
+GRAPHS: Final = "graphs"
+UNTRAINED: Final = "untrained"
+"""The inputs that ``hansa submit`` adds to a fleet's plan: its ONNX graphs, and its initial model unless that is a warm start."""
 LAYOUT_KEY: Final = "hansa.layout"
 """The key of the serialized layout in a model file's metadata."""
 ADDED_LAYERS: Final = (
@@ -77,6 +80,15 @@ class SupportsGivenLayout(Protocol):
 
     def request_initial_model(self, data: Examples) -> Params:
         """Return the model that the party with this data would start from; a server cannot ask for it."""
+        ...
+
+
+@runtime_checkable
+class SupportsInputFiles(Protocol):
+    """A learner whose whole model is in the plan's input files. It gets them in place of the party's program."""
+
+    def with_files(self, models: Mapping[str, Params], unshared: Mapping[str, Array]) -> Learner:
+        """Return the learner with each file's model by input name, and with the tensors that their layouts do not list."""
         ...
 
 

@@ -32,7 +32,7 @@ class Deployment:
     """The placement of a plan on a federation. It is not part of the plan digest that the parties agree to.
 
     Args:
-        data: the dataset name that the nodes bind; defaults to the plan's name.
+        data: the dataset name that the nodes bind; defaults to the plan's name, or to a fleet's population.
         parties: the nodes to invite; all nodes if empty.
         min_parties: the minimum number that must accept; 0 requires all invited parties.
         server: the machine for the role without data: ``"hub"`` or a node's name.

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 
+from hansa.core.initial_model import GRAPHS
 from hansa.core.tensor import Array
 from hansa.device.task import Blob, GraphInterface, Graphs
 from hansa.errors import ConfigError
-
-INPUT_NAME: Final = "graphs"
 
 
 class GraphFiles(NamedTuple):
@@ -48,5 +47,5 @@ class GraphFiles(NamedTuple):
             return GraphFiles(contents["training"], contents["inference"], interface)
         except (KeyError, msgspec.DecodeError):
             raise ConfigError(
-                f"[inputs] {INPUT_NAME}: the file holds no graphs for devices; remove the input, which hansa submit adds"
+                f"[inputs] {GRAPHS}: the file holds no graphs for devices; remove the input, which hansa submit adds"
             ) from None

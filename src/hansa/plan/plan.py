@@ -159,6 +159,11 @@ class Plan:
             code = resolve_code(self.code, self.bundle)
             if code is not None and ("learner" not in self.protocol.uses or "layers" in self.inputs):
                 return ["code needs a protocol that trains a [learner], and no [inputs] layers"]
+            if code is not None and self.protocol.terms().has_devices:
+                remedy = "remove code, and keep the model's module beside the plan"
+                return [
+                    f"a fleet needs no code bundle, because hansa submit exports the model on your machine; {remedy}"
+                ]
             learner = bind_learner(self.learner, code)
         except ConfigError as error:
             return [str(error)]

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, final
 import msgspec
 
 from hansa.core.escaping import printable
-from hansa.core.initial_model import SCHEME
+from hansa.core.initial_model import GRAPHS, SCHEME, UNTRAINED, files_of
 from hansa.core.privacy.claim import Adjacency, DPClaim, GaussianReleases, Unit, format_epsilon
 from hansa.core.privacy.relation import Relation, apply_group_privacy, count_steps
 from hansa.privacy import phrases
@@ -115,7 +115,9 @@ class PrivacyLoss(NamedTuple):
 
 def select_data_inputs(inputs: Mapping[str, str]) -> dict[str, str]:
     """Return the inputs that can depend on features or labels."""
-    return {name: reference for name, reference in inputs.items() if name not in _ID_INPUTS}
+    # A fleet's graphs hold nothing that its initial model does not.
+    without_data = {*_ID_INPUTS, *files_of(inputs).keys() & {GRAPHS, UNTRAINED}}
+    return {name: reference for name, reference in inputs.items() if name not in without_data}
 
 
 def make_unknown(reference: str) -> Ancestor:

@@ -37,6 +37,7 @@ from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.plan import Plan, plain
+from hansa.plan.exported_learner import find_original_learner
 from hansa.privacy import phrases
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.claims import list_claims, needs_client_metrics
@@ -354,7 +355,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
 
     result = Statement(
         method=_summarize(plan.protocol, "protocols"),
-        model=_summarize(plan.learner, "learners") if "learner" in plan.protocol.uses else "",
+        model=_summarize_learner(plan) if "learner" in plan.protocol.uses else "",
         disclosures=disclosures,
         protections=_list_protections(plan, pipeline, population, find_payload(roles)),
         guarantee=". ".join(sentences),
@@ -478,6 +479,18 @@ def models_in(kind: type[Message], plan: Plan) -> int:
 def _get_field_types(kind: Hashable) -> tuple[Any, ...]:
     """Return the field types of a message class."""
     return tuple(typing.get_type_hints(kind).values())
+
+
+def _summarize_learner(plan: Plan) -> str:
+    """Summarize the plan's learner, or the built-in one whose model was exported for devices, without importing that."""
+    original = find_original_learner(plain(plan)) or {}
+    name = str(original.get("name"))
+    if name not in registry.BUILT_IN["learners"]:
+        return _summarize(plan.learner, "learners")
+
+    _, _, class_name = registry.BUILT_IN["learners"][name].partition(":")
+    _, summary = catalog.describe("learners")[registry.standard_name("learners", name)]
+    return f"{class_name}: {summary}"
 
 
 def _summarize(part: Any, group: str) -> str:

@@ -11,6 +11,7 @@ from typing import Any, final
 from msgspec import structs
 
 from hansa.artifacts import model_file, prediction
+from hansa.artifacts.run_files import read_text
 from hansa.artifacts.saved_run import SavedRun, read_tail
 from hansa.config.toml import tables_of
 from hansa.core.message import Message
@@ -23,6 +24,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.node import local_models
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import HansaError, Unreachable
+from hansa.plan.exported_learner import find_original_learner
 
 
 @final
@@ -69,12 +71,23 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
             notify(f"fetching from the hub only: {error}")
 
     files = fetching.fetch(credentials, run, folder, local_params, tables, unshared=unshared)
-    if is_node:
+    recorded = _read_recorded_signature(folder)
+    if recorded is not None:
+        files.append(_write_schema(recorded, folder))
+    elif is_node:
         files += _write_local_files(home, run, folder, notify)
     else:
         files += _complete_signature(credentials, folder)
 
     return Download(files, tables, here)
+
+
+def _read_recorded_signature(folder: Path) -> Signature | None:
+    """Return the signature in the file of a fleet's model, which its submitter has uploaded; None for other runs."""
+    path = folder / model_file.FILE
+    if not path.is_file() or find_original_learner(tables_of(read_text(folder / "plan.toml"))) is None:
+        return None
+    return model_file.read_signature(path)
 
 
 def _read_local_results(home: Path, run: str) -> tuple[Mapping[str, Params], Mapping[str, Message]]:
@@ -149,7 +162,10 @@ def _write_signature(signature: Signature, folder: Path) -> Path:
     for model in (folder / model_file.FILE, folder / model_file.BEST):
         if model.is_file():
             model_file.update_metadata(model, model_file.serialize_signature(signature))
+    return _write_schema(signature, folder)
 
+
+def _write_schema(signature: Signature, folder: Path) -> Path:
     schema_file = folder / prediction.FILE
     schema_file.write_bytes(prediction.serialize_schema(signature))
     return schema_file

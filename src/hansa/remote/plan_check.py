@@ -147,6 +147,9 @@ def _list_data_owners(plan: Plan | None, request: Submit, nodes: Mapping[str, No
 
     owners = []
     for role_name, role in plan.protocol.roles(plan.learner, plan.aggregation).items():
+        if role.anonymous:  # devices are no nodes
+            continue
+
         # The first role for many parties that names no nodes takes all that are unassigned.
         placement = request.roles.get(role_name, RolePlacement())
         hosts = list(dict.fromkeys(placement.nodes))

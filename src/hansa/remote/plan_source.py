@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeAlias, final
+from typing import Any, Final, TypeAlias, final
 
 from hansa import plan as plans
 from hansa.artifacts import model_file
@@ -28,6 +28,8 @@ Notify: TypeAlias = Callable[[str], None]
 """Shows a message to the user."""
 Roles: TypeAlias = Mapping[str, str | Sequence[str] | Mapping[str, Any]]
 """Each role's node, its nodes, or its table in ``[deployment.roles]``."""
+
+_FLEET_PROTOCOLS: Final = ("fleet", "fleet_statistics")
 
 
 @final
@@ -55,6 +57,11 @@ class PlanSource:
     plan: Plan | None
     settings: Simulation
     missing: MissingExtra | None = None
+
+    @property
+    def population(self) -> str:
+        """The name under which the devices of a fleet's plan check in; empty for any other plan."""
+        return _find_population(self.table)
 
     def place(
         self,
@@ -89,6 +96,18 @@ class PlanSource:
 
         placements = _override_roles(self.deployment.roles, roles or {})
         return replace(self, deployment=replace(self.deployment, roles=placements, **changes))
+
+
+def _find_population(table: Mapping[str, Any]) -> str:
+    protocol = table.get("protocol")
+    if isinstance(protocol, Mapping) and protocol.get("name") in _FLEET_PROTOCOLS:
+        return str(protocol.get("population", ""))
+    return ""
+
+
+def _is_exported(plan: Plan) -> bool:
+    """Return whether a plan's model is exported for devices, so that no other machine builds its learner."""
+    return plan.protocol.terms().has_devices and "learner" in plan.protocol.uses
 
 
 def _override_roles(placements: Mapping[str, Placement], overrides: Roles) -> dict[str, Placement]:
@@ -127,9 +146,12 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
     Raises:
         ConfigError: the plan is invalid.
     """
+    own_learner = None
     if isinstance(given, Plan):
         table = _to_tables(given)
         apply_overrides(table, overrides)
+        if _is_exported(given) and table["learner"] == _to_tables(given)["learner"]:
+            own_learner = given.learner
         text = plans.to_toml(table)
         label = "the plan"
         folder = (given.data and given.data.folder) or Path()
@@ -162,6 +184,10 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
     if isinstance(given, Plan) and plan is not None and plan.code and plan.code == given.code:
         plan = replace(plan, bundle=given.bundle)
 
+    # The text cannot name a lambda or the weights of a module instance, but an export needs no names.
+    if plan is not None and own_learner is not None:
+        plan = replace(plan, learner=own_learner)
+
     schema.read(dict[str, str], table.get("inputs", {}), "inputs", reject)  # `pack` reads them even of an unparsed plan
     return PlanSource(
         text=text,
@@ -180,13 +206,13 @@ def _find_missing_extra(label: str, table: Mapping[str, Any]) -> MissingExtra | 
     """Return the error for a library that the plan needs and this machine lacks; None if it has them all.
 
     Raises:
-        MissingExtra: the plan also has ``code``, whose bundle can be packed only from a parsed plan.
+        MissingExtra: the plan also has ``code`` or is a fleet's, whose files can be packed only from a parsed plan.
     """
     submitted_tables = {key: table[key] for key in table.keys() - {"data", "simulation"}}
     try:
         require(label, plan_needs(submitted_tables))
     except MissingExtra as error:
-        if table.get("code"):
+        if table.get("code") or _find_population(table):
             raise
         return error
     return None
@@ -199,7 +225,8 @@ def _to_tables(plan: Plan) -> dict[str, Any]:
         ConfigError: the plan names code that no other machine can import.
     """
     table = tables_of(plan.to_toml())
-    components = [table.get(key) for key in ("protocol", "learner", "aggregation")]
+    imported = ("protocol", "aggregation") if _is_exported(plan) else ("protocol", "learner", "aggregation")
+    components = [table.get(key) for key in imported]
     local = next(_find_main_references(components), "")
     if local:
         raise ConfigError(
@@ -228,7 +255,8 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
     """Return the plan's text for the hub, and the files to upload: initial models and the code bundle.
 
     With ``build_model``, or if the learner sets ``server_builds = false``, an initial model that the plan lacks is
-    built here and written to ``scratch``. So is that of a plan with ``code``, and its bundle.
+    built here and written to ``scratch``. So is that of a plan with ``code``, and its bundle. A fleet's model is always
+    built here, and exported for its devices.
 
     Raises:
         ConfigError: a file is invalid, or the model cannot be built.
@@ -239,7 +267,13 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
     plan = source.plan
     inputs = dict(source.table.get("inputs", {}))
     bundle_upload: dict[str, Path] = {}
-    if plan and scratch:
+    if plan and scratch and _is_exported(plan):
+        from hansa.remote.fleet_export import write_export  # it imports the fleet's protocol and its cryptography
+
+        learner, inputs = write_export(plan, source.label, scratch, notify)
+        table = {**source.table, "learner": learner}
+        source = replace(source, table=table, text=plans.to_toml(table))
+    elif plan and scratch:
         initial_model = None
         if plan.code:
             bundle_upload = {UPLOAD: _write_bundle(plan, scratch, notify)}

@@ -15,6 +15,7 @@ from hansa.artifacts import model_file, personal_models, result_table
 from hansa.artifacts.model_artifact import ModelArtifact
 from hansa.artifacts.prediction import Prediction
 from hansa.artifacts.saved_run import SavedRun
+from hansa.config.toml import tables_of
 from hansa.core.escaping import printable, printable_lines
 from hansa.core.examples import Examples
 from hansa.core.message import Message, decode
@@ -172,13 +173,22 @@ class RemoteRun(Run):
     def results(self) -> Mapping[str, Any]:
         """The results that this member may have, by party: a model, a query's answer, or a node's own results."""
         frame = self.saved.table("answer").get("frame")
-        result = decode(b64decode(frame), Answer) if frame else self.params
+        result = self._decode_answer(b64decode(frame)) if frame else self.params
         has_server = any(member.party == "server" for member in self._view.participants)
 
         # Without a server, the fetched model is that of this node's own peer.
         owner = "server" if has_server else self._local_node
         results = {} if result is None else {owner: result}
         return _Results({**results, **self._tables}, self._location)
+
+    def _decode_answer(self, frame: bytes) -> Message:
+        """Return the answer to a query, or the estimates of ``fleet_statistics``."""
+        if tables_of(self.saved.plan).get("protocol", {}).get("name") != "fleet_statistics":
+            return decode(frame, Answer)
+
+        from hansa.horizontal.fleet.analytics import FleetAnswer  # other runs need not import the fleet
+
+        return decode(frame, FleetAnswer)
 
     @property
     def answer(self) -> Answer:
@@ -232,9 +242,10 @@ class RemoteRun(Run):
         if not has_personal_model:
             self._get_params(best)  # This raises if the global model is not here.
 
-        # The submitter has the code bundle itself, and need not trust the hub's copy.
+        # The submitter has the code bundle itself, and need not trust the hub's copy. A fleet's model may have no name.
         is_plan_loaded = "plan" in vars(self)
-        learner = self.plan.learner if is_plan_loaded and self.plan.bundle is not None else None
+        has_own_code = is_plan_loaded and (self.plan.bundle is not None or self.plan.protocol.terms().has_devices)
+        learner = self.plan.learner if has_own_code else None
         return self.saved.artifact(learner, party=party, best=best)
 
     def predict(self, table: Any, *, party: str = "", best: bool = False) -> list[Prediction]:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from hansa.artifacts import model_file
+from hansa.config.plan_files import content_of
 from hansa.data.forms import check_options
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import ConfigError, NotAuthorized, PlanError, VersionMismatch, join_names
+from hansa.remote.download import download
 from hansa.remote.plan_check import check_plan
 from hansa.remote.plan_source import Notify, PlanSource, pack
 
@@ -50,8 +54,54 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
         HansaError: the plan's files are invalid, or the hub rejects it.
     """
     with TemporaryDirectory(prefix="hansa-") as scratch:
+        if source.population:
+            client.require_hub_of_0_4(credentials, "a fleet of devices")
+            source = _fetch_input_models(credentials, source, Path(scratch), notify)
+
         text, files = pack(source, Path(scratch), build_model, notify)
         return client.submit(credentials, _build_request(source, text, nodes=[]), files)
+
+
+def _fetch_input_models(credentials: Credentials, source: PlanSource, scratch: Path, notify: Notify) -> PlanSource:
+    """Return the plan with the model file of each run that it starts from, since the export for devices needs the model.
+
+    Raises:
+        ConfigError: the member has no such completed run, or the hub does not give out its model.
+    """
+    plan = source.plan
+    if plan is None or "learner" not in plan.protocol.uses:
+        return source
+
+    for name in ("model", "layers"):
+        reference = plan.inputs.get(name, "")
+        if not reference.startswith("run:"):
+            continue
+
+        run = _find_own_run(credentials, name, reference.removeprefix("run:"))
+        folder = scratch / f"earlier-{name}"
+        download(scratch, credentials, run, folder, notify)
+
+        path = folder / model_file.FILE
+        if not path.is_file():
+            raise ConfigError(
+                f"[inputs] {name}: the hub has no model of run {run} for you, since its server ran on a node or its result"
+                " is not released yet; get the model's file, and write file:PATH"
+            )
+        plan = replace(plan, inputs={**plan.inputs, name: content_of(path)}, files={**plan.files, name: path})
+
+    return replace(source, plan=plan)
+
+
+def _find_own_run(credentials: Credentials, input_name: str, reference: str) -> str:
+    """Return the ID of the member's newest completed run with this ID or name, as the hub resolves other plans' inputs."""
+    views, _ = client.list_runs(credentials)
+    own = [view for view in views if view.owner == credentials.identity.name and view.status == "completed"]
+    matches = [view for view in own if reference in (view.run, view.name)]
+    if not matches:
+        raise ConfigError(
+            f"[inputs] {input_name}: you have no completed run named {reference!r}; see: hansa runs --all"
+        )
+    return max(matches, key=lambda view: view.created).run
 
 
 def _list_nodes(credentials: Credentials) -> list[NodeEntry]:
@@ -73,9 +123,10 @@ def _build_request(source: PlanSource, text: str, nodes: list[NodeEntry]) -> api
     deployment = source.deployment
     roles = {role: api.RolePlacement(placement.nodes, placement.data) for role, placement in deployment.roles.items()}
 
-    # The dataset is the one that the deployment names, else the plan's name, else the first that a role names.
+    # The dataset is the one that the deployment names, else a fleet's population, else the plan's name, else the first
+    # that a role names.
     first_role_dataset = next((role.data for role in roles.values() if role.data), "")
-    data = deployment.data or source.name or first_role_dataset
+    data = deployment.data or source.population or source.name or first_role_dataset
     if not data:
         names = sorted({dataset.name for node in nodes for dataset in node.datasets})
         published = f"; published: {join_names(map(repr, names))}" if names else ""

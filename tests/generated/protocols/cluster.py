@@ -42,12 +42,14 @@ def until(condition, what):
 class Machine:
     """A daemon and the thread that restarts it after SIGKILL, as a service manager would."""
 
-    def __init__(self, folder, name, *arguments):
+    def __init__(self, folder, name, *arguments, module="tests.generated.protocols.killed_machine"):
         self.ready, self.log, self.kills, self.stopping = folder / f"{name}.ready", folder / f"{name}.log", 0, False
         self.command = [
-            sys.executable, "-m", "tests.generated.protocols.killed_machine", folder / "kills", *arguments,
+            sys.executable, "-m", module, folder / "kills", *arguments,
             "--home", folder / name, "--ready-file", self.ready,
         ]  # fmt: skip
+        self.may_restart = threading.Event()  # a test clears it to keep a killed machine down
+        self.may_restart.set()
         self._lock = threading.Lock()
         self._start()
         self._thread = threading.Thread(target=self._supervise)
@@ -62,6 +64,7 @@ class Machine:
 
     def _supervise(self):
         while self.process.wait() == -signal.SIGKILL:
+            self.may_restart.wait()
             with self._lock:
                 if self.stopping:
                     return
@@ -77,6 +80,7 @@ class Machine:
         with self._lock:
             self.stopping = True
             self.process.kill()
+        self.may_restart.set()
         self._thread.join()
 
 

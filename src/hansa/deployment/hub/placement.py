@@ -13,11 +13,14 @@ from typing import Final, final
 
 from msgspec.structs import replace
 
+from hansa.config.toml import tables_of
+from hansa.core.initial_model import GRAPHS
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.wire.api import RolePlacement, Submit
 from hansa.deployment.wire.reasons import TooFewParties
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, nearest
+from hansa.plan.exported_learner import find_original_learner
 
 MAX_JOIN_WINDOW: Final = 86400.0
 """The longest join window that a submitter may request, in seconds."""
@@ -53,6 +56,7 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
             two parties that must be separated would share a machine.
     """
     _require_known_names(plan, request, nodes)
+    _require_exported_model(plan)
 
     hosts: dict[str, str] = {}
     roles: dict[str, str] = {}
@@ -70,6 +74,18 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
     _require_inputs_at_hub(plan, assignment)
     _require_separation(plan, assignment)
     return assignment
+
+
+def _require_exported_model(plan: Described) -> None:
+    """Check that a fleet's model comes with the graphs that its devices run."""
+    if not plan.summary.terms.has_devices or not plan.summary.learner:
+        return
+
+    if GRAPHS not in plan.files or find_original_learner(tables_of(plan.plan)) is None:
+        raise ConfigError(
+            "the model of a fleet must be exported for its devices; submit the plan with hansa submit or"
+            " Federation.submit, of Hansa 0.4.0 or later"
+        )
 
 
 def _list_named_nodes(plan: Described, request: Submit) -> list[str]:
@@ -118,6 +134,11 @@ def _require_valid_machines(plan: Described, role: str, machines: Sequence[str])
     is_multi_party = plan.roles[role].many
     owns_data = plan.roles[role].owns
 
+    if plan.roles[role].serves_devices and (not machines or HUB in machines):
+        raise ConfigError(
+            f"the role '{role}' needs a node that serves devices; invite one with: hansa invite NAME, start it with: hansa"
+            f" gateway, and if the federation has other nodes, name it as in {_format_role_example(role)}"
+        )
     if not machines and is_multi_party:
         raise ConfigError(f"no node is left for the role '{role}': name some, or invite one with: hansa invite NAME")
     if not machines:
@@ -135,6 +156,10 @@ def _require_inputs_at_hub(plan: Described, assignment: Assignment) -> None:
 
     for party, host in assignment.hosts.items():
         is_self_starting = plan.roles[assignment.roles[party]].starts
+        if is_self_starting and host != HUB and plan.summary.terms.has_devices:
+            raise ConfigError(
+                f"a fleet's model is uploaded to the hub, so '{party}' cannot run on {host}; omit --server"
+            )
         if is_self_starting and host != HUB:
             first_input = next(iter(plan.files))
             message = (
@@ -150,12 +175,21 @@ def _require_separation(plan: Described, assignment: Assignment) -> None:
     """Check that no two parties that must not collude share a machine."""
     plan_with_parties = replace(plan, cast=assignment.roles)  # `cast` maps each party to its role.
     colocated = plan_with_parties.together(assignment.hosts)
-    if colocated is not None:
-        party, peer = colocated
+    if colocated is None:
+        return
+
+    party, peer = colocated
+    if plan.summary.terms.has_devices:
+        machine = "the hub" if assignment.hosts[party] == HUB else f"the node {assignment.hosts[party]}"
         raise ConfigError(
-            f"'{party}' and '{peer}' must run on machines of different operators: name a node for one of them, as in"
-            f" {_format_role_example(party)}"
+            f"the {party} would share {machine} with the {assignment.roles[peer]}, whose operator could then remove the noise"
+            f" or read single reports; name a node of another organisation, as in {_format_role_example(party)}. If your"
+            " apps allow a single operator, set independent_helper = false in the stage helper_sum instead"
         )
+    raise ConfigError(
+        f"'{party}' and '{peer}' must run on machines of different operators: name a node for one of them, as in"
+        f" {_format_role_example(party)}"
+    )
 
 
 def _format_role_example(role: str) -> str:

@@ -608,7 +608,8 @@ class Joining:
 
         n_data_owners = sum(plan.roles[plan.role_of(seat.party)].owns for seat in seats)
         self._table.set(run, status="running", started=self._run_events.clock())
-        self._run_events.record(run, events.Started(n_data_owners))
+        n_gateways = sum(plan.roles[plan.role_of(seat.party)].serves_devices for seat in seats)
+        self._run_events.record(run, events.Started(n_data_owners, n_gateways))
         if late:
             self._run_events.record(run, events.StartedWithout(run, tuple(seat.host for seat in late)))
 

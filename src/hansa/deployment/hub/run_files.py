@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from hansa.artifacts.records import MAX_MEMBERS, RunEnd, RunInfo, Status
+from hansa.config.toml import tables_of
 from hansa.core.message import decode
 from hansa.deployment.hub.reports.facts import describe_deployment
 from hansa.deployment.hub.result_access import WITHOUT_RESULT
@@ -24,6 +25,7 @@ from hansa.deployment.wire.api import Event, RunView
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.timeline import Timeline
 from hansa.deployment.wire.worker_messages import Described, Result
+from hansa.plan.exported_learner import restore_learner
 
 if TYPE_CHECKING:
     from hansa.monitoring.run_folder import RunFolder
@@ -65,10 +67,11 @@ def write_run(
     files.begin(_build_run_info(record, view, result, shape))
     timeline = _write_metrics(files, record, view, rounds, result)
 
+    metadata = _collect_model_metadata(record.described, result)
     if result.params is not None:
-        files.write_model(result.params, unshared=result.get_unshared())
+        files.write_model(result.params, unshared=result.get_unshared(), metadata=metadata)
     if result.best is not None:
-        files.write_model(result.best, best=True, unshared=result.get_unshared(best=True))
+        files.write_model(result.best, best=True, unshared=result.get_unshared(best=True), metadata=metadata)
 
     if record.status in _STATUS:
         end = RunEnd(
@@ -96,6 +99,15 @@ def write_run(
         )
 
     return folder
+
+
+def _collect_model_metadata(plan: Described, result: Result) -> dict[str, str]:
+    """Return the signature and the learner with which a fleet's model file predicts by itself; nothing for other plans."""
+    from hansa.artifacts.model_file import serialize_learner
+
+    if not plan.summary.terms.has_devices:
+        return {}
+    return {**(result.metadata or {}), **serialize_learner(restore_learner(tables_of(plan.plan)))}
 
 
 def _write_metrics(

@@ -155,7 +155,7 @@ class Runs:
             # Plans are parsed in a subprocess, one at a time per owner, so that no owner can delay the others.
             async with self._submit_locks.setdefault(owner, asyncio.Lock()):
                 plan = await self._workers.describe(request.plan, self._policy.allowlist)
-                request = replace(request, data=request.data or plan.name)
+                request = replace(request, data=request.data or plan.population or plan.name)
                 request, plan, selection = await self._meet_requirements(request, plan)
 
             if plan.files or plan.bundle:

@@ -140,6 +140,9 @@ def audit_change(
 
 def has_test_set(plan: Described) -> bool:
     """Return whether a plan's roles without data of their own evaluate or train on their machine's binding."""
+    if plan.summary.terms.has_devices:
+        return bool(plan.summary.learner)
+
     is_horizontal = sum(role.owns for role in plan.roles.values()) == 1
     return is_horizontal and not plan.summary.question
 

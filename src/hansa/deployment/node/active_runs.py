@@ -191,7 +191,7 @@ class ActiveRuns:
     def _check_policy(self, offer: Offer, start: Start, described: Described) -> None:
         """Raise a ``HansaError`` if the current settings do not allow a started run."""
         settings = self._settings()
-        require_allowed(settings.policy, offer, described, start)
+        require_allowed(settings.policy, offer, described, start, self._name)
         require_bundle_allowed(settings, offer, described)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
 

@@ -96,7 +96,7 @@ class Examiner:
         settings = self._settings()
         require_gateway(settings, offer, described, self._name)
         require_bundle_allowed(settings, offer, described)
-        require_allowed(settings.policy, offer, plan=described, roster=offer)
+        require_allowed(settings.policy, offer, plan=described, roster=offer, me=self._name)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
 
         policy = select_policy(settings, offer, described)

@@ -20,6 +20,7 @@ from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.wire.charges import make_placeholders
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.worker_messages import Described
+from hansa.device.task import HELPER
 from hansa.errors import IdentityError, MessageRefused, PolicyRefused
 
 MAX_WAITING_RUNS: Final = 1000
@@ -171,8 +172,8 @@ def select_policy(settings: NodeSettings, offer: Offer, plan: Described | None) 
     return settings.policy.select(offer.data, offer.submitter, protocol)
 
 
-def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer | Start) -> None:
-    """Check that the policy allows a run with the data owners listed in ``roster``, an ``Offer`` or a ``Start``.
+def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer | Start, me: str) -> None:
+    """Check that the policy of the node ``me`` allows a run with the data owners in ``roster``, an ``Offer`` or a ``Start``.
 
     Raises:
         PolicyRefused: the policy forbids the run.
@@ -181,8 +182,12 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
 
     # The policy is checked for each machine that runs a server, or once without one if the plan has none.
     servers = {offer.hosts[name] for name, role in plan.roles.items() if not role.owns and not role.many}
+    helper = offer.hosts.get(HELPER, "") if plan.summary.terms.has_devices else ""
+    if helper == me:  # a helper's owner need not list that node itself
+        servers = servers - {me} or servers
+
     for server in servers or {""}:
-        request = RunRequest(offer.run, offer.digest, offer.submitter, offer.data, data_owners, server)
+        request = RunRequest(offer.run, offer.digest, offer.submitter, offer.data, data_owners, server, helper=helper)
         check(policy, plan.summary, request, claims=plan.statement.dp if plan.statement else ())
 
 

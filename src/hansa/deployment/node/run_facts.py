@@ -133,6 +133,7 @@ class RunFacts(msgspec.Struct, frozen=True):
         is_canonical: whether the offered text is the plan's canonical form, which has one line per setting.
         bundle: the digest of the code bundle that comes with the plan; empty for none.
         weaker_settings: the settings of the policy for this run that protect less than the safe defaults.
+        population: the name of a fleet's devices; empty for any other run.
     """
 
     node: str
@@ -152,6 +153,7 @@ class RunFacts(msgspec.Struct, frozen=True):
     is_canonical: bool
     bundle: str = ""
     weaker_settings: tuple[WeakerSetting, ...] = ()
+    population: str = ""
 
 
 def collect_facts(
@@ -192,6 +194,7 @@ def collect_facts(
         is_canonical=offer.plan == plan.plan,
         bundle=plan.bundle,
         weaker_settings=tuple(list_weaker_settings(select_policy(settings, offer, plan))),
+        population=plan.population,
     )
 
 

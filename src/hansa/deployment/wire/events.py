@@ -136,12 +136,15 @@ class Excluded(EventCode, frozen=True, tag="excluded"):
 
 
 @final
-class Started(EventCode, frozen=True, tag="started"):
-    """The attempt started with this number of data owners."""
+class Started(EventCode, frozen=True, tag="started", omit_defaults=True):
+    """The attempt started with this number of data owners or, for a fleet, of gateways."""
 
     parties: int
+    gateways: int = 0
 
     def __str__(self) -> str:
+        if self.gateways:
+            return "runs with 1 gateway" if self.gateways == 1 else f"runs with {self.gateways} gateways"
         return f"runs with {self.parties} parties"
 
 

@@ -197,6 +197,8 @@ def _uses_tags(plan: Described, prefixes: tuple[str, ...]) -> bool:
 
 def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
+    if plan.summary.terms.has_devices:
+        return "a fleet of devices", "0.4.0"
     if required == _PROTOCOL_OF_0_4:
         return _name_feature_of_0_4(plan.summary.protocol), "0.4.0"
 

@@ -8,7 +8,7 @@ from msgspec import UNSET, UnsetType, json
 from msgspec.structs import replace
 
 from hansa.artifacts.classification import measure_central
-from hansa.artifacts.model_file import collect_unshared
+from hansa.artifacts.model_file import collect_unshared, serialize_signature
 from hansa.artifacts.result_table import Tabular, describe_answer, to_csv
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner
@@ -17,6 +17,7 @@ from hansa.core.params import Params
 from hansa.core.party import HasParams
 from hansa.core.protocol import Role
 from hansa.core.tensor import Tensor
+from hansa.data.signature.signature import Signature
 from hansa.deployment.wire.results import PERSONALIZED_MODEL
 from hansa.deployment.wire.worker_messages import Result
 from hansa.errors import ConfigError, MalformedMessage
@@ -88,6 +89,15 @@ def add_unshared(result: Result, learner: Learner | None, max_bytes: int) -> Res
         return extended if _fits(extended, max_bytes) else result
     except (ConfigError, MalformedMessage):  # the trained tensors must not be lost with the optional ones
         return result
+
+
+def add_signature(result: Result, signature: Signature | None, max_bytes: int) -> Result:
+    """Return the result with the signature for its model files, if there is one and it fits."""
+    if signature is None:
+        return result
+
+    extended = replace(result, metadata=serialize_signature(signature))
+    return extended if _fits(extended, max_bytes) else result
 
 
 def add_classification(

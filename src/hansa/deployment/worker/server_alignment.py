@@ -20,7 +20,7 @@ from hansa.data.forms import Tables
 from hansa.data.signature.affine import list_columns
 from hansa.data.signature.alignment import align
 from hansa.data.signature.digests import digest_codes, digest_names
-from hansa.data.signature.signature import Signature
+from hansa.data.signature.signature import Signature, parse_signature
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import order_by_ranks
 from hansa.errors import ConfigError, DataError
@@ -28,6 +28,8 @@ from hansa.errors import ConfigError, DataError
 PARTIES_SHAPE: Final = "@parties_shape"
 COLUMN_RANKS: Final = "@column_ranks"
 """The entries of a serialized binding with the data owners' common shape, and with the order of their columns."""
+MODEL_SIGNATURE: Final = "@model_signature"
+"""The entry with the signature of a fleet's model, which stands for the data of its devices."""
 _MAX_CLASS_ORDERS: Final = 720
 """The number of orders in which the classes are tried: all orders of up to six classes."""
 _MOMENTS: Final = ("mean", "deviation", "parties", "features")
@@ -41,6 +43,26 @@ def make_entries(shape: DataShape | None, ranks: Sequence[int]) -> dict[str, Any
     return {PARTIES_SHAPE: msgspec.to_builtins(shape), COLUMN_RANKS: list(ranks)}
 
 
+def make_model_entries(signature: Signature | None) -> dict[str, Any]:
+    """Return the entry that tells a fleet's server how its model reads data; none if that is unknown."""
+    return {} if signature is None else {MODEL_SIGNATURE: signature.to_dict()}
+
+
+def _align_to_model(data: FederatedData, signature: Signature) -> FederatedData:
+    """Return a test set with the columns, scales and classes of a fleet's model."""
+    mismatch = ConfigError(
+        "the test set that the hub binds under the run's dataset name does not fit the model; give it the columns and"
+        " classes of the plan's [data], or submit with --data and a name that the hub does not bind"
+    )
+    if data.example.shape != tuple(signature.shape) and not signature.recipe:
+        raise mismatch
+
+    try:
+        return align(data, signature)
+    except DataError as error:  # its text may quote the test set, so the submitter does not get it
+        raise mismatch from error
+
+
 def align_to_parties(data: FederatedData, entries: Mapping[str, Any]) -> FederatedData:
     """Return a server's data with its columns and classes in the order of the parties'.
 
@@ -50,6 +72,8 @@ def align_to_parties(data: FederatedData, entries: Mapping[str, Any]) -> Federat
     Raises:
         ConfigError: its columns, categories or classes are not the parties'. The message names none of them.
     """
+    if MODEL_SIGNATURE in entries and _has_feature_arrays(data):
+        return _align_to_model(data, parse_signature(entries[MODEL_SIGNATURE]))
     if PARTIES_SHAPE not in entries or not _has_feature_arrays(data):
         return data
 

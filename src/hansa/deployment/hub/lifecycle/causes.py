@@ -35,12 +35,12 @@ def is_irreplaceable(plan: Described, party: str) -> bool:
     """Return whether a run cannot continue without a party, however many others remain.
 
     That holds for every party of a vertical plan, for the server, and for a role that must not collude with the server,
-    such as the second server of ``two_server_sum``. An edge server is subject to its parent's quorum.
+    such as the second server of ``two_server_sum``. A fleet needs its helper in any case. An edge server is subject to its parent's quorum.
     """
     if needs_everyone(plan):
         return True
     role = plan.roles[plan.role_of(party)]
-    return not role.many and (role.starts or bool(role.apart))
+    return not role.many and (role.starts or bool(role.apart) or plan.summary.terms.has_devices)
 
 
 def explain_shortfall(plan: Described, seats: Sequence[Seat], absent: Collection[str]) -> str:
@@ -49,6 +49,9 @@ def explain_shortfall(plan: Described, seats: Sequence[Seat], absent: Collection
     clients = [seat.party for seat in seats if plan.is_one_of_several(seat.party)]
     eligible = [party for party in clients if terms.named is None or party in terms.named]
     n_remaining = sum(party not in absent for party in eligible)
+    if terms.has_devices:  # one gateway can deliver all reports of a round
+        return "" if n_remaining else "no gateway is left"
+
     quorum = terms.min_contributions(clients)
     if n_remaining >= quorum:
         return ""
@@ -82,7 +85,8 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
         remedy = "contact their owners, or name other nodes in [deployment.roles]"
     elif not plan.is_one_of_several(missing[0].party):
         cause = f"the run cannot start without its {missing[0].party}: {reasons}"
-        remedy = "contact the node's owner, or place the server elsewhere"
+        role = missing[0].party if plan.summary.terms.has_devices else "server"
+        remedy = f"contact the node's owner, or place the {role} elsewhere"
     else:
         clients = [seat for seat in seats if plan.is_one_of_several(seat.party)]
         n_accepted = sum(seat.answer == "accepted" and seat not in missing for seat in clients)

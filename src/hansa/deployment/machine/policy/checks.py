@@ -11,7 +11,7 @@ through :func:`.refusal.refuse`.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import final
 
 from hansa.config import registry
@@ -43,6 +43,7 @@ class RunRequest:
         data: the name of the requested dataset.
         parties: the names of the data owners.
         server: the machine that runs the server role: ``"hub"`` or a party's name; empty if the protocol has no server.
+        helper: the machine that runs a fleet's helper; empty for other protocols.
     """
 
     run: str
@@ -51,6 +52,7 @@ class RunRequest:
     data: str
     parties: tuple[str, ...]
     server: str = HUB
+    helper: str = field(default="", kw_only=True)
 
 
 def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest, *, claims: Sequence[DPClaim] = ()) -> None:
@@ -105,6 +107,7 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest, *, clai
     check_privacy(policy, plan, request.data)
     check_delta(policy, plan)
     _check_trust_in_hub(policy, plan, request)
+    _check_population(policy, plan)
 
 
 def check_local_data(policy: Policy, plan: PlanSummary, data: str, rows: int | None, labelled: bool) -> None:
@@ -164,12 +167,25 @@ def _check_allowlists(policy: Policy, plan: PlanSummary, request: RunRequest, pr
         )
 
 
+def _check_population(policy: Policy, plan: PlanSummary) -> None:
+    """Check a fleet's population as the dataset that it is, because the submitter can give the run any dataset name."""
+    population = plan.safeguards.population if plan.safeguards else ""
+    if population:
+        _require_listed(policy, "data", policy.data, population)
+        check_privacy(policy, plan, population)
+
+
 def _check_trust_in_hub(policy: Policy, plan: PlanSummary, request: RunRequest) -> None:
     """Under ``trust_hub = false``, refuse a plan that is charged to a budget if its epsilon relies on an honest hub."""
-    if policy.trust_hub or plan.expense is None or policy.limit_of(request.data) is None:
+    population = plan.safeguards.population if plan.safeguards else ""
+    has_limit = any(policy.limit_of(name) is not None for name in (request.data, population) if name)
+    if policy.trust_hub or plan.expense is None or not has_limit:
         return
 
-    reason = floors.find_trust_in_hub(policy, plan, hub_serves=request.server == HUB)
+    if plan.terms.has_devices:  # its helper adds the noise, and no sampling amplifies it
+        reason = "noise that the hub adds; run the helper on a node" if request.helper == HUB else ""
+    else:
+        reason = floors.find_trust_in_hub(policy, plan, hub_serves=request.server == HUB)
     if reason:
         refuse(policy, "trust_hub", f"= false does not let max_epsilon count {reason}")
 

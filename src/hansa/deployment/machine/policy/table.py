@@ -71,6 +71,7 @@ class Policy:
         forbid_stages: stages that the aggregation must not contain.
         plan_digests: if not empty, only plans with these digests are allowed.
         min_parties: the minimum number of parties in an aggregate after dropouts, that is, the quorum of the cohort.
+            In a fleet it counts the devices' reports.
         min_rows: for analytics queries, the minimum number of rows behind each value in an answer. Noise with an
             epsilon of at most 10 for one row, and a delta of at most ``max_delta``, also satisfies it.
         disclosure: the output checker's further rules.
@@ -78,7 +79,8 @@ class Policy:
         max_rounds: the maximum number of rounds in a run; 0 for no limit.
         max_deadline: the maximum round timeout, in seconds.
         max_epsilon: per dataset, the lifetime epsilon across all runs; ``"*"`` covers all other datasets. Only plans
-            with a privacy budget may then use the dataset.
+            with a privacy budget may then use the dataset. For a fleet's population it bounds each run, since every
+            device keeps its own lifetime total.
         max_delta: the maximum delta of a plan on such a dataset, and the delta at which its epsilon is computed. It also
             bounds the delta of noise that replaces ``min_rows``.
         check_every_delta: whether ``max_delta`` bounds the delta of all other plans too.
@@ -412,6 +414,11 @@ def describe_unbound(policy: Policy, bound: Collection[str]) -> Iterator[str]:
     datasets_by_setting = {setting: getattr(policy, setting) for setting in settings}
     for index, rule in enumerate(policy.rules):
         datasets_by_setting[f"rules[{index}].data"] = rule.data
+
+    # A helper or a gateway binds nothing, and names a fleet's populations in the place of datasets.
+    protocols = {protocol for variant in policy.variants for protocol in variant.protocols}
+    if not bound and protocols & {"fleet", "fleet_statistics"}:
+        return
 
     for setting, datasets in datasets_by_setting.items():
         for name in datasets:

@@ -23,11 +23,11 @@ from hansa.privacy.statement import Statement
 _CHANGES: Final = {
     ("example", "add/remove"): "Adding or removing one record",
     ("example", "replace-one"): "Changing one record",
-    ("client", "add/remove"): "Adding or removing one whole site",
-    ("client", "replace-one"): "Changing all data of one site",
+    ("client", "add/remove"): "Adding or removing one whole {}",
+    ("client", "replace-one"): "Changing all data of one {}",
     ("label", "replace-one"): "Changing one record's label",
 }
-_UNITS: Final = {"example": "each record", "client": "each site as a whole", "label": "each record's label only"}
+_UNITS: Final = {"example": "each record", "client": "each {} as a whole", "label": "each record's label only"}
 _SEMI_HONEST: Final = "Semi-honest means following the protocol, but studying everything received."
 
 
@@ -48,12 +48,14 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
             items.append(Item("With earlier runs", text))
 
     reports_metrics = facts is None or facts.reports_metrics
+    contributor = "device" if facts is not None and facts.population else "site"
     for claim in statement.dp:
-        items += _explain_claim(claim, reports_metrics)
+        items += _explain_claim(claim, reports_metrics, contributor)
         items += _explain_for_person(claim, facts)
 
     if statement.visibility:
-        items.append(Item("This site's contribution", _name_aggregator(statement.visibility, facts)))
+        label = "This site's contribution" if contributor == "site" else "A device's contribution"
+        items.append(Item(label, _name_aggregator(statement.visibility, facts)))
     items += _describe_threats(statement)
 
     # The statement's own table says which cryptographic constructions the plan uses, and where they are specified.
@@ -61,7 +63,7 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
         if label.strip() in ("Constructions", "specified in"):
             items.append(Item(label.strip().capitalize(), text, is_detail=True))
 
-    lead, tone = _summarize(statement)
+    lead, tone = _summarize(statement, contributor)
     if not covers_earlier_runs:
         lead = f"{lead} It does not cover the earlier runs that this one builds on."
         tone = "open"
@@ -82,13 +84,15 @@ def _describe_threats(statement: Statement) -> Iterator[Item]:
         yield Item("Further threat models", points=tuple(other_models), is_detail=True)
 
 
-def _summarize(statement: Statement) -> tuple[str, Tone]:
-    """Return the guarantee in a sentence or two, and its tone."""
+def _summarize(statement: Statement, contributor: str) -> tuple[str, Tone]:
+    """Return the guarantee in a sentence or two, and its tone. A ``contributor`` is a site or a device."""
     if statement.guarantee.startswith(phrases.TOY_KEYS):
         return "None. The plan uses toy keys, so its encryption protects nothing.", "bad"
 
     if statement.dp:
-        claims = "; ".join(f"{_format_parameters(claim)} for {_UNITS[claim.unit]}" for claim in statement.dp)
+        claims = "; ".join(
+            f"{_format_parameters(claim)} for {_UNITS[claim.unit].format(contributor)}" for claim in statement.dp
+        )
         rating = statement.rating
         if rating.is_strong:
             return f"Differential privacy: {claims}.", "good"
@@ -111,10 +115,10 @@ def _format_parameters(claim: DPClaim) -> str:
     return f"ε = {claim.epsilon:.3g}, δ = {claim.delta:g}"
 
 
-def _explain_claim(claim: DPClaim, reports_metrics: bool) -> Iterator[Item]:
+def _explain_claim(claim: DPClaim, reports_metrics: bool, contributor: str) -> Iterator[Item]:
     """Yield what a DP claim means, what it assumes, what it does not cover, and its mechanism."""
     if claim.epsilon is not None:
-        yield Item("What it means", _explain_epsilon(claim, claim.epsilon))
+        yield Item("What it means", _explain_epsilon(claim, claim.epsilon, contributor))
 
     if claim.assumptions:
         yield Item("It assumes that", points=claim.assumptions)
@@ -139,9 +143,9 @@ def _explain_for_person(claim: DPClaim, facts: RunFacts | None) -> Iterator[Item
         yield Item("For one person", f"{text}, with a larger δ." if claim.delta else f"{text}.", tone="open")
 
 
-def _explain_epsilon(claim: DPClaim, epsilon: float) -> str:
+def _explain_epsilon(claim: DPClaim, epsilon: float, contributor: str) -> str:
     """Restate a claim's epsilon as a bound on how much more likely an outcome can become."""
-    change = _CHANGES.get((claim.unit, claim.adjacency), f"Changing one {claim.unit}")
+    change = _CHANGES.get((claim.unit, claim.adjacency), f"Changing one {claim.unit}").format(contributor)
     if epsilon <= MAX_STRONG_EPSILON:
         decimals = 2 if epsilon < 2 else 0
         factor = f"{math.exp(epsilon):,.{decimals}f}"
@@ -151,7 +155,7 @@ def _explain_epsilon(claim: DPClaim, epsilon: float) -> str:
         text = f"{change} can make an outcome e^{epsilon:.3g} times as likely."
 
     if claim.replace_epsilon is not None:
-        text += f" For one record of a site that is known to take part, ε is {claim.replace_epsilon:.3g}."
+        text += f" For one record of a {contributor} that is known to take part, ε is {claim.replace_epsilon:.3g}."
     return text
 
 

@@ -133,6 +133,11 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
     """Describe the dataset that the run reads: its source, its size, and the columns that are used."""
     title = "Which data"
     data = facts.data
+    if facts.population:
+        population = unmistakable(facts.population)
+        return Section(
+            "data", title, f"None of this node's. The data is on the devices of the population '{population}'."
+        )
     if data is None:
         return Section("data", title, "None. This node only runs a role that has no data of its own.")
 

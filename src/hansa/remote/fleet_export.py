@@ -1,0 +1,212 @@
+"""The export of a fleet's model on the submitter's machine, which alone has the model's code and its library."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, final
+
+import numpy as np
+
+from hansa.artifacts import model_file
+from hansa.config import schema
+from hansa.core.examples import Examples
+from hansa.core.initial_model import GRAPHS, UNTRAINED
+from hansa.core.learner import Learner, SupportsOutputScale, get_full_model
+from hansa.core.params import Params
+from hansa.core.party import apply_inputs
+from hansa.core.rng import Key
+from hansa.core.tensor import Array
+from hansa.data import FederatedData
+from hansa.data.forms import check_support
+from hansa.data.signature.signature import Signature, describe
+from hansa.device.graph_files import GraphFiles
+from hansa.errors import ConfigError
+from hansa.export.device_graphs import export_graphs
+from hansa.horizontal.fleet.exported import Exported
+from hansa.horizontal.fleet.messages import DEVICE
+from hansa.horizontal.fleet.settings import FleetTerms
+from hansa.horizontal.fleet.training import Fleet
+from hansa.plan import Plan
+from hansa.simulation.inputs import align_to_earlier
+from hansa.simulation.plan_data import load_data, select_form
+
+_TRAINING_SETTINGS: Final = (
+    "optimizer",
+    "batch_size",
+    "epochs",
+    "steps",
+    "drop_last",
+    "max_grad_norm",
+    "layer_lr_scales",
+    "unfreeze_at_round",
+)
+_MODEL_INPUTS: Final = ("model", "layers")
+
+
+@final
+@dataclass(frozen=True)
+class FleetExport:
+    """A fleet's initial model, as a simulation of the plan would start from it.
+
+    Args:
+        params, example: the model, and the shape of its examples.
+        signature: its columns, classes and preprocessor.
+        graphs: its graphs for devices.
+    """
+
+    params: Params
+    example: Examples
+    signature: Signature
+    graphs: GraphFiles
+
+
+def export_model(plan: Plan, label: str) -> FleetExport:
+    """Build the initial model of a fleet's plan, and export it. An input that names a run is ignored.
+
+    Raises:
+        ConfigError: the plan has no data, an input does not fit, or devices cannot train the model.
+    """
+    data = _load_sample(plan, label)
+    example = data.example
+
+    fresh = plan.learner.init(Key.root(plan.seed).child("server/init"), example)
+    inputs = {name: model_file.load_initial_model(plan.files[name]) for name in _MODEL_INPUTS if name in plan.files}
+    params = apply_inputs("server", inputs, plan.learner, fresh)
+
+    assert isinstance(plan.protocol, Fleet)
+    if plan.protocol.train:
+        FleetTerms.of(plan.protocol, plan.aggregation).check_size(params.layout.trained)
+
+    graphs = export_graphs(plan.learner, params, example, features=data.features, classes=data.classes)
+    return FleetExport(params, example, describe(data), graphs)
+
+
+def _load_sample(plan: Plan, label: str) -> FederatedData:
+    """Return the plan's own data, encoded as its input model expects."""
+    if isinstance(plan.learner, Exported):
+        plan.learner.get_upload()  # raises, and says where the original learner is
+    if plan.data is None:
+        raise ConfigError(
+            f"{label} has no [data] table, from which the export for devices takes the shape, the columns and the classes"
+            " of an example; add one with sample data, as for a simulation. Its rows stay on this machine"
+        )
+
+    data = select_form(plan, load_data(plan))
+    check_support(plan, data)
+    if not plan.files:
+        return data
+    return align_to_earlier(plan, {DEVICE: data}, plan.files, runs=Path(), resumed=None)[DEVICE]
+
+
+def write_export(
+    plan: Plan, label: str, scratch: Path, notify: Callable[[str], None]
+) -> tuple[dict[str, Any], dict[str, str]]:
+    """Write the files of a fleet's export into ``scratch``, and return the hub's ``[learner]`` and ``[inputs]`` tables.
+
+    Raises:
+        ConfigError: as for :func:`export_model`, or the plan names a model whose file is unknown.
+    """
+    for name in _MODEL_INPUTS:
+        if name in plan.inputs and name not in plan.files:
+            raise ConfigError(f"[inputs] {name}: the export for devices needs the model itself; write file:PATH")
+
+    notify("exporting the model for devices")
+    export = export_model(plan, label)
+    full_model = get_full_model(plan.learner, export.params, export.example)
+    constants, tied_weights = _split_unshared(plan.learner, full_model)
+    if getattr(plan.learner, "metrics", None):
+        notify(
+            "warning: devices and the hub measure only the loss and the accuracy, and not the learner's other metrics"
+        )
+
+    model_path = scratch / "initial.safetensors"
+    graphs_path = scratch / "graphs.safetensors"
+    earlier = next((plan.files[name] for name in _MODEL_INPUTS if name in plan.files), None)
+    model_file.write(
+        model_path,
+        full_model,
+        lineage=_read_lineage(earlier),
+        unshared=constants,
+        metadata=model_file.serialize_signature(_prepare_for_upload(export.signature, notify)),
+        with_digest=False,
+    )
+    model_file.save(graphs_path, export.graphs.to_tensors(), {}, with_digest=False)
+
+    stand_in = Exported(
+        original=schema.write(plan.learner),
+        frozen_parameters=len(full_model.layout.names) - len(export.params.layout.names),
+        tied_weights=tied_weights,
+        **_read_settings(plan.learner, export),
+    )
+
+    # Any file named "model" is an ancestor of the run, and one without a lineage would void the model's DP guarantee.
+    model_input = UNTRAINED if earlier is None else "model"
+    other_inputs = {name: reference for name, reference in plan.inputs.items() if name not in _MODEL_INPUTS}
+    return schema.write(stand_in), {**other_inputs, model_input: f"file:{model_path}", GRAPHS: f"file:{graphs_path}"}
+
+
+def _read_settings(learner: Learner, export: FleetExport) -> dict[str, Any]:
+    """Return the settings that the stand-in takes over from a learner."""
+    settings = {name: getattr(learner, name) for name in _TRAINING_SETTINGS if hasattr(learner, name)}
+    if isinstance(learner, SupportsOutputScale):
+        interface = export.graphs.interface
+        x = np.zeros((interface.rows, *interface.x.shape), interface.x.dtype)
+        settings["output_scale"] = learner.output_type(export.params, x)
+    return settings
+
+
+def _split_unshared(learner: Learner, model: Params) -> tuple[dict[str, Array], dict[str, str]]:
+    """Return the state dict's further tensors that training leaves alone, and the trained tensor behind each alias.
+
+    Raises:
+        ConfigError: training changes a tensor that is no alias.
+    """
+    unshared = model_file.collect_unshared(model, learner)
+    if not unshared:
+        return {}, {}
+
+    # An alias shows by following the trained tensors, which get distinct random values for this trial.
+    flat = model.flat.copy()
+    flat[: model.layout.trained] = Key.root(0).generator().random(model.layout.trained, np.float32)
+    changed_model = model.replaced(flat)
+
+    constants = {}
+    tied_weights = {}
+    for alias, value in model_file.collect_unshared(changed_model, learner).items():
+        if value.tobytes() == unshared[alias].tobytes():
+            constants[alias] = value
+        else:
+            tied_weights[alias] = _find_equal_tensor(alias, value, changed_model.tensors())
+    return constants, tied_weights
+
+
+def _find_equal_tensor(alias: str, value: Array, tensors: Mapping[str, Array]) -> str:
+    for name, tensor in tensors.items():
+        if np.array_equal(tensor, value):
+            return name
+
+    raise ConfigError(
+        f"the hub could not write the model's file, because {alias!r} in its state dict is computed from trained"
+        " parameters; compute it in forward instead"
+    )
+
+
+def _read_lineage(path: Path | None) -> str:
+    if path is None:
+        return ""
+    with path.open("rb") as file:
+        return model_file.read_lineage(file)
+
+
+def _prepare_for_upload(signature: Signature, notify: Callable[[str], None]) -> Signature:
+    """Return the signature for the hub. It keeps a preprocessor that all devices share, since the model needs it."""
+    if "parties" in signature.recipe:
+        return signature.without_statistics()
+
+    if signature.without_statistics() != signature:
+        notify(
+            "the model's file includes the means and deviations with which [data] is preprocessed; no DP covers them"
+        )
+    return signature
