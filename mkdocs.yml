@@ -68,6 +68,7 @@ nav:
       - Models and LoRA fine-tuning: models.md
       - A fleet of devices: devices.md
       - Models that devices can train: device-models.md
+      - Python SDK, virtual devices and native apps: device-sdk.md
       - Choosing an algorithm: choose.md
       - Algorithms, personalization and fairness: algorithms.md
       - Knowledge distillation: transfer.md
