@@ -10,7 +10,6 @@ protocols = ["fleet", "fleet_statistics"]
 learners = ["*"]
 allowed_models = ["hf:*", "sha256:*"]
 aggregators = ["*"]
-published_constructions_only = false
 max_rounds = 0
 max_deadline = 86400.0
 {{- end }}
