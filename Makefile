@@ -6,12 +6,13 @@ PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3; do \
 WORKERS ?= 2
 # Compiling all modules would take most of pip's time; Python compiles the ones it needs on first import.
 PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
+SDK := sdk/dist/types/api.d.ts
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-private install quick test slow sample mirrored generated protocols check lint types docs sdk packaging smoke bench clean
+.PHONY: help demo demo-private demo-devices install quick test slow sample mirrored generated protocols check lint types docs sdk packaging smoke bench clean
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 install: $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model $(VENV)/packaging/.linters ## install what the tests and checks need
 
@@ -20,6 +21,11 @@ demo: $(VENV)/.hansa-base ## train a model with a hub and four hospitals as loca
 
 demo-private: $(VENV)/.hansa-base ## the same with secure aggregation
 	@$(BIN)/hansa demo --private
+
+SHAKESPEARE := examples/keyboards/data/input.txt
+
+demo-devices: $(SDK) $(VENV)/.hansa-devices $(SHAKESPEARE) ## train a keyboard on virtual phones, and join from your browser; needs Node.js 20
+	@cd examples/keyboards && exec $(abspath $(BIN))/python -m demo
 
 # The top-level and architecture tests, and each protocol in simulation and over a network.
 QUICK := $(filter-out tests/test_documents.py tests/test_examples.py,$(wildcard tests/test_*.py)) tests/aggregation tests/horizontal tests/decentralized tests/simulation \
@@ -32,7 +38,6 @@ test: $(VENV)/.hansa-dev ## run all tests except the slow ones, and the doctests
 	@$(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "not slow"
 
 # Without npm, the tests that need the TypeScript SDK skip.
-SDK         := sdk/dist/types/api.d.ts
 SLOW_NEEDS  := $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model $(if $(shell command -v npm),$(SDK))
 WITH_FLOWER := PYTHONPATH=$(abspath $(VENV)/flower)
 
@@ -92,6 +97,18 @@ $(VENV)/.hansa-base: pyproject.toml constraints.txt | $(BIN)/python
 	@$(PIP) hatchling editables
 	@$(PIP) --no-build-isolation --editable '.[net]'
 	@touch $@
+
+$(VENV)/.hansa-devices: $(VENV)/.hansa-base
+	@echo "installing PyTorch, the export of models and the gateway into $(VENV); a few minutes, once"
+	@$(PIP) --no-build-isolation --editable '.[device,export,gateway,privacy,torch]'
+	@touch $@
+
+# The demo has a substitute for this text, so a failed download is no error.
+$(SHAKESPEARE):
+	@echo "downloading Tiny Shakespeare (1 MB)"
+	@curl --fail --silent --location --max-time 20 --create-dirs --output $@.part \
+	  https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt \
+	  && mv $@.part $@ || { rm -f $@.part; echo "Tiny Shakespeare could not be downloaded"; }
 
 $(VENV)/.hansa-dev: pyproject.toml constraints.txt | $(BIN)/python
 	@echo "installing Hansa with everything its development needs into $(VENV); a few minutes, once"
