@@ -223,6 +223,11 @@ PERMITTED = {
     "deployment/process/http_client.py": {"requests", "urllib3"},
     "deployment/process/listeners.py": {"socket"},  # binds
     "simulation/workers/ray.py": {"HTTPConnection"},
+    "deployment/gateway/api.py": {"aiohttp"},  # serves devices
+    "deployment/gateway/cors.py": {"aiohttp"},  # serves devices
+    "deployment/gateway/server.py": {"aiohttp"},  # serves devices
+    "deployment/gateway/transfers.py": {"aiohttp"},  # serves devices
+    "deployment/gateway/uploads.py": {"aiohttp"},  # serves devices
 }
 
 
