@@ -20,6 +20,7 @@ from hansa.aggregation import dp_ftrl as dp_ftrl
 from hansa.aggregation import duchi as duchi
 from hansa.aggregation import encrypted_sum as encrypted_sum
 from hansa.aggregation import gaussian as gaussian
+from hansa.aggregation import helper_sum as helper_sum
 from hansa.aggregation import local_gaussian as local_gaussian
 from hansa.aggregation import local_laplace as local_laplace
 from hansa.aggregation import mean as mean
@@ -28,7 +29,6 @@ from hansa.aggregation import quantize as quantize
 from hansa.aggregation import secure_groups as secure_groups
 from hansa.aggregation import secure_sum as secure_sum
 from hansa.aggregation import skellam as skellam
-from hansa.aggregation import helper_sum as helper_sum
 from hansa.aggregation import two_server_sum as two_server_sum
 from hansa.aggregation import verifiable_sum as verifiable_sum
 from hansa.aggregation import zstd as zstd

@@ -389,7 +389,9 @@ def make_plans(name, protocol, learner):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in list_registered("stages") if name != "helper_sum"])  # it needs a fleet
+@pytest.mark.parametrize(
+    "name", [name for name in list_registered("stages") if name != "helper_sum"]
+)  # it needs a fleet
 def test_stage_respects_roles(name):
     protocol = hs.FedAvg(rounds=2, cohort=12, quorum=1.0, sampling=RoundRobin())
     plan = next(make_plans(name, protocol, make_learner(roles=ROLES)))

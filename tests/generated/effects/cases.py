@@ -108,7 +108,9 @@ def _build_stage_scenario(name):
     parties = STAGE_PARTIES
     if name == "helper_sum":
         protocol = build_protocol("fleet", parties)
-        return Scenario(protocol, make_data(parties), build_learner("mlp"), before=(hs.clip(2.0),), stage=hs.helper_sum())
+        return Scenario(
+            protocol, make_data(parties), build_learner("mlp"), before=(hs.clip(2.0),), stage=hs.helper_sum()
+        )
 
     if name == "secure_groups":
         parties = 15

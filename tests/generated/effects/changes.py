@@ -374,7 +374,9 @@ FLEETS = {
     "protocols:fleet*:over_selection": Change(2.0, "records", {"data": make_data(12), ".over_selection": 1.0}),
     "protocols:fleet*:deadline": Change(10.0, "course", _slow_down(**{".deadline": 900.0})),
     "protocols:fleet*:differential_privacy": Change(aspect="privacy statement"),
-    "protocols:fleet:min_separation": Change(2, "privacy statement", {"data": make_data(12), ".differential_privacy": True}),
+    "protocols:fleet:min_separation": Change(
+        2, "privacy statement", {"data": make_data(12), ".differential_privacy": True}
+    ),
     "protocols:fleet:server_optimizer": Change(hs.learners.ServerAdam(0.1)),
     "protocols:fleet:metrics_share": Change(0.0, "records"),
     "protocols:fleet:max_loss": Change(0.1, "records"),
@@ -386,5 +388,7 @@ FLEETS = {
     "stages:helper_sum:independent_helper": Change(aspect="privacy statement"),
 }
 
-CHANGES = ROUNDS_AND_EVALUATION | OPTIMIZERS | HORIZONTAL | MANAGED_LEARNERS | OTHER_LEARNERS | STAGES | VERTICAL | FLEETS
+CHANGES = (
+    ROUNDS_AND_EVALUATION | OPTIMIZERS | HORIZONTAL | MANAGED_LEARNERS | OTHER_LEARNERS | STAGES | VERTICAL | FLEETS
+)
 """By pattern ``group:component:setting``. The last pattern that matches a case applies."""

@@ -325,6 +325,8 @@ def test_joint_prediction_needs_a_vertical_model_of_ones_own(shared):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", choose_one_per_group([name for name in NAMES if name not in FLEETS], get_recipe_family))
+@pytest.mark.parametrize(
+    "name", choose_one_per_group([name for name in NAMES if name not in FLEETS], get_recipe_family)
+)
 def test_protocol_delivers_its_result_despite_kills(name, shared):
     run_trial(shared, name)

@@ -12,12 +12,12 @@ import msgspec
 import numpy as np
 
 from hansa.aggregation.dp.failures import conceal_failure
-from hansa.core.protocol import Aggregation
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast, fit_key
 from hansa.core.party.intake import Arrival, OpenRound, ReportVerdict
+from hansa.core.protocol import Aggregation
 from hansa.core.tensor import Array, Tensor
 from hansa.device.report import assemble_vector, digest_task, make_report
 from hansa.device.statistics import Categories, Mean, Statistic
