@@ -19,7 +19,7 @@ class Backoff:
 
     Args:
         attempts: the number of attempts at a download or an upload, including the first.
-        first_seconds: the longest wait after the first failure. It doubles with each further one.
+        first_seconds: the maximum delay after the first failure. It doubles with each further one.
     """
 
     attempts: int = 8

@@ -102,7 +102,7 @@ class TokenVerifier:
 
     Args:
         keys: from :func:`load_keys`.
-        max_lifetime: the most seconds for which a token may remain valid.
+        max_lifetime: a token's maximum remaining lifetime, in seconds.
     """
 
     def __init__(self, keys: Sequence[TokenKey], max_lifetime: float) -> None:

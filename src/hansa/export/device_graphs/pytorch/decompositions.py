@@ -83,7 +83,10 @@ def _compute_variance(*arguments: Any) -> Tensor:
 @_decomposes("_trilinear")
 def _multiply_three(*arguments: Any) -> Tensor:
     """Return the sum of products behind ``nn.Bilinear``. Each factor gets new axes first."""
-    factors, new_axes, summed_axes = arguments[:3], arguments[3:6], arguments[6]
+    factors = arguments[:3]
+    new_axes = arguments[3:6]
+    summed_axes = arguments[6]
+
     product = torch.ones(())
     for factor, axes in zip(factors, new_axes, strict=True):
         for axis in sorted(axes):

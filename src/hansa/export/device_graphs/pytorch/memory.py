@@ -206,7 +206,9 @@ def _find_box(size: int, view: _View) -> tuple[Sequence[int], Sequence[int], Seq
     if not steps or steps[-1][0] != 1:
         steps.append((1, 1))
 
-    container, starts, stops = [], [], []
+    container = []
+    starts = []
+    stops = []
     outer_stride = size
     offset = view.offset
     for stride, length in steps:
