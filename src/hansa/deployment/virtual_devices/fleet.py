@@ -22,7 +22,7 @@ class Count(NamedTuple):
     Args:
         kind, code: as in :class:`~hansa.device.events.Outcome`. A failed computation has the kind ``training``.
         times: the number of occurrences.
-        message: the message of the first such outcome.
+        message: the message of the first occurrence.
     """
 
     kind: str
