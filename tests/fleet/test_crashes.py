@@ -26,7 +26,11 @@ from tests.generated.protocols.cluster import until
 
 pytestmark = pytest.mark.slow
 
-AGGREGATION = [{"name": "clip", "clip_norm": 1.0}, {"name": "helper_sum"}, {"name": "gaussian", "noise_multiplier": 1e-4}]
+AGGREGATION = [
+    {"name": "clip", "clip_norm": 1.0},
+    {"name": "helper_sum"},
+    {"name": "gaussian", "noise_multiplier": 1e-4},
+]
 TOLERANCE = 1e-3  # far above that noise, and far below one report's share of the model
 WORKER = "hansa.deployment.worker"
 VICTIMS = {
@@ -174,4 +178,8 @@ def test_resumed_run_skips_the_interrupted_round(fed, tmp_path):
     assert {sent["round"] for sent in fed.list_sent(run, MaskRelease)} == {1, 3}
     assert len(fed.list_sent(run, MaskRelease)) == 2
     records = hs.read_run(fed.fetch(run)).records
-    assert {record.round: record.metrics.get("reports_accepted") for record in records} == {0: None, 1: COHORT, 3: COHORT}
+    assert {record.round: record.metrics.get("reports_accepted") for record in records} == {
+        0: None,
+        1: COHORT,
+        3: COHORT,
+    }

@@ -92,7 +92,10 @@ class Trust(NamedTuple):
         if model.graphs is None:
             raise Refusal("malformed", "the model has no graphs; submit its plan with hansa submit, which exports them")
         if model.parameters.size % 4:
-            raise Refusal("malformed", f"{model.parameters.size} bytes of parameters are not a multiple of 4, the size of a float32")
+            raise Refusal(
+                "malformed",
+                f"{model.parameters.size} bytes of parameters are not a multiple of 4, the size of a float32",
+            )
 
     def _check_population(self, population: str) -> None:
         if population != self.population:
