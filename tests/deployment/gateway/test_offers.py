@@ -43,7 +43,7 @@ def test_gateways_own_settings_accept_its_role_and_a_plain_node_refuses_it(tmp_p
 
     gateway = parse(NodeSettings, template_gateway(), tmp_path / "node.toml")
     require_gateway(gateway, offer, plan, "edge")
-    require_allowed(gateway.policy, offer, plan, roster=offer)
+    require_allowed(gateway.policy, offer, plan, roster=offer, me="edge")
 
     plain_node = replace(gateway, gateway=GatewaySettings())
     require_gateway(plain_node, offer, plan, "university")

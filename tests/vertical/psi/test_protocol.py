@@ -104,9 +104,12 @@ def test_discloses_only_declared_messages_and_no_guessable_id() -> None:
 @pytest.mark.slow
 def test_no_schedule_deadlocks() -> None:
     def right(outcome: hs.Run) -> None:
-        assert intersection_ids(outcome, "guest", BANK) == [
-            name.lower().strip() for name in intersection_ids(outcome, "phone", PHONE)
-        ]
+        common = intersection_ids(outcome, "guest", BANK)
+        assert sorted(common) == ["ada", "eve"]
+
+        # A host that crashes after its last message has no result, and the others still complete.
+        if outcome.results.get("phone") is not None:
+            assert [name.lower().strip() for name in intersection_ids(outcome, "phone", PHONE)] == common
 
     laws.never_deadlocks(hs.Plan(PSI(deadline=10.0)), three_party_data(), right=right)
 

@@ -4,10 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hansa.deployment.daemon import NODE_FILE
-from hansa.deployment.gateway.tokens import read_secrets
-from hansa.deployment.machine.gateway_settings import GatewaySettings
-from hansa.deployment.machine.settings import load_node
 from hansa.errors import ConfigError
 
 
@@ -17,6 +13,10 @@ def read_gateway_secret(home: Path, token_seconds: float) -> bytes:
     Raises:
         ConfigError: it has none, or would reject a token that is valid for so long.
     """
+    from hansa.deployment.daemon import NODE_FILE
+    from hansa.deployment.gateway.tokens import read_secrets
+    from hansa.deployment.machine.settings import load_node
+
     if not (home / NODE_FILE).exists():
         raise ConfigError(f"{home} has no {NODE_FILE}; name the home of a gateway that has started once, with --home")
 
@@ -36,6 +36,9 @@ def read_secret_file(file: Path) -> bytes:
     Raises:
         ConfigError: it holds none.
     """
+    from hansa.deployment.gateway.tokens import read_secrets
+    from hansa.deployment.machine.gateway_settings import GatewaySettings
+
     try:
         return read_secrets(Path(), GatewaySettings(token_secret_file=str(file)))[0]
     except ConfigError:

@@ -5,14 +5,16 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import typer
 
 from hansa.cli.demo.processes import graceful_shutdown
 from hansa.cli.home import hint, table
 from hansa.cli.output import emit, show
-from hansa.deployment.virtual_devices.fleet import Count, VirtualFleet
+
+if TYPE_CHECKING:
+    from hansa.deployment.virtual_devices.fleet import Count, VirtualFleet
 
 _POLL_SECONDS: Final = 0.1
 _PROGRESS_SECONDS: Final = 10.0
