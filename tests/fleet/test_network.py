@@ -178,7 +178,7 @@ def test_statistics_arrive_as_a_table(fed, tmp_path):
         values = [float(row["value"]) for row in csv.DictReader(file)]
     np.testing.assert_allclose(values, expected.table()["value"], atol=QUANTIZATION_ERROR)
 
-    answer = fed.connect().job(fetched.table("settings")["run"]).result(progress=False).results["server"]
+    answer = fed.connect().job(fetched.table("settings")["run"]).result(progress=False).answer
     assert answer.reports == expected.reports
     np.testing.assert_allclose(answer.table()["value"], values)
 

@@ -79,4 +79,8 @@ def test_statistics_are_summarized_as_an_analysis(tmp_path):
     run = hs.simulate(hs.Plan(protocol), hs.data.from_parties(devices), folder=tmp_path / "run").raise_if_failed()
 
     assert "4 devices reported" in run.summary()
-    assert "Federated analysis" in render_sections(read_run(tmp_path / "run"))["head"]
+    sections = render_sections(read_run(tmp_path / "run"))
+    assert "Federated analysis" in sections["head"]
+    assert "What values do the devices have for target?" in sections["result"]
+    assert "mean of target: 0.5" in sections["result"]
+    assert 'download="answer.csv"' in sections["result"]

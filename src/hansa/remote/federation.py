@@ -249,7 +249,9 @@ class Federation:
                 ) from None
             raise
 
-        return job.result(timeout=timeout, progress=progress).answer
+        answer = job.result(timeout=timeout, progress=progress).answer
+        assert isinstance(answer, Answer)  # only a fleet answers in another form
+        return answer
 
 
 def _read_plan(plan: Plan | str | Path, overrides: Mapping[str, Any] | None, code: str | Path | None) -> PlanSource:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NoReturn, final
+from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
 from hansa.analytics.query import Answer
 from hansa.artifacts import model_file, personal_models, result_table
@@ -34,6 +34,9 @@ from hansa.reporting.svg_charts import text
 from hansa.simulation.engine.message_log import Traffic, total
 from hansa.simulation.provenance import Provenance
 from hansa.simulation.run import Run
+
+if TYPE_CHECKING:
+    from hansa.horizontal.fleet.analytics import FleetAnswer
 
 _MAX_CAUSE_LENGTH = 4000
 """The number of characters that are shown of a cause or remedy that the hub sent."""
@@ -191,16 +194,16 @@ class RemoteRun(Run):
         return decode(frame, FleetAnswer)
 
     @property
-    def answer(self) -> Answer:
-        """The answer to the run's query, which is also ``results["server"]``.
+    def answer(self) -> Answer | FleetAnswer:
+        """The answer to the run's query, or the means and histograms of a fleet. It is also ``results["server"]``.
 
         Raises:
             RunError: the run asked no query, or its answer was not fetched.
         """
         answer = self.results.get("server")
-        if not isinstance(answer, Answer):
+        if getattr(answer, "holds", "") != "answer":
             raise RunError(f"run {self.id} has no answer here", remedy=self._location)
-        return answer
+        return cast("Answer | FleetAnswer", answer)
 
     @property
     def _location(self) -> str:

@@ -16,7 +16,7 @@ import msgspec
 from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.renames.columns import to_standard_columns
-from hansa.reporting import facts, svg_charts
+from hansa.reporting import facts, fleet, svg_charts
 from hansa.reporting.html import figures, join_blocks, paragraph, table
 from hansa.reporting.svg_charts import Series, text
 from hansa.reporting.svg_plots import draw_columns, draw_heatmap, draw_intervals, draw_probabilities
@@ -115,6 +115,13 @@ def describe_question(name: str, settings: Mapping[str, Any]) -> str:
     return f"The query {name or 'of the plan'}."
 
 
+def _describe_fleet_question(run: SavedRun) -> str:
+    """Return the question of a ``fleet_statistics`` run."""
+    protocol = facts.get_table(facts.read_settings(run), "protocol")
+    measurements = {**facts.get_table(protocol, "means"), **facts.get_table(protocol, "histograms")}
+    return f"What values do the devices have for {format_setting(list(measurements))}?"
+
+
 def format_setting(value: object) -> str:
     """Format a query's setting for a sentence.
 
@@ -143,13 +150,14 @@ def render_answer(run: SavedRun, at: str) -> str:
         at: the URL prefix of its files; empty for a static page, which embeds the CSV file.
     """
     name, settings = get_query(run)
-    question = paragraph(describe_question(name, settings), "lead")
+    lead = _describe_fleet_question(run) if fleet.is_fleet(run) else describe_question(name, settings)
+    question = paragraph(lead, "lead")
     try:
         answer = msgspec.json.decode(result_table.get_answer(run.status, "json"), type=Answer)
     except (msgspec.MsgspecError, UnicodeError):
         printed = result_table.get_answer(run.status, "text")
         if printed:
-            return f"{question}<pre>{text(printed)}</pre>"
+            return f"{question}<pre>{text(printed)}</pre>{_render_download(run, at)}"
         return question + paragraph(_explain_absence(run))
 
     plots = []

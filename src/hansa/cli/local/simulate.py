@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import typer
 
 import hansa.simulation.simulate as simulating
@@ -157,16 +158,20 @@ def _start_console(folder: Path) -> subprocess.Popen[bytes]:
 
 
 def analyze(
-    file: Annotated[Path, typer.Argument(metavar="PLAN", help="A plan file with the protocol 'analysis'.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="PLAN", help="A plan file with the protocol 'analysis' or 'fleet_statistics'.")
+    ],
     overrides: Overrides = None,
     plot: Annotated[Path | None, typer.Option(metavar="FILE", help="Also plot the result to this SVG file.")] = None,
     json: Json = False,
 ) -> None:
     """Run a federated analytics query with simulated parties."""
     plan, settings = _load_plan(file, overrides or [])
-    if not isinstance(plan.protocol, Analysis):
+    is_fleet_query = plan.protocol.terms().has_devices and "learner" not in plan.protocol.uses
+    if not (isinstance(plan.protocol, Analysis) or is_fleet_query):
         raise ConfigError(
-            f"{file} has no analytics query: its protocol must be 'analysis'; train a model with hansa simulate {file}"
+            f"{file} has no analytics query: its protocol must be 'analysis' or 'fleet_statistics'; train a model with"
+            f" hansa simulate {file}"
         )
     if plot is not None and not plot.parent.is_dir():
         raise ConfigError(f"--plot: the folder {plot.parent} does not exist")
@@ -174,11 +179,12 @@ def analyze(
     run = simulating.simulate(plan, settings=settings, progress=False).raise_if_failed()
     answer: Any = run.results["server"]
     if plot is not None:
-        charts = [svg_charts.bars(name, answer[name]) for name in answer.names]
+        series = answer.group_values() if is_fleet_query else {name: answer[name] for name in answer.names}
+        charts = [svg_charts.bars(title, values) for title, values in series.items()]
         write(plot, svg_charts.standalone(*charts))
 
     if json:
-        emit(_answer_to_json(answer))
+        emit(msgspec.to_builtins(answer) if is_fleet_query else _answer_to_json(answer))
     else:
         show(str(answer))
 

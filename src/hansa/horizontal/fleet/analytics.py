@@ -56,6 +56,15 @@ class FleetAnswer(Message, frozen=True):
             "devices": np.array([estimate.devices for estimate in self.estimates]),
         }
 
+    def group_values(self) -> dict[str, dict[str, float]]:
+        """Return each mean, and each histogram's shares by bin, under a title. A value that noise dominates is NaN."""
+        groups: dict[str, dict[str, float]] = {}
+        for estimate in self.estimates:
+            title = f"shares of {estimate.name}" if estimate.bin else f"mean of {estimate.name}"
+            value = math.nan if estimate.value is None else estimate.value
+            groups.setdefault(title, {})[estimate.bin or estimate.name] = value
+        return groups
+
     @property
     def sentences(self) -> list[str]:
         """Return one line for each estimate."""
