@@ -1,6 +1,8 @@
 """What the commands that need no federation show of a fleet's plan."""
 
 import json
+import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -34,3 +36,36 @@ def test_analyze_prints_and_plots_means_and_histograms(tmp_path, capfd):
     assert sum(share["value"] for share in shares) == pytest.approx(1)
     assert f"mean of a: {mean['value']:.4g}" in printed
     assert "shares of b" in Path("answer.svg").read_text()
+
+
+def write_torch_plan(folder, module_name, expression):
+    pytest.importorskip("torch")
+    source = f"""
+import torch
+
+class Net(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(3, 3)
+
+    def forward(self, x):
+        return super().forward(x).{expression}
+"""
+    (folder / f"{module_name}.py").write_text(source)
+    return str(write_plan(folder, learner={"name": "torch", "model": f"{module_name}:Net"}))
+
+
+def test_explain_names_an_operator_that_devices_cannot_run(tmp_path, capfd):
+    printed = ran(capfd, "explain", write_torch_plan(tmp_path, "with_cumprod", "cumprod(1)"))
+
+    (warning,) = [line for line in printed.splitlines() if "hansa submit will reject" in line]
+    assert "cumprod" in warning
+
+
+def test_explain_says_whether_it_has_checked_the_export(tmp_path, capfd, monkeypatch):
+    assert "is not checked, because it needs sample data" in ran(capfd, "explain", str(write_plan(tmp_path, data=None)))
+
+    plan_file = str(write_plan(tmp_path))
+    assert "devices can train this model" in ran(capfd, "explain", plan_file)
+
+    monkeypatch.setitem(sys.modules, "onnx", None)
+    assert re.search("is not checked: .*export", ran(capfd, "explain", plan_file))

@@ -20,7 +20,7 @@ from hansa.core.site import list_programs
 from hansa.core.terms import Terms, share_of
 from hansa.data import FederatedData
 from hansa.data.forms import check_support
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, MissingExtra
 from hansa.plan import Plan
 from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.statement import Disclosure, Statement, models_in, statement
@@ -186,7 +186,7 @@ def explanation(plan: Plan) -> Explanation:
         require_stable_preprocessing(plan, measured.data)
         datasets.append(measured.data)
 
-    remarks = list(measured.remarks)
+    remarks = [*measured.remarks, *_check_device_export(plan, measured.data)]
     if not plan.code:
         for program in list_programs(plan.learner):
             remarks.append(
@@ -221,6 +221,28 @@ def explanation(plan: Plan) -> Explanation:
         client_weights=describe_effective_weights(list_requirements(plan.protocol, stages(plan.aggregation))),
         stage_notes=list(list_notes(plan.protocol, stages(plan.aggregation)).values()),
     )
+
+
+def _check_device_export(plan: Plan, data: FederatedData | None) -> list[str]:
+    """Export a fleet's model as ``hansa submit`` does, and return a line with the outcome; none for any other plan.
+
+    A model that devices cannot run is no error here, because the plan can still be simulated.
+    """
+    if not plan.protocol.terms().has_devices or "learner" not in plan.protocol.uses:
+        return []
+    if data is None:
+        return ["the export for devices is not checked, because it needs sample data from the plan's [data] table"]
+
+    from hansa.remote.fleet_export import export_model  # it imports the fleet's protocol and its cryptography
+
+    try:
+        graphs = export_model(plan, "the plan").graphs
+    except MissingExtra as error:
+        return [f"the export for devices is not checked: {error}"]
+    except ConfigError as error:
+        return [f"warning: hansa submit will reject this plan: {error}"]
+
+    return [f"devices can train this model; its training graph takes {_format_bytes(len(graphs.training))}"]
 
 
 def _list_plan_warnings(plan: Plan) -> list[str]:
