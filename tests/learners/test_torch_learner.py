@@ -708,3 +708,26 @@ def _chunk(learner: Torch, size: int) -> int:
     return learner.clients_per_batch(
         Params(np.broadcast_to(np.float32(0), (size,)), Params.of({"w": np.zeros(1)}).layout)
     )
+
+
+class PaddedEncoder(nn.Module):
+    """A transformer for which the token 0 is padding."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(6, 4)
+        self.encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(4, 2, 8, dropout=0.0, batch_first=True), 1)
+        self.head = nn.Linear(4, 3)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self.head(self.encoder(self.embedding(x), src_key_padding_mask=x == 0).mean(dim=1))
+
+
+def test_transformer_with_a_padding_mask_predicts_as_it_trains() -> None:
+    tokens = Examples(np.array([[1, 2, 3], [4, 5, 0], [1, 0, 0]]), np.arange(3))
+    learner = Torch(model=PaddedEncoder)
+
+    params = learner.init(Key.root(0), tokens)
+
+    in_training = learner.to_native(params).train()(torch.from_numpy(tokens.x)).detach()
+    np.testing.assert_allclose(learner.predict(params, tokens.x), in_training, atol=1e-5)

@@ -67,6 +67,7 @@ def build(
 
         _reject_keras(module)
         disable_cpu_repacking(module)
+        _disable_nested_tensors(module)
         _check_hooks(module)
         if x_shape is not None and any(isinstance(p, nn.UninitializedParameter) for p in module.parameters()):
             _materialize_lazy(module, x_shape)
@@ -88,6 +89,17 @@ def _instantiate(model: ModelSpec) -> nn.Module:
     if not isinstance(module, nn.Module):
         raise ConfigError(f"Torch.model {model!r} must return a torch.nn.Module, not {type(module).__name__}")
     return module
+
+
+def _disable_nested_tensors(module: nn.Module) -> None:
+    """Make each ``nn.TransformerEncoder`` compute the same function in evaluation as in training.
+
+    Without gradients, an encoder with a padding mask converts its batch to a nested tensor. That zeroes the outputs at
+    padded positions, and fails if the batch holds only padding, as a trial batch of zeros does.
+    """
+    for part in module.modules():
+        if isinstance(part, nn.TransformerEncoder):
+            part.use_nested_tensor = False
 
 
 def _reject_keras(module: nn.Module) -> None:
