@@ -1,14 +1,17 @@
 """What ``hansa submit`` makes of a fleet's plan before it contacts the hub."""
 
+import numpy as np
 import pytest
 
+from hansa.artifacts import model_file
 from hansa.config.toml import tables_of
 from hansa.deployment.wire import versions
 from hansa.deployment.worker.setup import describe
 from hansa.errors import ConfigError
 from hansa.plan.exported_learner import restore_learner
+from hansa.privacy.lineage import load_lineage
 from hansa.remote.plan_source import pack, read_source
-from tests.fleet.phones import write_plan
+from tests.fleet.phones import WITHOUT_DP, simulate, write_plan
 
 pytestmark = pytest.mark.slow
 
@@ -60,3 +63,40 @@ def test_fetched_plan_cannot_be_submitted_as_it_is(tmp_path):
 
     with pytest.raises(ConfigError, match=r"\[learner.original\]"):
         pack_plan(tmp_path, learner=tables_of(text)["learner"])
+
+
+PRETRAINED_CODE = """
+from torch import nn
+
+def make_source():
+    return nn.Sequential(nn.Linear(3, 5), nn.Tanh(), nn.Linear(5, 7))
+
+def make_target():
+    return nn.Sequential(nn.Linear(3, 5), nn.Tanh(), nn.Linear(5, 3))
+"""
+
+
+def test_pretrained_layers_start_the_model_as_in_a_simulation(tmp_path):
+    pytest.importorskip("torch")
+    (tmp_path / "pretrained_nets.py").write_text(PRETRAINED_CODE)
+    source_plan = write_plan(tmp_path, "source", learner={"name": "torch", "model": "pretrained_nets:make_source"})
+    source = simulate(source_plan, folder=tmp_path / "source")
+    tables = {
+        "protocol": WITHOUT_DP | {"rounds": 1, "train": False},  # so that the simulation returns its initial model
+        "learner": {"name": "torch", "model": "pretrained_nets:make_target"},
+        "inputs": {"layers": "file:source/model.safetensors"},
+    }
+    simulated = simulate(write_plan(tmp_path, **tables))
+
+    text, files = pack_plan(tmp_path, **tables)
+
+    assert set(tables_of(text)["inputs"]) == {"model", "graphs"}
+    uploaded = model_file.read(files["model"])
+    np.testing.assert_array_equal(uploaded["0.weight"], source.params["0.weight"])
+    np.testing.assert_array_equal(uploaded.flat, simulated.params.flat)
+
+    # The layers were trained without DP, which the new model's guarantee must take into account.
+    with files["model"].open("rb") as file:
+        (ancestor,) = load_lineage(model_file.read_lineage(file), "model")
+    assert ancestor.name.startswith("run source")
+    assert ancestor.claims == ()
