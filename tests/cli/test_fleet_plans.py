@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from hansa.cli.app import main
 from tests.cli.test_commands import ran
-from tests.fleet.phones import WITHOUT_DP, write_plan
+from tests.fleet.phones import PROTOCOL, WITHOUT_DP, write_plan
 
 pytestmark = pytest.mark.slow
 
@@ -69,3 +70,15 @@ def test_explain_says_whether_it_has_checked_the_export(tmp_path, capfd, monkeyp
 
     monkeypatch.setitem(sys.modules, "onnx", None)
     assert re.search("is not checked: .*export", ran(capfd, "explain", plan_file))
+
+
+def test_simulate_and_explain_call_the_contributors_devices(tmp_path, capfd):
+    plan_file = str(write_plan(tmp_path, protocol=PROTOCOL))
+
+    explained = ran(capfd, "explain", plan_file)
+    with pytest.raises(SystemExit):
+        main(["simulate", plan_file])
+
+    assert "modes: 8 devices, 12 parameters" in capfd.readouterr().err
+    assert "the noise on the mean of 4 devices" in explained
+    assert "devices are weighted equally" in explained

@@ -319,5 +319,7 @@ def test_helpers_owner_approves_a_run_within_the_floors(fed, tmp_path, set_helpe
 
     assert "for each device" in review
     assert "'phones'" in review
+    assert "Together, the helper and a gateway can read every report" in review
+    assert "this site's data" not in review and "this dataset" not in review
     fed.hansa(HELPER, "audit", "verify")
     assert HELPER in fed.hansa("hub", "status")[0]

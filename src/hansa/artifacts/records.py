@@ -42,6 +42,7 @@ class RunInfo:
         examples: the number of training examples of a simulation, to explain why a resume is rejected; None under DP.
         signature: what a hub knows of the model's signature; empty in a simulation.
         bundle: the encoding of the plan's code bundle; empty if it has none.
+        has_devices: whether the parties are the simulated devices of a fleet.
     """
 
     name: str
@@ -60,6 +61,11 @@ class RunInfo:
     examples: int | None = field(default=None, kw_only=True)
     signature: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     bundle: bytes = field(default=b"", kw_only=True, repr=False)
+    has_devices: bool = field(default=False, kw_only=True)
+
+    def describe_parties(self) -> str:
+        """Return the number of data owners with their kind, such as ``1,000 devices``."""
+        return f"{self.parties:,} {'devices' if self.has_devices else 'parties'}"
 
     @property
     def run_id(self) -> str:

@@ -49,6 +49,7 @@ class Explanation:
         training: the settings with which the parties train.
         client_weights: how the parties' updates are weighted; empty if the protocol averages none.
         stage_notes: where the aggregation's stages depart from the algorithm, without making the plan wrong.
+        has_devices: whether the plan is for a fleet.
     """
 
     name: str
@@ -68,12 +69,13 @@ class Explanation:
     training: list[EffectiveSetting]
     client_weights: str
     stage_notes: list[str]
+    has_devices: bool
 
     def data(self) -> dict[str, Any]:
         """Return JSON-compatible data, with the canonical names that scripts rely on."""
         disclosures = [msgspec.structs.asdict(disclosure) for disclosure in self.disclosures]
         data = asdict(self) | {"disclosures": disclosures}
-        del data["display_protocol"], data["display_settings"], data["privacy"]
+        del data["display_protocol"], data["display_settings"], data["privacy"], data["has_devices"]
 
         return data | {
             "dp": [msgspec.structs.asdict(claim) for claim in self.privacy.dp],
@@ -118,7 +120,8 @@ class Explanation:
         if not self.protections:
             lines.append("  none: this protocol has no aggregation")
         if self.client_weights:
-            lines.append(f"  clients are weighted {self.client_weights}")
+            contributors = "devices" if self.has_devices else "clients"
+            lines.append(f"  {contributors} are weighted {self.client_weights}")
         lines += [f"  note: {note}" for note in self.stage_notes]
         return lines
 
@@ -220,6 +223,7 @@ def explanation(plan: Plan) -> Explanation:
         training=list_effective_settings(plan),
         client_weights=describe_effective_weights(list_requirements(plan.protocol, stages(plan.aggregation))),
         stage_notes=list(list_notes(plan.protocol, stages(plan.aggregation)).values()),
+        has_devices=plan.protocol.terms().has_devices,
     )
 
 
@@ -302,7 +306,8 @@ def _describe_quorum(terms: Terms, cohort_size: int) -> str:
     if not has_one_aggregate_per_round:
         return f"cohort {cohort_size} and quorum {quorum} per aggregate; an aggregate below the quorum is dropped"
 
-    fallback = "the round is skipped" if terms.skips else "the run fails and names the missing parties"
+    failure = "the run fails" if terms.has_devices else "the run fails and names the missing parties"
+    fallback = "the round is skipped" if terms.skips else failure
     return f"cohort {cohort_size}, quorum {quorum}; below the quorum {fallback}"
 
 

@@ -84,7 +84,7 @@ class Notebook:
         """Show the empty bar."""
         self._name = info.name or "run"
         self._rounds = info.rounds or 0
-        caption = f"{info.parties:,} parties" if info.parties else ""
+        caption = info.describe_parties() if info.parties else ""
         self._redraw = self._show(self._bar(info.first_round, caption))
 
     def round(self, record: RoundRecord) -> None:

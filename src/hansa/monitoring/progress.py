@@ -46,7 +46,9 @@ class Lines:
 
         line = printable(info.name) or "run"
         if info.parties:  # a client that only watches a run has no count of parties and parameters
-            line += f": {info.parties:,} parties, {info.parameters:,} parameters"
+            line += f": {info.describe_parties()}"
+            if info.parameters:
+                line += f", {info.parameters:,} parameters"
         if info.first_round:
             line += f", from round {info.first_round}"
         print(line, file=self.stream, flush=True)

@@ -55,7 +55,7 @@ def describe_guarantee(
         if example_dp:
             sentences.append(example_dp)
 
-        noise_warning = describe_excess_noise(stages, terms.cohort)
+        noise_warning = describe_excess_noise(stages, terms.cohort, has_devices=terms.has_devices)
         if noise_warning:
             sentences.append(noise_warning[0].upper() + noise_warning[1:])
         return ". ".join(sentences)

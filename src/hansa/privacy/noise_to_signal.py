@@ -33,7 +33,7 @@ def noise_ratio(event: Event, parties: int) -> float | None:
             return None
 
 
-def describe_excess_noise(stages: Sequence[Any], parties: int | None) -> str:
+def describe_excess_noise(stages: Sequence[Any], parties: int | None, *, has_devices: bool = False) -> str:
     """Return a warning if the stages' noise is likely to hurt accuracy; empty if it is not, or if that is unknown."""
     events = [stage.guarantee() for stage in stages if isinstance(stage, Mechanism)]
     if not parties:
@@ -44,7 +44,8 @@ def describe_excess_noise(stages: Sequence[Any], parties: int | None) -> str:
     if not ratios or max(ratios) <= MAX_HARMLESS_RATIO:
         return ""
 
+    contributors = "devices" if has_devices else "parties"
     return (
-        f"the noise on the mean of {parties} parties has a standard deviation of {max(ratios):.2g} times the clip norm per"
+        f"the noise on the mean of {parties} {contributors} has a standard deviation of {max(ratios):.2g} times the clip norm per"
         f" coordinate, and accuracy usually drops above {MAX_HARMLESS_RATIO:g}: increase the cohort size or epsilon"
     )

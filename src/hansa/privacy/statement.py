@@ -423,7 +423,7 @@ def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[s
     if plan.sends_histograms:
         warnings.append(_HISTOGRAMS)
 
-    excess_noise = describe_excess_noise(pipeline, terms.cohort)
+    excess_noise = describe_excess_noise(pipeline, terms.cohort, has_devices=terms.has_devices)
     if excess_noise:
         warnings.append(f"{excess_noise}.")
     if plan.dp_unit and "learner" in plan.protocol.uses and needs_client_metrics(plan):

@@ -351,4 +351,4 @@ def _read_provenance(saved: SavedRun) -> Provenance:
 def _is_headline(metric: str) -> bool:
     """Return whether the summary lists a metric. It omits the statistics of a metric's spread over the parties."""
     spreads = ("_mean", "_median", "_worst_decile", "_count")
-    return metric.startswith(("test_", "train_", "party_", "epsilon")) and not metric.endswith(spreads)
+    return metric.startswith(("test_", "train_", "party_", "device_", "epsilon")) and not metric.endswith(spreads)

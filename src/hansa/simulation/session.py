@@ -309,6 +309,7 @@ class Session:
             bundle=b"" if self.plan.bundle is None else self.plan.bundle.encoded,
             examples=self.data.source_examples if records_examples else None,
             inputs=input_files | input_runs,
+            has_devices=self.plan.protocol.terms().has_devices,
         )
         for tracker in self.trackers:
             tracker.begin(info)

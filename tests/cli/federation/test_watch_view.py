@@ -142,3 +142,24 @@ def test_dp_run_shows_epsilon_and_excludes_the_wait_for_approval(
     lines = capfd.readouterr().err.splitlines()
     assert lines[2].endswith(" 1.00 s") and "epsilon 0.432 of 1 " in lines[-2] and lines[-1] == "completed in 3.0 s"
     assert any("bind a test set" in line for line in lines) != tested
+
+
+@pytest.mark.parametrize(
+    ("rounds", "measured", "is_explained"),
+    [((0, 1), {}, True), ((0, 1), {"device_loss": 0.5}, False), ((1,), {}, False)],
+    ids=["noise dominates", "devices measure", "statistics"],
+)
+def test_fleet_run_explains_missing_quality_only_if_noise_hides_it(
+    rounds: tuple[int, ...], measured: dict[str, float], is_explained: bool, capfd: pytest.CaptureFixture[str]
+) -> None:
+    view = RunView("1234", "phones", "ada", "completed", "", "", "", 1, 1, 0.0, 30.0, 33.0, "", ())
+    display = WatchView(view, json=False)
+    released = {"epsilon": 1.0, "reports_accepted": 4.0, "contributors": 4.0, **measured}
+
+    for round in rounds:
+        frame = encode(Progress(round, released if round else {}))
+        display.event(Event(round, 31.0 + round, "1234", "round", "server", round, "", frame))
+
+    printed = capfd.readouterr().err
+    assert ("DP noise dominates" in printed) == is_explained
+    assert "parties" not in printed

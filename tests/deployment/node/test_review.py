@@ -193,3 +193,39 @@ async def check_others(fed: Federation) -> None:
     assert "To node-1 (guest)" in text["leaves"] and "histograms" in text["leaves"]
     assert "which rows share a leaf" not in text["leaves"] and "random group" not in text["leaves"]
     assert sum(len(item.points) for item in review_run(request)[2].items if not item.is_detail) <= 6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["gateway", "helper"])
+def test_review_of_a_fleet_names_the_devices_and_the_risk_of_collusion(tmp_path: Path, role: str) -> None:
+    machines = {"server": "hub", "gateway": "edge", "helper": "university"}
+    facts = RunFacts(
+        node=machines[role],
+        digest="",
+        asked=0.0,
+        attempt=1,
+        rounds=1,
+        roles={
+            name: RoleFacts(() if name == role else (machine,), 0, here=name == role)
+            for name, machine in machines.items()
+        },
+        data=None,
+        budget=None,
+        related=None,
+        code=(),
+        programs=(),
+        is_query=False,
+        is_vertical=False,
+        reports_metrics=False,
+        is_canonical=True,
+        population="phones",
+    )
+    text = '[protocol]\nname = "fleet_statistics"\npopulation = "phones"\ncohort = 9\nmeans = { age = [0, 99] }\n'
+    declared = statement(parse(tmp_path, text))
+
+    audience = flatten(flows.describe_audience(declared, facts, "ada"))
+
+    assert ("To devices" in flatten(flows.describe_outflow(declared, facts))) == (role == "gateway")
+    assert ("to every device" in audience) == (role == "gateway")
+    assert "this site's data" not in audience
+    assert "the helper and a gateway can read every report" in flatten(describe_guarantee(declared, facts))

@@ -27,6 +27,10 @@ _NO_QUALITY = (
     "under a privacy budget the parties report no test metrics, since epsilon would not cover them;"
     " to measure quality, bind a test set on the server's machine ([data.NAME] in hub.toml)"
 )
+_NO_DEVICE_QUALITY = (
+    "the devices' loss and accuracy are left out while DP noise dominates them; to measure quality, raise cohort or"
+    " metrics_share, or bind a test set on the hub ([data.POPULATION] in hub.toml)"
+)
 _FINAL_STATUSES: dict[str, Status] = {"completed": "completed", "stopped": "stopped", "failed": "failed"}
 
 
@@ -79,6 +83,7 @@ class WatchView:
         self._console = Console(file=sys.stderr, highlight=False)
         self._stopwatch = _Stopwatch(run.created)
         self._shown_reasons: set[str] = set()
+        self._has_initial_model = False  # only a run with a model reports a round 0
 
         # The end of an attempt is held back. If it is the last event, `end` shows it together with the running time.
         self._held_end: Event | None = None
@@ -106,6 +111,7 @@ class WatchView:
             self._held_end = None
 
         if progress is not None:
+            self._has_initial_model |= progress.round == 0
             if "epsilon" in self.metrics and not had_epsilon:
                 self._explain_missing_quality()
             self._show_round(progress, event.time)
@@ -116,9 +122,14 @@ class WatchView:
 
     def _explain_missing_quality(self) -> None:
         """Explain why a run with a privacy budget shows no test metrics, if it has none."""
-        has_test_metrics = any(name.startswith(("test_", "party_")) for name in self.metrics)
-        if not has_test_metrics:
+        if any(name.startswith(("test_", "party_", "device_")) for name in self.metrics):
+            return
+
+        is_fleet = "reports_accepted" in self.metrics
+        if not is_fleet:
             self.show_text(_NO_QUALITY)
+        elif self._has_initial_model and "contributors" in self.metrics:  # a skipped round has a note of its own
+            self.show_text(_NO_DEVICE_QUALITY)
 
     def _show_round(self, progress: Progress, time: float) -> None:
         if self._console.is_terminal and not isinstance(self._tracker, Live):

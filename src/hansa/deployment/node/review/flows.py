@@ -26,6 +26,11 @@ _OTHER_CODE: Final = (
 )
 
 
+_TO_DEVICES: Final = (
+    "Each round's public task, and the model if the run has one. These downloads are counted, not logged one by one."
+)
+
+
 def list_senders(disclosure: Disclosure) -> set[str]:
     """Return the roles that send a message.
 
@@ -63,6 +68,9 @@ def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
         else:
             items += summarize_disclosures(f"To {name_machines(facts.roles[role])} ({role})", texts)
 
+    if _serves_devices(facts):
+        items.append(Item("To devices, over HTTP", _TO_DEVICES))
+
     effects = _list_effects(statement)
     if facts.data is not None and effects:
         items.append(Item("The aggregation", points=effects))
@@ -74,6 +82,10 @@ def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
 
     lead = f"{_summarize_contribution(statement, facts)} Hansa sends at most the messages below, and logs each.".strip()
     return Section("leaves", "What leaves this site", lead, tuple(items))
+
+
+def _serves_devices(facts: RunFacts) -> bool:
+    return bool(facts.population) and "gateway" in _list_local_roles(facts)
 
 
 def _list_effects(statement: Statement) -> tuple[str, ...]:
@@ -143,6 +155,8 @@ def _summarize_receivers(receivers: set[str], facts: RunFacts) -> str:
     direct_roles = receivers - {OBSERVER}
     machines = [name_machines(placed) for role, placed in facts.roles.items() if role in direct_roles]
     destinations = join_words(machines) or "no other party"
+    if _serves_devices(facts):
+        destinations += ", and to every device that the app admits"
     if OBSERVER in receivers:
         destinations += ", and report to the hub"
     return f"This site can send to {destinations}."
@@ -165,7 +179,8 @@ def _describe_receiver(role: str, statement: Statement, facts: RunFacts, outgoin
 
     text = "The messages above, from this site." if role in direct_roles else "No message from this site."
     if relayed:
-        text += " From other parties, and possibly derived from this site's data:"
+        origin = "this site's messages" if facts.population else "this site's data"
+        text += f" From other parties, and possibly derived from {origin}:"
 
     placed = facts.roles[role]
     machines = "The hub" if placed.machines == (HUB,) else name_machines(placed)

@@ -28,6 +28,10 @@ _CHANGES: Final = {
     ("label", "replace-one"): "Changing one record's label",
 }
 _UNITS: Final = {"example": "each record", "client": "each {} as a whole", "label": "each record's label only"}
+_FLEET_COLLUSION: Final = (
+    "Together, the helper and a gateway can read every report. Devices are protected from the operators only if these"
+    " two belong to independent organisations, which Hansa cannot check."
+)
 _SEMI_HONEST: Final = "Semi-honest means following the protocol, but studying everything received."
 
 
@@ -56,6 +60,8 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
     if statement.visibility:
         label = "This site's contribution" if contributor == "site" else "A device's contribution"
         items.append(Item(label, _name_aggregator(statement.visibility, facts)))
+    if contributor == "device":
+        items.append(Item("Collusion", _FLEET_COLLUSION))
     items += _describe_threats(statement)
 
     # The statement's own table says which cryptographic constructions the plan uses, and where they are specified.

@@ -14,6 +14,7 @@ from typing import Final
 
 from hansa.config.toml import respell_text
 from hansa.core.escaping import unmistakable
+from hansa.core.initial_model import SCHEME
 from hansa.deployment.node.audit_fields import format_query
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import findings, flows, guarantee
@@ -30,6 +31,10 @@ UNUSED_NOTE: Final = "  # not used by this node"
 _ROLES: Final = {
     "guest": "guest (leads the run, and holds any labels)",
     "host": "host (holds other columns of the same records)",
+}
+_FLEET_ROLES: Final = {
+    "gateway": "gateway (serves the devices, and adds up their masked reports)",
+    "helper": "helper (removes the masks from each round's sum, and adds any noise)",
 }
 _OPTIONS: Final = {
     "target": "Target (label)",
@@ -115,11 +120,14 @@ def _describe_participation(facts: RunFacts) -> Iterator[Item]:
         rounds = "no limit" if facts.rounds is None else f"at most {facts.rounds:,}"
         yield Item("Rounds", rounds)
 
-    roles = [_ROLES.get(role, role) for role, placed in facts.roles.items() if placed.here]
+    descriptions = _FLEET_ROLES if facts.population else _ROLES
+    roles = [descriptions.get(role, role) for role, placed in facts.roles.items() if placed.here]
     yield Item("This site's role", " and ".join(roles))
 
     if facts.code:
-        yield Item("Code and files", names=tuple(map(_escape, facts.code)))
+        is_export = facts.population and all(reference.startswith(SCHEME) for reference in facts.code)
+        label = "Model files, which this site does not run" if is_export else "Code and files"
+        yield Item(label, names=tuple(map(_escape, facts.code)))
     if facts.programs:
         yield Item("Programs", names=tuple(map(_escape, facts.programs)))
 
@@ -199,11 +207,13 @@ def _describe_without_facts(request: PendingRun, statement: Statement | None) ->
 
 def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
     """Return a sentence on the last related accepted plan, and the lines of a unified diff against it."""
+    is_fleet = request.facts is not None and request.facts.population
+    subject = "for this population" if is_fleet else "on this dataset"
     if not request.before:
-        return "This node has accepted no related plan on this dataset before.", []
+        return f"This node has accepted no related plan {subject} before.", []
 
     # The policy may have accepted the earlier plan by itself, so the reader must not take it for one that was reviewed.
-    earlier = "the last one accepted on this dataset"
+    earlier = f"the last one accepted {subject}"
     related = request.facts.related if request.facts else None
     if related is not None:
         name = unmistakable(related.name)
