@@ -27,7 +27,7 @@ _OTHER_CODE: Final = (
 
 
 _TO_DEVICES: Final = (
-    "Each round's public task, and the model if the run has one. These downloads are counted, not logged one by one."
+    "Each round's public task, and the model if the run has one. The audit log does not list these downloads."
 )
 
 
