@@ -104,3 +104,10 @@ def test_an_estimate_that_noise_dominates_is_withheld():
     work = Work(None, None, (Mean("x", 0, 10), Histogram("x", (2,))), 1.0)
     total = 2 * assemble_vector(work, None, {"x": 5.0}, {})
     assert [estimate.value for estimate in estimate_statistics(work, total, 3.0)] == [None] * 3
+
+
+def test_decomposed_accents_in_a_plan_match_the_devices_values():
+    (statistic,) = make_protocol(histograms={"re\u0301gion": ("Zu\u0308rich", "Bern")}).statistics
+
+    assert statistic.name == "r\u00e9gion"
+    assert statistic.encode(["Z\u00fcrich"]).tolist() == [1, 0, 0]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import unicodedata
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -116,8 +117,8 @@ class FleetStatistics(FleetProtocol):
     @cached_property
     def statistics(self) -> tuple[Statistic, ...]:
         """What the devices measure."""
-        means = [_make_mean(name, bounds) for name, bounds in self.means.items()]
-        histograms = [_make_histogram(name, bins) for name, bins in self.histograms.items()]
+        means = [_make_mean(_compose(name), bounds) for name, bounds in self.means.items()]
+        histograms = [_make_histogram(_compose(name), bins) for name, bins in self.histograms.items()]
         return (*means, *histograms)
 
     @property
@@ -150,6 +151,11 @@ class FleetStatistics(FleetProtocol):
         return make_roles(terms, learner, server)
 
 
+def _compose(text: str) -> str:
+    """Return a text in Unicode NFC, as tables are read. With a decomposed accent, it would match no device's value."""
+    return unicodedata.normalize("NFC", text)
+
+
 def _make_mean(name: str, bounds: tuple[float, float]) -> Mean:
     low, high = bounds
     if not -math.inf < low < high < math.inf:
@@ -158,9 +164,9 @@ def _make_mean(name: str, bounds: tuple[float, float]) -> Mean:
 
 
 def _make_histogram(name: str, bins: tuple[Any, ...]) -> Histogram | Categories:
-    are_categories = all(isinstance(item, str) for item in bins)
-    if bins and are_categories and len(set(bins)) == len(bins):
-        return Categories(name, tuple(bins))
+    categories = tuple(_compose(item) for item in bins if isinstance(item, str))
+    if bins and len(set(categories)) == len(bins):
+        return Categories(name, categories)
 
     are_edges = all(isinstance(item, int | float) and math.isfinite(item) for item in bins)
     if bins and are_edges and all(low < high for low, high in pairwise(bins)):
