@@ -1,6 +1,7 @@
 /** Waiting between attempts. */
 
-const MAX_TIMER_MILLISECONDS = 2 ** 31 - 1;
+/** No answer of a gateway keeps a device away for longer than a day. */
+const MAX_WAIT_SECONDS = 86_400;
 
 /** How a failed request is repeated. */
 export interface RetrySettings {
@@ -24,7 +25,7 @@ export function sleep(seconds: number, signal: AbortSignal): Promise<void> {
   return new Promise((resolve, reject) => {
     signal.throwIfAborted();
 
-    const timer = setTimeout(finish, Math.min(1000 * seconds, MAX_TIMER_MILLISECONDS));
+    const timer = setTimeout(finish, 1000 * Math.min(seconds, MAX_WAIT_SECONDS));
     signal.addEventListener("abort", finish);
 
     function finish(): void {

@@ -51,6 +51,15 @@ export class Refusal extends HansaError {
   }
 }
 
+/** Examples have a model's shapes, but a value that it cannot take, such as the index of a class that it lacks. */
+export class UnfitValues extends HansaError {
+  override name = "UnfitValues";
+
+  constructor(message: string) {
+    super("bad_examples", message);
+  }
+}
+
 /** The gateway answered with an error. `reason` is the API's code, such as `invalid_token`. */
 export class GatewayError extends HansaError {
   override name = "GatewayError";

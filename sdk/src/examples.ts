@@ -1,6 +1,6 @@
 /** The app's examples, and their conversion to the tensors that a model's graphs take. */
 
-import { HansaError } from "./errors.js";
+import { HansaError, UnfitValues } from "./errors.js";
 import type { ExampleTensor, GraphInterface } from "./protocol/documents.js";
 
 type NumericArray = ArrayLike<number> | ArrayLike<bigint>;
@@ -46,6 +46,12 @@ export function packExamples(examples: Examples, graph: GraphInterface): PackedE
   const targetCount = y.length / countElements(graph.y);
   if (count !== targetCount) {
     throw new HansaError("bad_examples", `x has ${count} examples and y has ${targetCount}; give one target per input`);
+  }
+
+  const classCount = graph.classes.length;
+  const hasClassIndices = classCount > 0 && graph.y.shape.length === 0 && y instanceof BigInt64Array;
+  if (hasClassIndices && y.some((index) => index < 0 || index >= classCount)) {
+    throw new UnfitValues(`y must hold indices of the model's classes, from 0 to ${classCount - 1}`);
   }
   return { count, x, y };
 }
@@ -93,7 +99,7 @@ function packRows(rows: Rows, tensor: ExampleTensor, name: string): TensorData {
     } else if (Number.isInteger(Number(value))) {
       packed[offset++] = BigInt(value);
     } else {
-      reject("has a number that is not an integer");
+      throw new UnfitValues(`${name} has a number that is not an integer, and this model takes int64`);
     }
   }
 

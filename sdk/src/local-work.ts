@@ -1,13 +1,13 @@
 /** What a device computes for a task, from the app's data to the vector of its report. */
 
 import { toFloats } from "./bytes.js";
-import { HansaError } from "./errors.js";
+import { HansaError, UnfitValues } from "./errors.js";
 import type { RoundReference } from "./events.js";
 import { type PackedExamples, packExamples } from "./examples.js";
 import type { CommonOptions } from "./options.js";
 import type { Work } from "./protocol/documents.js";
 import { assembleVector } from "./protocol/report.js";
-import { isModelMetric, listValues, type Measurements } from "./protocol/statistics.js";
+import { isModelMetric, type Measurements } from "./protocol/statistics.js";
 import { SHUFFLE_KEY_BYTES } from "./training/minibatches.js";
 import type { ModelRunner } from "./training/model-runner.js";
 import { computeNorm } from "./vectors.js";
@@ -17,19 +17,26 @@ export interface LocalData {
   training: PackedExamples | null;
   evaluation: PackedExamples | null;
   measurements: Measurements;
+  /** Why the examples cannot be used, although the device still reports. */
+  failure?: UnfitValues;
 }
 
-/** Ask the app for the data that the work needs, and check it. Return what is lacking if the device must skip the task. */
+/**
+ * Ask the app for the data that the work needs, and check it. Return what is lacking if the device must skip the task.
+ *
+ * The server chooses the model and the measurements, so a missing report would answer a question of its choice about the
+ * device's data. The values in the data therefore never decide whether the device reports.
+ */
 export async function collectData(
   work: Work,
   app: CommonOptions,
 ): Promise<LocalData | "no_examples" | "no_measurements"> {
   const names = work.statistics.filter((statistic) => !isModelMetric(statistic)).map(({ name }) => name);
-  const measurements = (names.length > 0 ? await app.measurements?.([...new Set(names)]) : null) ?? {};
+  const given = names.length > 0 ? await app.measurements?.([...new Set(names)]) : null;
+  const measurements = given ?? {};
 
   if (work.model === null) {
-    const hasValues = names.some((name) => listValues(measurements, name).length > 0);
-    return hasValues ? { training: null, evaluation: null, measurements } : "no_measurements";
+    return given == null ? "no_measurements" : { training: null, evaluation: null, measurements };
   }
 
   const graph = work.model.graphs.interface;
@@ -38,8 +45,17 @@ export async function collectData(
     return "no_examples";
   }
 
-  const own = packExamples(examples, graph);
-  const test = examples.test == null ? null : packExamples(examples.test, graph);
+  let own, test;
+  try {
+    own = packExamples(examples, graph);
+    test = examples.test == null ? null : packExamples(examples.test, graph);
+  } catch (error) {
+    if (!(error instanceof UnfitValues)) {
+      throw error;
+    }
+    return { training: null, evaluation: null, measurements, failure: error };
+  }
+
   const evaluation = test !== null && test.count > 0 ? test : own;
 
   const trains = work.clip_norm !== null;
@@ -70,6 +86,10 @@ export async function computeVector(
     }
     app.onEvent?.({ type: "training_failed", ...round, error });
     return null;
+  }
+
+  if (data.failure !== undefined) {
+    app.onEvent?.({ type: "training_failed", ...round, error: data.failure });
   }
 
   const metrics = data.evaluation === null ? null : await runner.evaluate(received, data.evaluation).catch(tolerate);

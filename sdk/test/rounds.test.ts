@@ -87,12 +87,33 @@ test("a device without the data skips a task", async (context) => {
   }
 
   gateway.offerTask({ work: ANALYTICS });
-  assert.equal(
-    summarize(await makeDevice({ measurements: () => ({ height: 2 }) }).participate()),
-    "skipped no_measurements",
-  );
+  assert.equal(summarize(await makeDevice({ measurements: () => null }).participate()), "skipped no_measurements");
   assert.ok(gateway.requests.every(({ kind }) => kind === "check-in"));
 });
+
+test("a missing measurement is reported as zeros", async (context) => {
+  const { gateway, makeDevice } = await setUp(context);
+  gateway.offerTask({ work: ANALYTICS });
+
+  await makeDevice({ measurements: () => ({ height: 2 }) }).participate();
+
+  assert.deepEqual(await gateway.unmask(gateway.seen("reports")[0]), [0, 0]);
+});
+
+for (const target of [2, -1, 0.5]) {
+  test(`the target ${target}, which is no index of a class, is reported as zeros`, async (context) => {
+    const { gateway, makeDevice, events } = await setUp(context);
+    const model = gateway.describeModel(0, [0, 0]);
+    const classifier = { ...model.graphs.interface, y: { dtype: "int64" as const, shape: [] }, classes: ["a", "b"] };
+    gateway.offerTask({ work: { model: { ...model, graphs: { ...model.graphs, interface: classifier } } } });
+
+    const outcome = await makeDevice({ examples: () => ({ ...EXAMPLES, y: [0, target] }) }).participate();
+
+    assert.equal(summarize(outcome), "reported accepted");
+    assert.deepEqual(await gateway.unmask(gateway.seen("reports")[0]), [0, 0, 0, 0]);
+    assert.ok(events.some((event) => event.type === "training_failed" && event.error.code === "bad_examples"));
+  });
+}
 
 test("analytics report the app's measurements", async (context) => {
   const { gateway, makeDevice } = await setUp(context);

@@ -219,6 +219,7 @@ def list_statistics() -> dict[str, Any]:
         (AGE, [-10, 50, 250]),
         (AGE, [30, "unknown", None]),
         (AGE, []),
+        (Mean("charging", 0.0, 1.0), [True, False, True, True]),
         (Mean("temperature", -20.0, 40.0), [-5.5, 12.25]),
         (AGES, [5, 18, 30, 65, 1000]),
         (AGES, [40, "unknown"]),

@@ -14,8 +14,9 @@ import pytest
 from msgspec.structs import replace
 
 from hansa.device import Outcome, Policy, Refusal, RequestFailed, Trained, TrainingFailed, Uploading
+from hansa.device.graph_files import GraphFiles
 from hansa.device.statistics import Categories, Mean
-from hansa.device.task import NEVER, Work
+from hansa.device.task import NEVER, ExampleTensor, Work
 from hansa.errors import ConfigError, DataError, StoreError
 from tests.device.documents import RUN, TRUST, make_privacy
 from tests.device.linear_model import X, Y, make_graphs
@@ -73,6 +74,30 @@ def test_failed_training_is_reported_as_zeros(gateway: MockGateway, tmp_path: Pa
     assert isinstance(events[0], TrainingFailed)
 
 
+@pytest.mark.parametrize("changes", [{"y": ExampleTensor("int64", ())}, {"x": ExampleTensor("int64", (2,))}])
+@pytest.mark.parametrize("targets", [np.full(len(Y), 2), np.full(len(Y), 0.5)])
+def test_values_that_a_model_cannot_take_are_reported_as_zeros(gateway, tmp_path, changes, targets):
+    events = []
+    graphs = make_graphs()
+    interface = replace(graphs.interface, classes=("a", "b"), **changes)
+    model = gateway.publish(graphs=GraphFiles(graphs.training, graphs.inference, interface))
+    gateway.offer(work=Work(model, CLIP_NORM, (LOSS,), 0.5))
+    device = gateway.make_device(tmp_path, examples=lambda _: (X + 0.123, targets), on_event=events.append)
+
+    assert device.run_once().kind == "reported"
+    assert gateway.list_requests("blobs")
+    assert not gateway.open_last_report().any()
+    assert isinstance(events[0], TrainingFailed)
+
+
+def test_a_missing_measurement_is_reported_as_zeros(gateway, tmp_path):
+    gateway.offer(work=STATISTICS)
+    device = gateway.make_device(tmp_path, measurements=lambda _: {"age": [], "other": 1})
+
+    assert device.run_once().kind == "reported"
+    assert not gateway.open_last_report().any()
+
+
 @pytest.mark.parametrize(
     "examples", [(X[:, :1], Y), (X, Y[:-1]), (X.astype(str), Y), ([[1, 2], [3]], [1, 2]), X, (X, Y, X.T, Y)]
 )
@@ -92,7 +117,7 @@ def test_misshapen_examples_raise_before_anything_is_recorded(
     [
         (None, {"examples": None}, ("skipped", "no_examples")),
         (None, {"examples": lambda _: ([], [], X, Y)}, ("skipped", "no_examples")),
-        (STATISTICS, {"measurements": lambda _: {"age": [], "other": 1}}, ("skipped", "no_measurements")),
+        (STATISTICS, {"measurements": lambda _: None}, ("skipped", "no_measurements")),
         (None, {"condition": lambda: False}, ("waiting", "condition")),
         (None, {"policy": Policy(max_epsilon=3)}, ("refused", "epsilon_too_large")),
         (None, {"policy": Policy(max_download_bytes=100)}, ("refused", "download_too_large")),
@@ -341,3 +366,27 @@ print(*(packages & packages_distributions().keys()))
 
     allowed = {"hansa", "numpy", "msgspec", "cryptography", "_cffi_backend", "typing_extensions", "onnxruntime"}
     assert {"onnxruntime"} <= set(output.stdout.split()) <= allowed
+
+
+@pytest.mark.slow
+def test_threads_can_read_their_first_task_together():
+    program = """
+import sys, threading
+from concurrent.futures import ThreadPoolExecutor
+from hansa.device.graph_files import GraphFiles
+from hansa.device.statistics import Mean
+from hansa.device.task import Work
+from tests.device.documents import RUN, TRUST, make_task, sign_task
+
+envelope = sign_task(make_task(Work(None, None, (Mean("age", 0, 100),), 1.0)), RUN)
+start = threading.Barrier(8)
+sys.setswitchinterval(1e-6)
+
+def read(_):
+    start.wait()
+    return TRUST.open_task(envelope).task.round
+
+with ThreadPoolExecutor(8) as pool:
+    print(set(pool.map(read, range(8))))
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "{1}\n"

@@ -11,6 +11,7 @@ import {
   taskSchema,
   versionSchema,
 } from "./documents.js";
+import { getUpdateSize } from "./report.js";
 
 const TASK_LABEL = "fleet/task/1";
 const MODEL_LABEL = "fleet/model/1";
@@ -46,6 +47,14 @@ export async function openTask(envelope: Envelope, trust: Trust): Promise<Verifi
 
   const task = parseDocument(taskSchema, envelope.payload, "the task");
   checkPopulation(task.population, trust);
+
+  const { work } = task;
+  if (work.model !== null) {
+    checkPopulation(work.model.population, trust);
+  }
+  if (getUpdateSize(work) === 0 && work.statistics.length === 0) {
+    throw new Refusal("malformed", "the task asks for neither an update nor a statistic");
+  }
   return { run: envelope.run, digest, task };
 }
 

@@ -3,27 +3,34 @@
 import type { Statistic } from "./documents.js";
 
 /** A device's values by name: one number or category, or several. */
-export type Measurements = Readonly<
-  Record<string, number | string | ArrayLike<number> | readonly string[] | undefined>
->;
+export type Measurements = Readonly<Record<string, Value | ArrayLike<Value> | undefined>>;
+
+type Value = number | bigint | boolean | string;
 
 /** Return whether the SDK measures a statistic on the model, and the app does not. */
 export function isModelMetric(statistic: Statistic): boolean {
   return statistic.kind === "mean" && statistic.source === "model";
 }
 
-/** Return the values under a name. */
+/** Return the values under a name, with nested arrays flattened. */
 export function listValues(measurements: Measurements, name: string): unknown[] {
-  const value = Object.hasOwn(measurements, name) ? measurements[name] : undefined;
+  return Object.hasOwn(measurements, name) ? flatten(measurements[name]) : [];
+}
+
+function flatten(value: unknown): unknown[] {
   if (value == null) {
     return [];
   }
-  return typeof value === "object" ? Array.from<unknown>(value) : [value];
+  return typeof value === "object" ? Array.from(value as ArrayLike<unknown>).flatMap(flatten) : [value];
 }
 
-/** Return a device's encoding of one statistic. Values of the wrong type, and those that are not finite, count as missing. */
+/**
+ * Return a device's encoding of one statistic.
+ * A boolean counts as 0 or 1. Values of the wrong type, and those that are not finite, count as missing.
+ */
 export function encodeStatistic(statistic: Statistic, values: readonly unknown[]): number[] {
-  const numbers = values.filter((value): value is number => Number.isFinite(value));
+  const numeric = values.filter((value) => ["number", "bigint", "boolean"].includes(typeof value));
+  const numbers = numeric.map(Number).filter(Number.isFinite);
 
   switch (statistic.kind) {
     case "mean":

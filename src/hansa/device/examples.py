@@ -7,6 +7,7 @@ import numpy.typing as npt
 
 from hansa.core.examples import Examples
 from hansa.core.tensor import Array
+from hansa.device.failures import UnfitValues
 from hansa.device.task import ExampleTensor, GraphInterface
 from hansa.errors import DataError
 
@@ -15,7 +16,7 @@ def convert_examples(x: npt.ArrayLike, y: npt.ArrayLike, interface: GraphInterfa
     """Return inputs and their targets in the types of a model.
 
     Raises:
-        DataError: they do not fit the model.
+        DataError: they do not fit the model. It is an ``UnfitValues`` if that depends on their values.
     """
     inputs = _convert(x, interface.x, "x")
     targets = _convert(y, interface.y, "y")
@@ -25,7 +26,7 @@ def convert_examples(x: npt.ArrayLike, y: npt.ArrayLike, interface: GraphInterfa
     n_classes = len(interface.classes)
     has_class_indices = n_classes > 0 and interface.y == ExampleTensor("int64", ())
     if has_class_indices and ((targets < 0) | (targets >= n_classes)).any():
-        raise DataError(f"y must hold indices of the model's classes, from 0 to {n_classes - 1}")
+        raise UnfitValues(f"y must hold indices of the model's classes, from 0 to {n_classes - 1}")
 
     return Examples(inputs, targets)
 
@@ -64,6 +65,6 @@ def _convert(values: npt.ArrayLike, tensor: ExampleTensor, name: str) -> Array:
     with np.errstate(all="ignore"):
         converted = array.astype(tensor.dtype, copy=False)
     if tensor.dtype == "int64" and not np.array_equal(converted, array):
-        raise reject("has a number that is not an integer")
+        raise UnfitValues(f"{name} has a number that is not an integer, and this model takes int64")
 
     return converted.reshape(len(array), *tensor.shape)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Literal, TypeAlias
 
-from hansa.errors import HansaError, LinkError, PolicyRefused
+from hansa.errors import DataError, HansaError, LinkError, PolicyRefused
 
 RefusalCode: TypeAlias = Literal[
     "bad_signature",
@@ -68,6 +68,10 @@ class RequestFailed(LinkError):
 
 class ComputationFailed(HansaError):
     """A model's graph has failed on the app's examples, or training has given parameters that are not finite."""
+
+
+class UnfitValues(DataError):
+    """Examples have a model's shapes, but a value that it cannot take, such as the index of a class that it lacks."""
 
 
 class RuntimeUnavailable(HansaError):

@@ -15,7 +15,7 @@ from hansa.device.downloads import Downloads
 from hansa.device.envelopes import VerifiedModel, VerifiedTask
 from hansa.device.events import Event, Trained, TrainingFailed
 from hansa.device.examples import convert_examples
-from hansa.device.failures import ComputationFailed, TaskSkipped
+from hansa.device.failures import ComputationFailed, TaskSkipped, UnfitValues
 from hansa.device.local_model import LocalModel
 from hansa.device.report import assemble_vector
 from hansa.device.statistics import Mean, Measurements, Statistic
@@ -25,7 +25,7 @@ from hansa.errors import DataError
 ExampleSource: TypeAlias = Callable[[GraphInterface], Sequence[npt.ArrayLike] | None]
 """Returns ``(x, y)`` or ``(x, y, test_x, test_y)`` for a model; None if the app has no examples for it."""
 MeasurementSource: TypeAlias = Callable[[Sequence[Statistic]], Measurements | None]
-"""Returns values by name, given the statistics that a task asks for."""
+"""Returns values by name, given the statistics that a task asks for; None to decline the task."""
 ShuffleKeySource: TypeAlias = Callable[[str, int], bytes]
 """Returns the 16 bytes that determine the order of the examples, given the run's ID and the round."""
 
@@ -43,11 +43,11 @@ def compute_vector(
 ) -> Array:
     """Evaluate and train a task's model as its work demands, and return the vector of the report.
 
-    A missing report would tell the server that the device's data made a computation fail. Such a failure therefore gives
-    zeros, and only the app is told.
+    The server chooses the model and the measurements, so a missing report would answer a question of its choice about the
+    device's data. A failure that depends on the data's values therefore gives zeros, and only the app is told.
 
     Raises:
-        TaskSkipped: the app lacks the data.
+        TaskSkipped: the app declines the task, or has no examples.
         DataError: its data has the wrong shape or type.
     """
     work = verified.task.work
@@ -56,8 +56,15 @@ def compute_vector(
         return assemble_vector(work, None, measurements, {})
 
     assert work.model.graphs is not None
-    train, test = _collect_examples(data, work, work.model.graphs.interface)
-    model = downloads.fetch_for_task(VerifiedModel(verified.run, work.model))
+    verified_model = VerifiedModel(verified.run, work.model)
+    try:
+        train, test = _collect_examples(data, work, work.model.graphs.interface)
+    except UnfitValues as error:
+        downloads.fetch_for_task(verified_model)  # the gateway would notice a report without a download
+        notify(TrainingFailed(verified.run, verified.task.round, str(error)))
+        return assemble_vector(work, None, measurements, {})
+
+    model = downloads.fetch_for_task(verified_model)
 
     metrics = {}
     if any(map(_is_model_metric, work.statistics)):
@@ -100,15 +107,13 @@ def _collect_measurements(data: AppData, work: Work) -> Measurements:
     if statistics and data.measurements is not None:
         measurements = data.measurements(statistics)
 
+    if measurements is None and work.model is None:
+        raise TaskSkipped("no_measurements")
     if measurements is None:
-        measurements = {}
+        return {}
+
     if not isinstance(measurements, Mapping):
         raise DataError(f"the measurements callback must return values by name, not a {type(measurements).__name__}")
-
-    given = [measurements.get(statistic.name) for statistic in statistics]
-    has_values = any(value is not None and np.size(value) > 0 for value in given)
-    if work.model is None and not has_values:
-        raise TaskSkipped("no_measurements")
     return measurements
 
 

@@ -113,7 +113,7 @@ class Device:
         Failures that waiting may cure are returned as an outcome. Only the others are raised.
 
         Raises:
-            DataError: the app's examples do not fit the model. Nothing has been recorded or sent.
+            DataError: the app's examples have the wrong shape or type. Nothing has been recorded or sent.
             StoreError: the state folder cannot be written, or its participation record is damaged.
         """
         if self._stopped.is_set() or (self._condition is not None and not self._condition()):

@@ -133,6 +133,7 @@ def encode_statistic(statistic: Statistic, measurements: Measurements, model_met
 
 
 def _select_numbers(values: Sequence[object]) -> Array:
-    """Return the finite numbers among the values. The others count as missing."""
-    numbers = np.array([value for value in values if isinstance(value, int | float | np.number)], np.float64)
+    """Return the finite numbers among the values. A boolean counts as 0 or 1, and other values as missing."""
+    numeric_types = (int, float, np.number, np.bool_)
+    numbers = np.array([value for value in values if isinstance(value, numeric_types)], np.float64)
     return numbers[np.isfinite(numbers)]
