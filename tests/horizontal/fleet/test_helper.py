@@ -11,8 +11,8 @@ from hansa.aggregation import helper_sum
 from hansa.core.party.intake import Arrival
 from hansa.core.protocol import Withdraw
 from hansa.device.report import decode_sum, digest_task, make_report
-from hansa.device.statistics import Histogram
-from hansa.device.task import Task, Work
+from hansa.device.statistics import Mean
+from hansa.device.task import Blob, ExampleTensor, GraphInterface, Graphs, LocalTraining, Model, Task, Work
 from hansa.errors import RunError
 from hansa.horizontal import Fleet
 from hansa.horizontal.fleet import messages
@@ -20,14 +20,19 @@ from hansa.horizontal.fleet.helper import run_helper
 from hansa.horizontal.fleet.settings import FleetTerms
 from hansa.testing import FakeParty
 
-SIZE = 4
 ROSTER = {"server": ["server"], "helper": ["helper"], "gateway": ["east", "west"]}
-FLEET = Fleet(population="phones", rounds=2, cohort=4, quorum=0.75, differential_privacy=False)
+FLEET = Fleet(population="phones", rounds=2, cohort=4, quorum=0.75, train=False, differential_privacy=False)
 TERMS = FleetTerms.of(FLEET, hs.clip(1.0) | helper_sum())
 
 
-def make_request(round=1, size=SIZE):
-    work = Work(None, None, (Histogram("x", tuple(range(size - 1))),), 1.0)
+METRICS = (Mean("loss", 0.0, 10.0, source="model"), Mean("accuracy", 0.0, 1.0, source="model"))
+
+
+def make_request(round=1, statistics=METRICS, graph=b"graph", clip_norm=None):
+    tensor = ExampleTensor("float32", ())
+    graphs = Graphs(Blob.of(graph), Blob.of(graph), GraphInterface(1, tensor, tensor))
+    model = Model("phones", round - 1, Blob.of(bytes(8)), graphs, LocalTraining("sgd", (0.1,)))
+    work = Work(model, clip_norm, statistics, 1.0)
     return messages.TaskRequest(round, msgspec.json.encode(work), previous_round=0)
 
 
@@ -124,7 +129,10 @@ def test_a_release_is_stored_before_it_is_sent_and_a_round_never_runs_twice():
     ("request_", "reason"),
     [
         (make_request(round=3), "only 2 rounds"),
-        (make_request(round=2, size=SIZE + 1), "elements"),
+        (make_request(round=2, statistics=METRICS[:1]), "elements"),
+        (make_request(round=2, statistics=(METRICS[0], Mean("age", 0.0, 100.0))), "statistics"),
+        (make_request(round=2, clip_norm=1.0), "clip norm"),
+        (make_request(round=2, graph=b"another"), "graphs"),
         (messages.TaskRequest(2, b"{}", 0), "invalid"),
     ],
 )
@@ -133,5 +141,14 @@ def test_a_request_outside_the_plan_is_refused(request_, reason):
     round = Round(list, saved=state, request=request_)
 
     with pytest.raises(RunError, match=reason):
+        round.run()
+    assert [type(message) for _, message in round.helper.sent] == [Withdraw]
+
+
+def test_a_new_attempt_that_asks_for_a_finished_round_is_told_so():
+    state = Round(lambda arrivals: [("east", arrivals[:4])]).run().helper.saved
+    round = Round(list, saved=msgspec.structs.replace(state, agreement=b"the first attempt"))
+
+    with pytest.raises(RunError, match="has already run"):
         round.run()
     assert [type(message) for _, message in round.helper.sent] == [Withdraw]

@@ -218,7 +218,8 @@ def test_a_new_attempt_skips_the_round_that_may_have_been_opened():
     longer = make_fleet(rounds=4, differential_privacy=False)
 
     resumed = simulate(hs.Plan(attempted_anew(longer, states), LEARNER), data)
-    assert [record.round for record in resumed.history] == [3, 4]
+    assert [record.round for record in resumed.history] == [2, 3, 4]
+    assert "interrupted" in resumed.history[0].note and "contributors" not in resumed.history[0].metrics
 
     without_helper = {party: state for party, state in states.items() if party != "helper"}
     refused = hs.simulate(hs.Plan(attempted_anew(longer, without_helper), LEARNER), data)

@@ -66,7 +66,8 @@ class Bearer(NamedTuple):
     def make_tag(self, task_digest: bytes) -> bytes:
         """Return the tag by which the helper allows one report per subject and round.
 
-        It is keyed, so that a helper cannot link rounds by guessing subjects.
+        Under an HS256 secret, a helper cannot link rounds by guessing subjects. A public key is no secret, so then the
+        subjects must be random.
         """
         return hmac.digest(self.key.material, b"hansa token tag\0" + task_digest + self.subject.encode(), "sha256")[:16]
 

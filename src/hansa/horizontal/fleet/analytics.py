@@ -32,8 +32,8 @@ from hansa.privacy.budget import spent
 
 THREAT_MODEL: Final = ThreatModel(
     "A task can ask only for the measurements that the app gives its SDK, and the SDK bounds and encrypts them itself. A"
-    " gateway sees each connection's address and timing. Whoever serves an app's code can replace its SDK, which no protocol"
-    " prevents."
+    " gateway sees each request's address, token and timing, and which recent runs the device has joined. Whoever serves an"
+    " app's code can replace its SDK, which no protocol prevents."
 )
 
 
@@ -122,6 +122,14 @@ class FleetStatistics(FleetProtocol):
         return (*means, *histograms)
 
     @property
+    def work(self) -> Work:
+        """What the task asks of the devices."""
+        return Work(model=None, clip_norm=None, statistics=self.statistics, statistics_share=1.0)
+
+    def allows_work(self, work: Work, clip_norm: float) -> bool:
+        return work == self.work
+
+    @property
     def planned_rounds(self) -> int:
         return 1
 
@@ -186,7 +194,7 @@ async def _serve(protocol: FleetStatistics, terms: FleetTerms, me: Party) -> Fle
         protocol.forecast(len(me.roster[DEVICE]))
         check_columns(me.data.features, protocol.statistics)
 
-    work = Work(model=None, clip_norm=None, statistics=protocol.statistics, statistics_share=1.0)
+    work = protocol.work
     terms.check_size(work.size)
     outcome = await run_round(terms, me, round=1, previous_round=0, work=work, served=None)
     if outcome.total is None:

@@ -7,6 +7,7 @@ time, with other reports or other noise.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from hashlib import sha256
 from typing import Final, final
 
 import msgspec
@@ -46,7 +47,8 @@ class HelperState(Message, frozen=True):
     """The helper's state after a round.
 
     Args:
-        size: the length of the run's reports, which no round may change.
+        agreement: that of the attempt in which the round ran.
+        size, graphs: the length of the run's reports, and the digest of its model's graphs. No round may change them.
         noise: the state of the noise stage. Under DP-FTRL it holds the noise of earlier rounds.
         release: the round's release.
     """
@@ -54,7 +56,9 @@ class HelperState(Message, frozen=True):
     tag = "hansa.fleet.helper-state/1"
     discloses = "nothing: it stays with the helper"
 
+    agreement: bytes
     size: int
+    graphs: bytes
     noise: dict[str, Tensor]
     release: MaskRelease
 
@@ -64,7 +68,7 @@ class HelperState(Message, frozen=True):
         return self.release.round
 
 
-_INITIAL_STATE: Final = HelperState(size=0, noise={}, release=MaskRelease(0, 0, _NO_MASKS))
+_INITIAL_STATE: Final = HelperState(agreement=b"", size=0, graphs=b"", noise={}, release=MaskRelease(0, 0, _NO_MASKS))
 
 
 async def run_helper(terms: FleetTerms, me: Party) -> None:
@@ -77,7 +81,8 @@ async def run_helper(terms: FleetTerms, me: Party) -> None:
             await me.send(SERVER, state.release)
         return
 
-    if request.round <= state.round:  # a second task would allow a second release
+    # A helper that restarts just after storing a release gets that round's request again, and the server needs no answer.
+    if request.round <= state.round and state.agreement == me.agreement:
         return
 
     try:
@@ -99,6 +104,8 @@ def _check_request(terms: FleetTerms, me: Party, state: HelperState, request: Ta
     def reject(reason: str) -> RunError:
         return RunError(reason, party=me.name, round=request.round, remedy="submit the plan as a new run")
 
+    if request.round <= state.round:
+        raise reject(f"round {request.round} has already run, and a second task would allow a second release")
     if request.round > terms.protocol.most_rounds:
         raise reject(f"the plan allows only {terms.protocol.most_rounds} rounds")
     if request.previous_round > state.round:
@@ -112,11 +119,20 @@ def _check_request(terms: FleetTerms, me: Party, state: HelperState, request: Ta
     except (msgspec.DecodeError, ConfigError) as error:
         raise reject(f"the task is invalid: {error}") from None
 
+    if not terms.protocol.allows_work(work, terms.clip.clip_norm):
+        raise reject("the task's statistics or clip norm differ from the plan's")
+    if state.graphs not in (b"", _digest_graphs(work)):
+        raise reject("the model's graphs differ from those of the earlier rounds")
     if state.size not in (0, work.size):
         raise reject(f"reports had {state.size} elements so far, and would now have {work.size}")
     if 0 < me.max_message_bytes < 4 * work.size:
         raise reject(f"a sum of {work.size} elements exceeds the helper's limit on a message's size")
     return work
+
+
+def _digest_graphs(work: Work) -> bytes:
+    graphs = None if work.model is None else work.model.graphs
+    return sha256(msgspec.json.encode(graphs)).digest()
 
 
 async def _run_round(terms: FleetTerms, me: Party, state: HelperState, round: int, work: Work) -> HelperState:
@@ -145,12 +161,14 @@ async def _run_round(terms: FleetTerms, me: Party, state: HelperState, round: in
     await me.send(SERVER, Tally(round, {gateway: len(report_ids) for gateway, report_ids in accepted.items()}))
 
     seeds = batch.list_seeds(await _receive_selection(me, round))
-    if len(seeds) < terms.protocol.min_reports:
-        return HelperState(work.size, state.noise, MaskRelease(round, len(seeds), _NO_MASKS))
+    release = MaskRelease(round, len(seeds), _NO_MASKS)
+    noise_state = state.noise
+    if len(seeds) >= terms.protocol.min_reports:
+        masks = await me.compute(sum_masks, seeds, work.size)
+        noise, noise_state = _draw_noise(terms, me, round, work.size, state)
+        release = MaskRelease(round, len(seeds), Tensor(masks - noise))
 
-    masks = await me.compute(sum_masks, seeds, work.size)
-    noise, noise_state = _draw_noise(terms, me, round, work.size, state)
-    return HelperState(work.size, noise_state, MaskRelease(round, len(seeds), Tensor(masks - noise)))
+    return HelperState(me.agreement, work.size, _digest_graphs(work), noise_state, release)
 
 
 async def _take_reports(me: Party, round: int, batch: _Batch, deadline: float) -> None:

@@ -27,7 +27,7 @@ from hansa.core.privacy.events import is_mechanism
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.terms import Terms, share_of
 from hansa.device.report import get_rounding_margin
-from hansa.device.task import Privacy
+from hansa.device.task import Privacy, Work
 from hansa.errors import ConfigError
 from hansa.privacy.accountant import account
 from hansa.privacy.budget import PrivacyBudget
@@ -95,6 +95,10 @@ class FleetProtocol(Protocol):
     @abstractmethod
     def separation(self) -> int:
         """The minimum separation, in rounds, between a device's participations."""
+
+    @abstractmethod
+    def allows_work(self, work: Work, clip_norm: float) -> bool:
+        """Return whether this is what the plan asks of devices, for whichever model the work has."""
 
     @property
     def most_rounds(self) -> int:
@@ -210,14 +214,19 @@ class FleetTerms:
         if self.protocol.allowance is not None or self.noise is None:
             return self.protocol.allowance
 
+        # A fleet's accounting has no amplification by sampling, so the size of the population does not enter it.
+        population = 1
         terms = self.protocol.terms()
-        release = self.noise.guarantee()
+        guarantee = self.noise.guarantee()
+        whole_run = terms.event(guarantee, population=population)
+        one_round = structs.replace(terms, rounds=None).event(guarantee, population=population)
+
         return Allowance(
-            epsilon=account(terms.event(release, population=1), _DELTA_WITHOUT_BUDGET).epsilon,
+            epsilon=account(whole_run, _DELTA_WITHOUT_BUDGET).epsilon,
             delta=_DELTA_WITHOUT_BUDGET,
-            release=structs.replace(terms, rounds=None).event(release, population=1),
+            release=one_round,
             rounds=self.protocol.most_rounds,
-            population=1,
+            population=population,
             separation=self.protocol.separation,
         )
 
@@ -231,7 +240,8 @@ class FleetTerms:
             delta = self.allowance.delta
             epsilon = account(self.allowance.after(protocol.most_rounds), delta).epsilon
 
-            # The bound is rounded up, so that a helper that restarts on another machine writes the same task.
+            # The bound is rounded up, so that a helper that restarts on another machine writes the same task. Rounding
+            # must not take it past the budget, or an app whose limit equals the budget would refuse the run.
             epsilon = min(math.ceil(epsilon * 1000) / 1000, self.allowance.epsilon)
 
         return Privacy(

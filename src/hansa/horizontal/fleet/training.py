@@ -52,13 +52,16 @@ from hansa.privacy.budget import spent
 THREAT_MODEL: Final = ThreatModel(
     "Every device that the app admits can download each model, and a CDN may cache it, so **the models are public**. A"
     " device runs the server's ONNX graph on its examples, but clips and encrypts the result itself, and sends nothing else."
-    " A gateway sees each connection's address and timing, and the round until which a device rests. The time that training"
-    " takes can reveal how many examples a device has. Whoever serves an app's code can replace its SDK, which no protocol"
-    " prevents."
+    " A gateway sees each request's address, token and timing, and which recent runs the device has joined. **ε does not"
+    " cover timing**: the time that training takes shows how many examples a device has, and a graph written for that purpose"
+    " can make it depend on their values. Whoever serves an app's code can replace its SDK, which no protocol prevents."
 )
 
+# Other protocols keep each party's last round in ``RoundState.counted``. A fleet has no such parties, and keeps these two.
+_LAST_HELPER_ROUND: Final = HELPER
+"""The last round that the helper has finished."""
 _LAST_RELEASE: Final = "last release"
-"""The key in ``RoundState.counted`` of the last round that had enough reports. That of ``HELPER`` is its last round."""
+"""The last round that had enough reports."""
 
 
 @final
@@ -140,6 +143,11 @@ class Fleet(FleetProtocol):
         """The rule that selects the best model. It never ends the run."""
         return EarlyStopping()
 
+    def allows_work(self, work: Work, clip_norm: float) -> bool:
+        if work.model is None:
+            return False
+        return work in [_describe_work(self, clip_norm, work.model, is_classifier) for is_classifier in (False, True)]
+
     def requirements(self) -> Requirements:
         return Requirements(
             data_options=("split_by", "test", "inputs.model", "inputs.layers"),
@@ -174,15 +182,13 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
         terms.check_size(state.params.layout.trained if protocol.train else 1)
         state = await _finish_round(protocol, learner, me, state, {}, list_run_notes(protocol, plan_learner, ()))
     elif state.agreement != me.agreement:
-        # The interrupted attempt may have opened the next round, which the helper and its devices will not repeat.
-        state = replace(state, round=min(state.round + 1, protocol.most_rounds), agreement=me.agreement)
-        await me.save(state)
+        state = await _skip_interrupted_round(protocol, terms, learner, me, state)
 
     while state.round < protocol.most_rounds:
         round = state.round + 1
         served = _describe_model(protocol, model, state)
-        work = _describe_work(protocol, terms, served.model, is_classifier)
-        outcome = await run_round(terms, me, round, state.counted.get(HELPER, 0), work, served)
+        work = _describe_work(protocol, terms.clip.clip_norm, served.model, is_classifier)
+        outcome = await run_round(terms, me, round, state.counted.get(_LAST_HELPER_ROUND, 0), work, served)
 
         state = replace(state, best=protocol.evaluation.holding(state.best, state.params))
         state = _advance(protocol, learner, me, state, work, outcome)
@@ -203,6 +209,25 @@ def _init_state(protocol: Fleet, learner: Learner, me: Party) -> RoundState:
     return RoundState(0, params, {name: Tensor(slot) for name, slot in slots.items()}, Best(), agreement=me.agreement)
 
 
+async def _skip_interrupted_round(
+    protocol: Fleet, terms: FleetTerms, learner: Learner, me: Party, state: RoundState
+) -> RoundState:
+    """Return the state with which a new attempt begins.
+
+    The interrupted attempt may have opened the next round, which the helper and the devices will not repeat. That round is
+    therefore recorded as skipped.
+    """
+    state = replace(state, agreement=me.agreement)
+    if state.round == protocol.most_rounds:
+        await me.save(state)
+        return state
+
+    state = replace(state, round=state.round + 1, best=protocol.evaluation.holding(state.best, state.params))
+    metrics = await _account(terms, me, state.round)
+    notes = {"resume": "the run was interrupted in this round, which devices cannot repeat; the model stays"}
+    return await _finish_round(protocol, learner, me, state, metrics, notes)
+
+
 def _describe_model(protocol: Fleet, model: ServerModel, state: RoundState) -> ServedModel:
     """Return the current model as devices get it."""
     described = Model(
@@ -215,7 +240,7 @@ def _describe_model(protocol: Fleet, model: ServerModel, state: RoundState) -> S
     return ServedModel(described, state.params, model.graphs)
 
 
-def _describe_work(protocol: Fleet, terms: FleetTerms, model: Model, is_classifier: bool) -> Work:
+def _describe_work(protocol: Fleet, clip_norm: float, model: Model, is_classifier: bool) -> Work:
     """Return what the devices compute with the model."""
     metrics = [statistics.Mean("loss", 0.0, protocol.max_loss, source="model")]
     if is_classifier:
@@ -225,7 +250,7 @@ def _describe_work(protocol: Fleet, terms: FleetTerms, model: Model, is_classifi
         return Work(model, clip_norm=None, statistics=tuple(metrics), statistics_share=1.0)
     if protocol.metrics_share == 0:
         metrics = []
-    return Work(model, terms.clip.clip_norm, tuple(metrics), protocol.metrics_share)
+    return Work(model, clip_norm, tuple(metrics), protocol.metrics_share)
 
 
 def _advance(
@@ -237,7 +262,7 @@ def _advance(
         QuorumNotReached: it had too few, and the plan does not skip such a round.
     """
     round = state.round + 1
-    counted = {**state.counted, HELPER: round}
+    counted = {**state.counted, _LAST_HELPER_ROUND: round}
     if outcome.total is None:
         if protocol.missed_quorum == "stop":
             raise _make_quorum_error(protocol, me, round, f"the round had {outcome.count} of")
@@ -289,10 +314,14 @@ async def _collect_metrics(terms: FleetTerms, me: Party, round: int, work: Work,
             if estimate.value is not None:
                 metrics[f"device_{estimate.name}"] = estimate.value
 
-    if terms.allowance is not None:
-        metrics["epsilon"] = await me.compute(spent, terms.allowance, round)
-        metrics["epsilon_limit"] = terms.allowance.epsilon
-    return metrics
+    return metrics | await _account(terms, me, round)
+
+
+async def _account(terms: FleetTerms, me: Party, round: int) -> dict[str, float]:
+    """Return the epsilon after a round and its limit, as metrics; none without DP."""
+    if terms.allowance is None:
+        return {}
+    return {"epsilon": await me.compute(spent, terms.allowance, round), "epsilon_limit": terms.allowance.epsilon}
 
 
 def _collect_notes(protocol: Fleet, round: int, outcome: RoundSum) -> dict[str, str]:
