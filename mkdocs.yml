@@ -60,6 +60,7 @@ nav:
       - Installation: installation.md
       - Quickstart: guide.md
       - Bring your own script: script.md
+      - Add federated learning to a web app: web-app.md
       - Submit code with a plan: bundles.md
       - Concepts: concepts.md
       - Migrating from other frameworks: migrate.md

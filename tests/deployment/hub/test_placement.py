@@ -91,7 +91,7 @@ INVALID: list[tuple[Described, dict[str, Any], tuple[str, ...], str]] = [
     ),
     (VERTICAL, {"roles": {"guest": on_nodes("bank")}}, ("bank",), "no node is left for the role 'host'"),
     (HORIZONTAL, {"parties": ("hub",)}, NODES, "the hub owns no data"),
-    (HORIZONTAL, {}, ("server", "bank"), "duplicate party name 'server'"),
+    (HORIZONTAL, {}, ("server", "bank"), "the node 'server' has the name of one of the plan's roles"),
     (HORIZONTAL, {"server": "nowhere"}, NODES, "unknown node 'nowhere'"),
     (HORIZONTAL, {}, (), "has no nodes yet"),
 ]

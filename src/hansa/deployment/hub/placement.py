@@ -65,7 +65,12 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
         is_multi_party = plan.roles[role].many
         for machine in machines:
             party = machine if is_multi_party else role
-            if party in hosts or (is_multi_party and party in plan.roles):
+            if is_multi_party and party in plan.roles:
+                raise ConfigError(
+                    f"the node {party!r} has the name of one of the plan's roles, so messages could not tell them apart;"
+                    f" exclude that node, or invite it again under another name, such as '{party}-1'"
+                )
+            if party in hosts:
                 raise ConfigError(f"duplicate party name {party!r}: exclude that node, or rename it")
             hosts[party] = machine
             roles[party] = role
