@@ -47,6 +47,15 @@ def test_all_nodes_are_invited_by_default() -> None:
     assert placed.hosts == {"server": "bank", "shop": "shop", "bank": "bank"}
 
 
+def test_node_may_be_named_after_the_role_that_it_runs() -> None:
+    request = Submit("", roles={"second_server": on_nodes("second_server")})
+
+    placed = place(TWO_SERVERS, request, ("client", "second_server"))
+
+    assert placed.hosts == {"server": "hub", "client": "client", "second_server": "second_server"}
+    assert placed.roles == {"server": "server", "client": "client", "second_server": "second_server"}
+
+
 def test_separated_roles_cannot_share_a_machine() -> None:
     request = Submit("", roles={"second_server": on_nodes("shop")})
     placed = place(TWO_SERVERS, request, NODES)

@@ -65,7 +65,7 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
         is_multi_party = plan.roles[role].many
         for machine in machines:
             party = machine if is_multi_party else role
-            if is_multi_party and party in plan.roles:
+            if is_multi_party and plan.reserves_name(party):
                 raise ConfigError(
                     f"the node {party!r} has the name of one of the plan's roles, so messages could not tell them apart;"
                     f" exclude that node, or invite it again under another name, such as '{party}-1'"

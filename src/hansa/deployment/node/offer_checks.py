@@ -102,7 +102,7 @@ def _require_valid_roles(offer: Offer, plan: Described) -> None:
 
     for role, names in offer.roles.items():
         if plan.roles[role].many:
-            if any(party in plan.roles or offer.hosts[party] != party for party in names):
+            if any(plan.reserves_name(party) or offer.hosts[party] != party for party in names):
                 raise MessageRefused("invalid offer: a data-owning party must run on its own machine")
         elif names != (role,):
             raise MessageRefused(f"invalid offer: role {role} must be held by a single party of the same name")
