@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+import hansa as hs
 from hansa.artifacts import model_file
 from hansa.config.toml import tables_of
 from hansa.deployment.wire import versions
@@ -10,6 +11,7 @@ from hansa.deployment.worker.setup import describe
 from hansa.errors import ConfigError
 from hansa.plan.exported_learner import restore_learner
 from hansa.privacy.lineage import load_lineage
+from hansa.remote.fleet_export import export_model
 from hansa.remote.plan_source import pack, read_source
 from tests.fleet.phones import WITHOUT_DP, simulate, write_plan
 
@@ -100,3 +102,21 @@ def test_pretrained_layers_start_the_model_as_in_a_simulation(tmp_path):
         (ancestor,) = load_lineage(model_file.read_lineage(file), "model")
     assert ancestor.name.startswith("run source")
     assert ancestor.claims == ()
+
+
+@pytest.mark.parametrize(("prefix", "omitted"), [("", ()), ("word-", ("features",))])
+def test_tasks_do_not_carry_thousands_of_names(prefix, omitted, tmp_path):
+    names = [f"{prefix}{index}" for index in range(6000)]
+    rows = np.column_stack([np.random.default_rng(0).normal(size=(8, len(names))), np.arange(8) % 2])
+    np.savetxt(tmp_path / "wide.csv", rows, delimiter=",", header=",".join([*names, "label"]), comments="", fmt="%.3g")
+    (tmp_path / "plan.toml").write_text(f"""
+        protocol = {{ name = "fleet", population = "phones", rounds = 1, cohort = 2 }}
+        learner = {{ name = "softmax" }}
+        data = {{ source = "csv:{tmp_path}/wide.csv", options = {{ target = "label" }}, partition = "iid", parties = 2 }}
+    """)
+
+    export = export_model(hs.Plan.load(tmp_path / "plan.toml"), "the plan")
+
+    assert export.graphs.interface.features == ()
+    assert export.graphs.interface.classes == ("0", "1")
+    assert export.omitted_names == omitted

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import json
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, final
@@ -44,6 +45,8 @@ _TRAINING_SETTINGS: Final = (
     "unfreeze_at_round",
 )
 _MODEL_INPUTS: Final = ("model", "layers")
+_MAX_NAME_BYTES: Final = 32_000
+"""Every task carries the names of the features and of the classes, and no cache holds a task. Longer lists are left out."""
 
 
 @final
@@ -55,12 +58,14 @@ class FleetExport:
         params, example: the model, and the shape of its examples.
         signature: its columns, classes and preprocessor.
         graphs: its graphs for devices.
+        omitted_names: which of ``"features"`` and ``"classes"`` have names that tasks do not carry.
     """
 
     params: Params
     example: Examples
     signature: Signature
     graphs: GraphFiles
+    omitted_names: tuple[str, ...]
 
 
 def export_model(plan: Plan, label: str) -> FleetExport:
@@ -80,8 +85,17 @@ def export_model(plan: Plan, label: str) -> FleetExport:
     if plan.protocol.train:
         FleetTerms.of(plan.protocol, plan.aggregation).check_size(params.layout.trained)
 
-    graphs = export_graphs(plan.learner, params, example, features=data.features, classes=data.classes)
-    return FleetExport(params, example, describe(data), graphs)
+    names = {"features": data.features, "classes": data.classes}
+    kept = {kind: values for kind, values in names.items() if len(json.dumps(values)) <= _MAX_NAME_BYTES}
+    omitted = tuple(kind for kind, values in names.items() if kind not in kept and not _are_positions(values))
+
+    graphs = export_graphs(plan.learner, params, example, **kept)
+    return FleetExport(params, example, describe(data), graphs, omitted)
+
+
+def _are_positions(names: Sequence[str]) -> bool:
+    """Return whether these are the names that an array's columns or classes get, which tell an app nothing."""
+    return all(name == str(index) for index, name in enumerate(names))
 
 
 def _load_sample(plan: Plan, label: str) -> FederatedData:
@@ -117,6 +131,8 @@ def write_export(
     export = export_model(plan, label)
     full_model = get_full_model(plan.learner, export.params, export.example)
     constants, tied_weights = _split_unshared(plan.learner, full_model)
+    for kind in export.omitted_names:
+        notify(f"warning: the names of the {kind} are too many to send with every task; ship them with the app")
     if getattr(plan.learner, "metrics", None):
         notify(
             "warning: devices and the hub measure only the loss and the accuracy, and not the learner's other metrics"
