@@ -44,6 +44,12 @@ FAMILIES = {
         "tests/deployment/faults/test_namespaces.py::test_long_partition_only_excludes_partitioned_node",
         "tests/deployment/faults/test_namespaces.py::test_slow_lossy_link_does_not_change_model",
     ],
+    "the TypeScript SDK joins a real fleet": [
+        "tests/fleet/test_browsers.py::test_a_private_run_completes_while_tabs_close_and_go_offline",
+        "tests/fleet/test_browsers.py::test_node_js_reports_and_gets_the_trained_model",
+        "tests/fleet/test_browsers.py::test_without_noise_chromium_python_and_the_simulator_train_the_same_model",
+        "tests/fleet/test_demo.py::test_visitor_joins_the_training_without_shakespeare",
+    ],
     "a user's own training code survives crashes under secure aggregation": [
         "tests/deployment/test_own_loop.py::test_state_survives_crashes_of_a_worker_and_a_node",
         "tests/learners/flower/test_deployment.py::test_secure_run_equals_flower_after_hub_and_node_are_killed_in_training",

@@ -181,5 +181,6 @@ def test_resumed_run_skips_the_interrupted_round(fed, tmp_path):
     assert {record.round: record.metrics.get("reports_accepted") for record in records} == {
         0: None,
         1: COHORT,
+        2: None,
         3: COHORT,
     }
