@@ -227,6 +227,7 @@ def list_statistics() -> dict[str, Any]:
         (WIND, ["N", "N", "E", "S"]),
         (WIND, ["n", 3]),
         (WIND, []),
+        (Categories("city", ("Z\u00fcrich",)), ["Zu\u0308rich", "Z\u00fcrich", "Zurich"]),
     ]
     cases = [
         {"statistic": statistic, "values": values, "encoding": statistic.encode(values)} for statistic, values in inputs

@@ -43,7 +43,7 @@ export function encodeStatistic(statistic: Statistic, values: readonly unknown[]
 
     case "categories": {
       const { categories } = statistic;
-      const strings = values.filter((value) => typeof value === "string");
+      const strings = values.filter((value) => typeof value === "string").map((value) => value.normalize("NFC"));
       const bins = strings.map((value) => (categories.includes(value) ? categories.indexOf(value) : categories.length));
       return computeShares(bins, categories.length + 1);
     }

@@ -13,6 +13,7 @@ A device without values contributes zeros.
 from __future__ import annotations
 
 import math
+import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, TypeAlias
@@ -87,7 +88,10 @@ class Histogram(msgspec.Struct, frozen=True, tag_field="kind", tag="histogram"):
 
 
 class Categories(msgspec.Struct, frozen=True, tag_field="kind", tag="categories"):
-    """The distribution of a categorical measurement. A last bin takes the strings that ``categories`` does not list."""
+    """The distribution of a categorical measurement. A last bin takes the strings that ``categories`` does not list.
+
+    The categories are in Unicode NFC, and a device converts its strings to that form.
+    """
 
     name: str
     categories: tuple[str, ...]
@@ -108,7 +112,7 @@ class Categories(msgspec.Struct, frozen=True, tag_field="kind", tag="categories"
         >>> Categories("wind", ("N", "S")).encode(["N", "N", "E", "S"]).tolist()
         [0.5, 0.25, 0.25]
         """
-        strings = [value for value in values if isinstance(value, str)]
+        strings = [unicodedata.normalize("NFC", value) for value in values if isinstance(value, str)]
         counts = Counter(strings)
         listed = [counts.pop(category, 0) for category in self.categories]
         return np.array([*listed, counts.total()]) / max(len(strings), 1)

@@ -22,12 +22,11 @@ and needs no devices to be online together.
 
 from __future__ import annotations
 
-import secrets
+import random  # noqa: TID251 (jitter need be neither secret nor reproducible)
 from collections.abc import Callable
 from typing import Final, final
 
 HEADROOM: Final = 4.0
-_RANDOM: Final = secrets.SystemRandom()
 _JITTER: Final = 0.5
 """A delay is multiplied by a uniform factor of 1 ± this, which keeps its mean and breaks up devices that arrived together."""
 
@@ -46,7 +45,7 @@ class Pacer:
     (1.0, 60.0)
     """
 
-    def __init__(self, min_delay: float, max_delay: float, draw_uniform: Callable[[], float] = _RANDOM.random) -> None:
+    def __init__(self, min_delay: float, max_delay: float, draw_uniform: Callable[[], float] = random.random) -> None:
         self._min_delay = min_delay
         self._max_delay = max_delay
         self._draw_uniform = draw_uniform

@@ -208,8 +208,12 @@ def read_secrets(home: Path, settings: GatewaySettings) -> list[bytes]:
     else:
         return []
 
+    # The app's backend may or may not take a byte-order mark as a part of the key, so none is guessed away here.
+    if not text.isascii():
+        raise ConfigError(f"{source} is not plain text; save it as ASCII, without a byte-order mark")
+
     words = text.split()
-    if not words or not text.isascii() or min(map(len, words)) < MIN_SECRET_BYTES:
+    if not words or min(map(len, words)) < MIN_SECRET_BYTES:
         raise ConfigError(f"{source} must hold a secret of at least {MIN_SECRET_BYTES} characters; {_SECRET_HINT}")
     return words
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -29,16 +30,15 @@ async def receive_body(
         Rejection: the body is too slow, is longer than ``max_bytes``, or breaks off.
     """
     content = request.content
-    clock = asyncio.get_running_loop().time
-    start = clock()
+    start = time.monotonic()
     length = 0
 
     while not content.at_eof():
         try:
             piece = content.read_nowait()
             if not piece:  # only a read that has to wait pays for a timer
-                deadline = settings.request_timeout + min(clock(), start + length / settings.min_transfer_rate)
-                async with asyncio.timeout_at(deadline):
+                lag = max(time.monotonic() - start - length / settings.min_transfer_rate, 0.0)
+                async with asyncio.timeout(settings.request_timeout - lag):
                     piece = await content.readany()
         except TimeoutError:
             raise Rejection(
