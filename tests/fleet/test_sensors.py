@@ -64,7 +64,7 @@ def test_stations_learn_a_forecast_and_virtual_ones_measure_the_air(here, tmp_pa
         options = ["--token-secret", fed.token_secret_file, "--devices", "240", "--idle", "1", "--json"]
         output = ran(capfd, "fleet", "simulate", "statistics.toml", *connection, *map(str, options))
         fed.wait(run)
-        (result,) = fed.fetch(run).glob("*.csv")
+        result = fed.fetch(run) / "result-server.csv"
 
     assert sum(count["times"] for count in json.loads(output)["outcomes"] if count["kind"] == "reported") == 240
     mean = next(csv.DictReader(result.read_text().splitlines()))
