@@ -1,7 +1,7 @@
-"""fleet/browser: the time of local training in Chromium, with the TypeScript SDK.
+"""fleet/browser and fleet/python: the time of local training with the TypeScript SDK in Chromium, and with the Python SDK.
 
 The baseline is a plain PyTorch loop on one thread, with the same model, examples, batch size and optimizer. Both are timed in
-turns after a first run, so neither includes loading. The SDK's time includes passing the examples to its worker.
+turns after a first run, so neither includes loading. The browser's time includes passing the examples to its worker.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ from torch import nn
 from bench.browser import launch_chromium, serve_folder, write_app
 from bench.figure import Disagreement, Figure, Figures, Size
 from hansa.core.examples import Examples
+from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.deployment.identity.keys import SealingKeys
 from hansa.deployment.identity.signed_statements import sign_statement
 from hansa.device.graph_files import GraphFiles
+from hansa.device.local_model import LocalModel, ModelGraphs
 from hansa.device.report import digest_task
 from hansa.device.task import MODEL_LABEL, SERVER, Blob, Envelope, LocalTraining, Model
 from hansa.export.device_graphs import export_graphs
@@ -80,22 +82,58 @@ class Recurrent(nn.Module):
         return logits
 
 
-def measure(size: Size) -> Figures:
-    """Time one epoch over 320 examples for each model. A smoke test takes only the first model."""
+def _list_cases(size: Size) -> list[tuple[str, Callable[[], nn.Module], Array, Array]]:
+    """Return each figure's suffix, with its model, its 320 inputs and their labels. A smoke test takes only the first."""
     count = size.of(320, 32)
     rng = np.random.default_rng(0)
     pixels = rng.random((count, 784), np.float32)
     labels = np.arange(count) % _CLASSES
 
-    cases: list[tuple[str, Callable[[], nn.Module], Array]] = [
-        ("fleet/browser", make_mlp, pixels),
-        ("fleet/browser/cnn", make_cnn, pixels.reshape(count, 1, 28, 28)),
-        ("fleet/browser/gru", Recurrent, rng.integers(_SYMBOLS, size=(count, 20))),
+    cases: list[tuple[str, Callable[[], nn.Module], Array, Array]] = [
+        ("", make_mlp, pixels, labels),
+        ("/cnn", make_cnn, pixels.reshape(count, 1, 28, 28), labels),
+        ("/gru", Recurrent, rng.integers(_SYMBOLS, size=(count, 20)), labels),
     ]
+    return cases[: size.of(3, 1)]
 
+
+def measure_python(size: Size) -> Figures:
+    """Time one epoch of each model with the Python SDK.
+
+    Raises:
+        Disagreement: the SDK trains another model than PyTorch.
+    """
+    figures = []
+    for suffix, make_model, x, labels in _list_cases(size):
+        examples = Examples(x, labels)
+        learner = Torch(model=make_model, optimizer=SGD(_LEARNING_RATE), batch_size=_BATCH_SIZE)
+        key = Key.root(0)
+        params = learner.init(key, examples)
+        graphs = ModelGraphs(export_graphs(learner, params, examples))
+        model = LocalModel(graphs, params.flat, LocalTraining("sgd", (_LEARNING_RATE,)), "run", 0)
+
+        expected = learner.fit(params, examples, LocalWork(), key).delta.array
+        update = model.fine_tune(x, labels, shuffle_key=key.digest).parameters - model.parameters
+        if np.linalg.norm(update - expected) > 0.01 * np.linalg.norm(expected):
+            raise Disagreement(f"the SDK's update differs from PyTorch's for {make_model.__name__}")
+
+        sdk_times = []
+        torch_times = []
+        for _ in range(1 + size.of(9, 1)):
+            start = time.perf_counter()
+            model.fine_tune(x, labels)
+            sdk_times.append(1e3 * (time.perf_counter() - start))
+            torch_times.append(_time_pytorch(make_model(), x, labels))
+
+        figures.append(Figure(f"fleet/python{suffix}", median(sdk_times[1:]), "ms", "PyTorch", median(torch_times[1:])))
+    return figures
+
+
+def measure(size: Size) -> Figures:
+    """Time one epoch of each model in Chromium."""
     figures = []
     with launch_chromium() as browser:
-        for name, make_model, x in cases[: size.of(3, 1)]:
+        for suffix, make_model, x, labels in _list_cases(size):
             with tempfile.TemporaryDirectory(prefix="hansa-bench-") as site, serve_folder(Path(site)) as origin:
                 write_app(Path(site))
                 page = browser.new_page()
@@ -109,6 +147,7 @@ def measure(size: Size) -> Figures:
                     torch_times.append(_time_pytorch(make_model(), x, labels))
                 page.close()
 
+            name = f"fleet/browser{suffix}"
             figures.append(Figure(name, median(browser_times[1:]), "ms", "PyTorch", median(torch_times[1:])))
     return figures
 

@@ -26,6 +26,8 @@ from hansa.horizontal.optimization.fedavg import FedAvg
 FIELDS = ["name", "value", "unit", "reference", "reference_value", "ratio"]
 _SLOW_PREFIXES = (
     "deployment/",
+    "fleet/rounds",
+    "fleet/python",
     "simulation/population",
     "simulation/personal",
     "simulation/image_folder",

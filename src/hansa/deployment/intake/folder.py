@@ -22,8 +22,8 @@ FOLDER: Final = "devices"
 DATABASE: Final = "intake.db"
 LEASE_SECONDS: Final = 15.0
 """A round hands out tasks only for this long after its program's last call. A healthy program calls every few seconds."""
-POLL_SECONDS: Final = 0.02
-"""How often a process that waits for the other one looks at the database."""
+POLL_SECONDS: Final = 0.05
+"""How often a process that waits for the other one looks at the database. Each look costs about as much as an upload."""
 
 _BUSY_SECONDS: Final = 30.0
 _SCHEMA: Final = """

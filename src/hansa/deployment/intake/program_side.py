@@ -17,7 +17,7 @@ from hansa.deployment.intake import cleanup, counters, running_sum
 from hansa.deployment.intake.folder import POLL_SECONDS, IntakeFolder
 from hansa.device.task import SERVER, Envelope, Model, Task
 
-_QUIET_SECONDS: Final = 0.06
+_QUIET_SECONDS: Final = 1.5 * POLL_SECONDS
 _MAX_LINGER_SECONDS: Final = 0.5
 """A message to the helper costs as much as many reports, so a batch grows until the uploads pause, or for this long."""
 _REPORTS_PER_ADDITION: Final = 16

@@ -196,15 +196,16 @@ class IntakeView:
 
     def _read_changes(self) -> None:
         # Most commits change only verdicts and leases, so the rounds and models are read again only if these differ.
-        (versions,) = self.folder.execute(
+        ((newest_round, open_rounds, newest_model),) = self.folder.execute(
             "SELECT max(id), (SELECT group_concat(id) FROM rounds WHERE closed IS NULL),"
             " (SELECT max(id) FROM models WHERE is_served) FROM rounds"
         )
-        if tuple(versions) != self._table_versions:
+        versions = (newest_round, open_rounds, newest_model)
+        if versions != self._table_versions:
             self._read_rounds()
             self._read_models()
             self._populations = {round.population for round in self.rounds.values()} | self.models.keys()
-            self._table_versions = tuple(versions)
+            self._table_versions = versions
 
         for rounds in self.open_rounds.values():
             for round in rounds:
@@ -238,6 +239,7 @@ class IntakeView:
                 older = self.recent_rounds.get(round.population, [])
                 self.recent_rounds[round.population] = [round, *older[: _RECENT_ROUNDS - 1]]
 
+        # An upload may still hold a round whose row is gone, and must see it as closed.
         for deleted in known.values():
             deleted.closed = deleted.last_call
 
