@@ -45,7 +45,7 @@ def test_readme_states_the_baselines(here):
 @pytest.mark.extended
 def test_stations_learn_a_forecast_and_virtual_ones_measure_the_air(here, tmp_path, capfd):
     (tmp_path / "federation").mkdir()
-    with federation(tmp_path / "federation", gateway_settings={"max_retry_after": 5.0}) as fed:
+    with federation(tmp_path / "federation") as fed:
         connection = ["--gateway", fed.url, "--federation-key", fed.federation_key, "--helper-key", fed.helper_key]
 
         run = fed.submit(here / "forecast.toml")

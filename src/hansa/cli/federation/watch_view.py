@@ -28,8 +28,8 @@ _NO_QUALITY = (
     " to measure quality, bind a test set on the server's machine ([data.NAME] in hub.toml)"
 )
 _NO_DEVICE_QUALITY = (
-    "the devices' loss and accuracy are left out while DP noise dominates them; to measure quality, raise cohort or"
-    " metrics_share, or bind a test set on the hub ([data.POPULATION] in hub.toml)"
+    "the devices' loss and accuracy are left out if metrics_share is 0 or DP noise dominates them; to measure quality, raise"
+    " cohort or metrics_share, or bind a test set on the hub ([data.POPULATION] in hub.toml)"
 )
 _FINAL_STATUSES: dict[str, Status] = {"completed": "completed", "stopped": "stopped", "failed": "failed"}
 

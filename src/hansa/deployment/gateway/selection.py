@@ -14,6 +14,11 @@ from hansa.device.task import NEVER
 
 _MIN_ROUND_SECONDS: Final = 0.25
 """The round time that pace steering assumes at least."""
+_REST_SHARE: Final = 0.5
+"""A resting device returns after this share of its expected rest, so that jitter never makes it late.
+
+A round that needs nearly all devices would otherwise wait for the last one, and its duration would set the next delays.
+"""
 _IDLE_RATE: Final = 100.0
 """The check-ins per second that a population without a run is steered to."""
 _IDLE_SHARE: Final = 0.1
@@ -87,7 +92,7 @@ class Selector:
             if eligible_from.get(round.run, 0) <= round.round:
                 is_resting = False
                 if self._take_slot(round, subject, now):
-                    return Selection(round, pacer.schedule(now, target_rate, useless_for=round_seconds))
+                    return Selection(round, pacer.schedule(now, target_rate))
 
         if not is_resting:
             return Selection("full", pacer.schedule(now, target_rate))
@@ -130,4 +135,5 @@ def _estimate_rest(round: ServedRound, eligible_from: int, round_seconds: float)
         return min(_IDLE_SHARE * round.round * round_seconds, _MAX_IDLE_SECONDS)
 
     # The current round may be about to end.
-    return (eligible_from - round.round - 1) * round_seconds
+    n_rounds = eligible_from - round.round - 1
+    return _REST_SHARE * n_rounds * round_seconds

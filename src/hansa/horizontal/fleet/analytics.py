@@ -73,7 +73,9 @@ class FleetAnswer(Message, frozen=True):
         for estimate in self.estimates:
             subject = f"share of {estimate.name} {estimate.bin}" if estimate.bin else f"mean of {estimate.name}"
             if estimate.value is None:
-                lines.append(f"{subject}: withheld, because too few devices have this measurement")
+                lines.append(
+                    f"{subject}: withheld, because too few devices have this measurement to outweigh the noise"
+                )
             else:
                 lines.append(f"{subject}: {estimate.value:.4g} (standard error {estimate.standard_error:.2g})")
         return lines
