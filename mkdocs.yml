@@ -98,6 +98,7 @@ nav:
       - Review a run: review.md
       - Firewalls, proxies and ingresses: network.md
       - Gateways for devices: gateway.md
+      - Sizing a fleet: fleet-sizing.md
       - Waiting runs, failures and offline nodes: waiting.md
       - systemd, Docker, Kubernetes and monitoring: running.md
       - Audit log, witnesses and timestamping: audit.md

@@ -123,3 +123,10 @@ def test_unusable_keys_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     for name in ("private.pem", "p384.pem", "missing.pem"):
         with pytest.raises(ConfigError, match=name):
             load_keys(tmp_path, GatewaySettings(token_secret_file="", token_public_key_files=(name,)))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_secret_with_a_byte_order_mark_is_rejected_with_that_cause(tmp_path, encoding):
+    (tmp_path / "token-secret").write_text(SECRET.decode(), encoding=encoding)
+    with pytest.raises(ConfigError, match="byte-order mark"):
+        load_keys(tmp_path, GatewaySettings())
