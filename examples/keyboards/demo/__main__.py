@@ -95,7 +95,12 @@ def _run(children: contextlib.ExitStack, folder: Path, backend: Backend, corpus:
         check_phones()
         _show_round(backend, event)
 
-    backend.status = job.wait(on_event=follow, progress=False)
+    try:
+        backend.status = job.wait(on_event=follow, progress=False)
+    except KeyboardInterrupt:
+        print("The demo now deletes its federation, so this run ends too.")
+        raise
+
     if backend.status != "completed":
         raise RunError(job.view.cause, party=job.view.party, round=job.view.round, remedy=job.view.remedy)
 

@@ -17,6 +17,7 @@ from hansa.device.events import Event, Trained, TrainingFailed
 from hansa.device.examples import convert_examples
 from hansa.device.failures import ComputationFailed, TaskSkipped, UnfitValues
 from hansa.device.local_model import LocalModel
+from hansa.device.norm import compute_norm
 from hansa.device.report import assemble_vector
 from hansa.device.statistics import Mean, Measurements, Statistic
 from hansa.device.task import GraphInterface, Work
@@ -97,7 +98,7 @@ def _train(
     seconds = time.perf_counter() - start
 
     update = np.subtract(trained.parameters, model.parameters, dtype=np.float64)
-    notify(Trained(verified.run, round, len(examples), seconds, float(np.linalg.norm(update))))
+    notify(Trained(verified.run, round, len(examples), seconds, compute_norm(update)))
     return update
 
 

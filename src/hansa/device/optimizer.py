@@ -11,6 +11,7 @@ import numpy as np
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
+from hansa.device.norm import compute_norm
 from hansa.device.task import LocalTraining
 from hansa.learners.minibatches import batches, minibatches
 
@@ -83,7 +84,7 @@ class Optimizer:
                 gradient[part.start : part.stop] = 0
 
         if self._training.max_grad_norm is not None:
-            factor = self._training.max_grad_norm / (float(np.linalg.norm(gradient)) + _CLIP_EPSILON)
+            factor = self._training.max_grad_norm / (compute_norm(gradient) + _CLIP_EPSILON)
             if factor < 1:
                 gradient *= factor
 

@@ -33,6 +33,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from hansa.aggregation.secure.fixed_point import FixedPoint
 from hansa.core.tensor import Array
 from hansa.crypto.primitives.prg import add_keystream, subkey
+from hansa.device.norm import compute_norm
 from hansa.device.statistics import Measurements, encode_statistic
 from hansa.device.task import Task, Work
 from hansa.errors import SealError
@@ -188,7 +189,7 @@ def _make_info(task_digest: bytes, report_id: bytes) -> bytes:
 
 def _clip(vector: Array, bound: float) -> Array:
     """Return ``vector`` scaled down to an L2 norm of at most ``bound``."""
-    norm = float(np.linalg.norm(vector))
+    norm = compute_norm(vector)
     if norm <= bound:
         return vector
     return vector * (bound / norm)
