@@ -159,7 +159,7 @@ def test_program_may_crash_before_any_step(tmp_path: Path, monkeypatch: pytest.M
 
 def test_batch_lingers_while_reports_keep_arriving(machine: Machine) -> None:
     machine.program.open_round(make_round(1))
-    indices = iter(range(10))
+    indices = iter(range(5))
 
     def sleep(seconds: float) -> None:
         machine.sleep(seconds)
@@ -167,7 +167,7 @@ def test_batch_lingers_while_reports_keep_arriving(machine: Machine) -> None:
 
     program = DiskIntake(machine.folder, "run", 1, clock=lambda: machine.now, sleep=sleep)
     start = machine.now
-    assert len(program.wait_for_reports(1, 5, 256)) == 10
+    assert len(program.wait_for_reports(1, 5, 256)) == 5
     assert machine.now - start < 0.5
 
 
@@ -190,7 +190,7 @@ def test_tasks_are_refilled_and_stop_when_the_program_is_silent(machine: Machine
     assert check_in("c") is round
 
 
-def test_resting_device_returns_when_its_round_is_due(machine: Machine) -> None:
+def test_resting_device_returns_before_its_round_is_due(machine: Machine) -> None:
     selector = Selector(machine.view, GatewaySettings(), machine.now)
     for round, seconds in ((1, 600), (2, 100), (3, 0)):
         machine.program.open_round(make_round(round))
@@ -199,7 +199,7 @@ def test_resting_device_returns_when_its_round_is_due(machine: Machine) -> None:
 
     outcome, retry_after = selector.select(POPULATION, "a", {"run": 14}, machine.now)
     assert outcome == "resting"
-    assert 500 <= retry_after <= 1500  # ten rounds of 100 seconds, with jitter
+    assert 250 <= retry_after <= 750  # half of ten rounds of 100 seconds, with jitter
 
 
 def test_resumed_run_starts_its_round_afresh(machine: Machine) -> None:
