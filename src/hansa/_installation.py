@@ -6,7 +6,6 @@ recorded in ``direct_url.json`` (PEP 610). Where there is none, or it has been d
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import re
 import shlex
@@ -15,6 +14,7 @@ import sys
 import tomllib
 from collections.abc import Iterable, Sequence
 from importlib import metadata
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -69,7 +69,8 @@ def _make_pip_command(installer: str, origin: dict[str, Any], extras: Sequence[s
         extras: the extras to install.
         requirements: their requirements, which are installed instead if the origin is unknown.
     """
-    has_pip = importlib.util.find_spec("pip") is not None
+    # An ordinary search would call a hook of setuptools, which takes it for the start of pip and unloads distutils.
+    has_pip = PathFinder.find_spec("pip") is not None
     if not has_pip and (installer == "uv" or shutil.which("uv")):
         arguments = _make_source_arguments(origin, extras, uv=True) or requirements
         return join_command(["uv", "pip", "install", "--python", sys.executable, *arguments])

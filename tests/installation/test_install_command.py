@@ -1,9 +1,9 @@
 """The suggested command fits the way in which Hansa was installed, and never asks an index for ``hansa``."""
 
-import importlib.util
 import json
 import sys
 from importlib import metadata
+from types import SimpleNamespace
 
 import pytest
 
@@ -32,7 +32,7 @@ def install(tmp_path, monkeypatch):
         if origin:
             (tmp_path / "direct_url.json").write_text(json.dumps(origin).replace("HERE", str(tmp_path)))
         monkeypatch.setattr(metadata, "distribution", lambda _: metadata.PathDistribution(tmp_path))
-        monkeypatch.setattr(importlib.util, "find_spec", lambda _: pip or None)
+        monkeypatch.setattr("hansa._installation.PathFinder", SimpleNamespace(find_spec=lambda _: pip or None))
         monkeypatch.setattr("shutil.which", lambda _: None)
         monkeypatch.setattr(sys, "prefix", str(tmp_path))
         monkeypatch.setattr(sys, "executable", "/env/python")
