@@ -14,15 +14,18 @@ gets SIGKILL is restarted, as by a service manager.
 """
 
 import contextlib
+import http.client
 import json
 import re
 import secrets
+import sqlite3
 import tomllib
 
 import hansa as hs
 from bench.ingress import issue_certificate, run_nginx
 from hansa import plan as plans
 from hansa.deployment.gateway.tokens import issue_token
+from hansa.deployment.intake.folder import DATABASE, FOLDER
 from hansa.deployment.machine.settings import template_gateway
 from hansa.deployment.store import TERMINAL
 from hansa.device.backoff import Backoff
@@ -146,6 +149,34 @@ class FleetFederation(Cluster):
             return gateways <= {sent["party"] for sent in self.list_sent(run, MaskedSum) if sent["round"] == round}
 
         until(have_closed, f"round {round} is closed")
+        for gateway in gateways:
+            self._wait_for_http_server(gateway)
+
+    def _wait_for_http_server(self, gateway):
+        """Wait until a gateway's HTTP server has read its database again, which it does whenever it stores a count."""
+        database = self.folder / gateway / FOLDER / DATABASE
+        address = self.gateway_urls[gateway].removeprefix("http://")
+
+        def read_count():
+            with contextlib.closing(sqlite3.connect(database, timeout=PATIENCE)) as connection:
+                query = "SELECT total(value) FROM counters WHERE population = '' AND name = 'check_in:invalid_token'"
+                return connection.execute(query).fetchone()[0]
+
+        def is_counted():
+            if read_count() > earlier_count or not self.machines[gateway].may_restart.is_set():
+                return True
+
+            connection = http.client.HTTPConnection(address, timeout=PATIENCE)
+            with (
+                contextlib.closing(connection),
+                contextlib.suppress(OSError, http.client.HTTPException),
+            ):  # it may restart
+                connection.request("POST", "/v1/populations/nobody/check-in")
+                connection.getresponse().read()
+            return False
+
+        earlier_count = read_count()
+        until(is_counted, f"the HTTP server of {gateway} reads its database")
 
     def stop_runs(self):
         """Stop the runs that a failed test has left, whose tasks the next test's devices would get."""

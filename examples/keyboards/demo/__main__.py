@@ -98,7 +98,7 @@ def _run(children: contextlib.ExitStack, folder: Path, backend: Backend, corpus:
     try:
         backend.status = job.wait(on_event=follow, progress=False)
     except KeyboardInterrupt:
-        print("The demo now deletes its federation, so this run ends too.")
+        print("The demo now deletes its federation, so this run ends too.", file=sys.stderr)
         raise
 
     if backend.status != "completed":

@@ -382,7 +382,7 @@ FLEETS = {
     "protocols:fleet:max_loss": Change(0.1, "records"),
     "protocols:fleet:missed_quorum": Change("stop", "course", _crash(1.0)),
     "protocols:fleet_statistics:cohort": Change(3, "records", {"data": make_data(12)}),
-    "protocols:fleet_statistics:quorum": Change(1.0, "course", _crash(0.5) | {".cohort": 4, "data": make_data(4)}),
+    "protocols:fleet_statistics:quorum": Change(1.0, "course", {".cohort": 4, "data": make_data(4)} | _crash(0.5)),
     "protocols:fleet_statistics:means": Change({"target": (0.0, 2.0), "b": (-1.0, 1.0)}, "messages"),
     "protocols:fleet_statistics:histograms": Change({"a": (0.0,)}),
     "stages:helper_sum:independent_helper": Change(aspect="privacy statement"),
