@@ -51,6 +51,7 @@ class RunContext:
         is_simulated: whether one user owns every party, so that an error may quote a log.
         keeps_logs: whether the logs outlive the run.
         bundle: the encoding of the plan's code bundle, if this machine may run it.
+        driver_folder: on a coordinator, the driver's working directory; None for that of this process.
     """
 
     id: str = "simulation"
@@ -61,6 +62,7 @@ class RunContext:
     is_simulated: bool = True
     keeps_logs: bool = True
     bundle: bytes = field(default=b"", kw_only=True, repr=False)
+    driver_folder: Path | None = field(default=None, kw_only=True)
 
 
 @final

@@ -38,6 +38,23 @@ class Protocol(ABC):
         return None
 
     @property
+    def driver(self) -> str:
+        """The submitter's code that the role ``server`` runs, as ``"package.module:name"``; empty if it runs none.
+
+        A hub executes no submitted code, so such a server runs on a *coordinator*. No other party loads this code.
+        """
+        return ""
+
+    @property
+    def builds_model(self) -> bool:
+        """Whether the driver builds the initial model, so that the learner and the plan's inputs need not."""
+        return False
+
+    def list_analyses(self, aggregation: Aggregation[Any, Any]) -> Sequence[tuple[Protocol, Aggregation[Any, Any]]]:
+        """Return the analytics protocols that a driver may run beside training, each once, with their aggregations."""
+        return ()
+
+    @property
     def rests_on(self) -> int | None:
         """The minimum number of rows behind any reported value; None if there is no query, or DP protects the rows."""
         return None
