@@ -8,6 +8,7 @@ import pytest
 
 from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
 from hansa.deployment.wire import api, versions
+from hansa.deployment.wire.reasons import OnStandby
 from hansa.deployment.wire.waiting import describe_wait
 from hansa.errors import ConfigError
 from tests.ci.seed import choose
@@ -21,10 +22,15 @@ ONE_ROUND = FEDAVG.replace("rounds = 3", "rounds = 1")
 OTHERS = ("node-0", "node-1")
 
 
+def stands_by(node, run):
+    """Return whether a node is on standby. Its state alone does not say, since it is the same while the data loads."""
+    return any(row.run == run and isinstance(row.code, OnStandby) for row in node.runs.all(("approved",)))
+
+
 async def submit_unapproved(fed, plan, **fields):
     """Submit a run that node-0 and node-1 accept, and that waits for the owner of node-2."""
     run = await fed.submit(plan, **fields)
-    await fed.until(lambda: all(fed.nodes[name].runs.state(run) == "approved" for name in OTHERS), "both stand by")
+    await fed.until(lambda: all(stands_by(fed.nodes[name], run) for name in OTHERS), "both stand by")
     return run
 
 
@@ -150,8 +156,16 @@ def test_node_of_protocol_1_gets_no_standby(tmp_path):
             owner = await ask_owner_of_third(fed)
             fed.hub.runs.peers["node-0"] = versions.Peer("0.1.0", 1)
             run = await fed.submit(ONE_ROUND)
-            await fed.until(lambda: fed.nodes["node-1"].runs.state(run) == "approved", "the new node stands by")
+            await fed.until(lambda: stands_by(fed.nodes["node-1"], run), "the new node stands by")
+
+            # The hub puts a node on standby in the step in which it records its acceptance.
+            def get_old_seat():
+                return next(seat for seat in fed.hub.runs.table.seats(run) if seat.host == "node-0")
+
+            await fed.until(lambda: get_old_seat().answer == "accepted", "the old node accepts")
+            assert not isinstance(get_old_seat().code, OnStandby)
             assert fed.nodes["node-0"].runs.state(run) == "accepted"
+
             owner.offers.approve(run)
             assert (await fed.end(run)).status == "completed"
 
