@@ -23,6 +23,7 @@ from hansa.data.forms import check_support
 from hansa.errors import ConfigError, MissingExtra
 from hansa.plan import Plan
 from hansa.privacy.extra_tensors import find_payload
+from hansa.privacy.query_text import format_driver_queries
 from hansa.privacy.statement import Disclosure, Statement, models_in, statement
 from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.plan_data import load_data, require_stable_preprocessing, select_form, split_for_plan
@@ -90,7 +91,12 @@ class Explanation:
         """Return the human-readable report."""
         lines = [f"plan {self.name or '(unnamed)'}", f"digest {self.digest}", "", *self.privacy.lines()]
         lines += ["", f"protocol: {self.display_protocol}"]
-        lines += [f"  {key} = {value}" for key, value in self.display_settings.items() if key != "name"]
+        queries = format_driver_queries(self.privacy.settings)
+        shown_apart = ("name", "queries") if queries else ("name",)
+        lines += [f"  {key} = {value}" for key, value in self.display_settings.items() if key not in shown_apart]
+        if queries:
+            lines += ["", "queries, each of which the driver may run once"]
+            lines += [f"  {name} ({text})" for name, text in queries.items()]
         if self.training:
             lines += ["", "local training", *(f"  {setting.describe()}" for setting in self.training)]
         if self.waits:

@@ -12,6 +12,8 @@ Data is loaded before it is known which form a plan needs. Loading therefore yie
 and the unrounded values beside them, in a :class:`~hansa.data.raw.RawData`. If a table yields no features, the error is
 only recorded there, as ``raw.error``. :func:`choose_form` picks a plan's form, and :func:`convert_form` produces it, or
 raises the recorded error if that form needs features. Horizontal data is ``Packed``, and vertical data is ``Columns``.
+
+A plan whose driver both trains and queries reads its learner's form, and :func:`add_table` adds the table to each shard.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ from hansa.data.raw import RawData, SeparateTables, skip_features
 from hansa.data.vertical import Columns
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import Plan
+from hansa.plan.queries import list_driver_queries, only_queries
 
 Form: TypeAlias = Literal["features", "float64", "table", "source"]
 T = TypeVar("T")
@@ -46,7 +49,7 @@ T = TypeVar("T")
 
 def choose_form(plan: Plan) -> Form:
     """Return the form that a plan's protocol and learner read."""
-    if plan.protocol.question is not None:
+    if only_queries(plan):
         return "table"
     if getattr(plan.protocol, "reads_source", False):
         return "source"
@@ -81,10 +84,14 @@ def check_support(plan: Plan, data: FederatedData) -> list[str]:
 
 def check_options(plan: Plan, options: Collection[str] = ()) -> list[str]:
     """Do as :func:`check_support` does, for these keys of :data:`~hansa.core.capabilities.OPTIONS` in place of data."""
+    query_warnings = [warning for query in list_driver_queries(plan) for warning in check_options(query, options)]
+    if only_queries(plan) and plan.protocol.question is None:
+        options = ()  # only the driver's queries read the data, and they have just been checked
+
     inputs = {f"inputs.{name}" for name in plan.inputs}
     data = DataDescription(options={*options, *(inputs & OPTIONS.keys())})
     warnings = check_components(plan.protocol, plan.learner, stages=stages(plan.aggregation), data=data)
-    return warnings + _describe_unknown_inputs(plan)
+    return [*warnings, *dict.fromkeys(query_warnings), *_describe_unknown_inputs(plan)]
 
 
 def _describe_unknown_inputs(plan: Plan) -> list[str]:
@@ -140,18 +147,33 @@ def _list_options(data: FederatedData) -> set[str]:
 
 
 def check_shard(plan: Plan, shard: Shard, declared_only: bool = False) -> Reading:
-    """Check before round 1 that a party can answer the plan's query, and return how it reads its columns.
+    """Do as :func:`check_each_query` does, and return how the queries together read the party's columns."""
+    return Reading.merge(check_each_query(plan, shard, declared_only))
+
+
+def check_each_query(plan: Plan, shard: Shard, declared_only: bool = False) -> list[Reading]:
+    """Check before round 1 that a party can answer the plan's queries, and return how each reads its columns.
 
     Args:
-        plan: a plan whose protocol may define ``check_shard(shard, aggregation, declared_only)``.
+        plan: a plan whose protocol, or its analyses, may define ``check_shard(shard, aggregation, declared_only)``.
         shard: the party's data.
         declared_only: whether to reject classes that are inferred from the rows.
 
     Raises:
         HansaError: the party cannot answer.
     """
-    check = getattr(plan.protocol, "check_shard", None)
-    return Reading() if check is None else check(shard, plan.aggregation, declared_only)
+    analyses = plan.protocol.list_analyses(plan.aggregation) or [(plan.protocol, plan.aggregation)]
+
+    readings = []
+    for protocol, aggregation in analyses:
+        check = getattr(protocol, "check_shard", None)
+        readings.append(Reading() if check is None else check(shard, aggregation, declared_only))
+    return readings
+
+
+def add_table(shard: Shard, query_shard: Shard) -> Shard:
+    """Return a shard for training with the table of the same party's shard in the form ``table``."""
+    return structs.replace(shard, table=query_shard.table)
 
 
 def convert_form(data: FederatedData, form: Form) -> FederatedData:

@@ -349,7 +349,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
 
     # The threat models of clipping and noise assume a trusted server. That of a fleet's aggregation covers both instead.
     own_threats = [stage for stage in pipeline if isinstance(stage, Aggregation) or not terms.has_devices]
-    components = (plan.protocol, plan.protocol.question, *own_threats)
+    components = (plan.protocol, plan.protocol.question, *_list_query_components(plan), *own_threats)
     threats = dict.fromkeys(text for component in components for text in find_threat_model(component))
     constructions = _list_constructions(plan, population)
 
@@ -370,6 +370,12 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     # The plan only names its inputs; a runtime that knows their origin replaces these.
     inputs = [make_unknown(reference) for reference in select_data_inputs(plan.inputs).values()]
     return _flag_toy_keys(result, plan).with_lineage(inputs, fingerprints=())
+
+
+def _list_query_components(plan: Plan) -> list[object]:
+    """Return the protocol and the query of each analysis that the plan's driver may run."""
+    analyses = plan.protocol.list_analyses(plan.aggregation)
+    return [component for analysis, _ in analyses for component in (analysis, analysis.question)]
 
 
 def _list_constructions(plan: Plan, population: int | None) -> tuple[Construction, ...]:
@@ -417,7 +423,7 @@ def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[s
     warnings = []
     if plan.code:
         warnings.append(_BUNDLED_CODE.format(plan.code))
-    for component in (plan.protocol, *pipeline):
+    for component in (plan.protocol, *_list_query_components(plan), *pipeline):
         warnings.extend(getattr(component, "privacy_warnings", ()))
     warnings.extend(list_accuracy_warnings(plan.aggregation))
     if plan.sends_histograms:
@@ -429,7 +435,7 @@ def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[s
     if plan.dp_unit and "learner" in plan.protocol.uses and needs_client_metrics(plan):
         warnings.append(phrases.EXACT_METRICS)
 
-    return tuple(warnings)
+    return tuple(dict.fromkeys(warnings))
 
 
 def _flag_toy_keys(result: Statement, plan: Plan) -> Statement:

@@ -24,6 +24,7 @@ from hansa.deployment.wire.catalogue import ColumnType, DatasetEntry, NodeEntry
 from hansa.deployment.wire.events import join_names
 from hansa.errors import HansaError, nearest
 from hansa.plan import Plan
+from hansa.plan.queries import has_queries, only_queries
 
 _PLACEHOLDERS: Final[Mapping[ColumnType, tuple[str, ...]]] = {
     "boolean": ("false", "true"),
@@ -213,12 +214,12 @@ def _check_tables(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry]])
     trains = "learner" in plan.protocol.uses
     for owner, dataset in tables:
         yield from _check_codebook(plan, owner, dataset)
-        if plan.protocol.question is not None:
+        if has_queries(plan):
             is_certain = _lists_all_columns(owner, dataset)
             for message in _check_query(plan, dataset):
                 doubt = "" if is_certain else " (its owner may not have published all columns)"
                 yield _Fault(owner, message + doubt, is_certain)
-        elif trains and not dataset.target:
+        if trains and not dataset.target:
             message = f"{dataset.name!r} has no target column; its owner must set the option target"
             yield _Fault(owner, message, is_certain=not dataset.ids)  # a table with IDs may be loaded without a target
 
@@ -264,12 +265,12 @@ def _check_codebook(plan: Plan, owner: _DataOwner, dataset: DatasetEntry) -> Ite
             message = (
                 f"[codebook] the column {name!r} of {dataset.name!r} holds strings, not numbers; list its categories"
             )
-            is_training_feature = plan.protocol.question is None and column.role == "feature"
+            is_training_feature = not only_queries(plan) and column.role == "feature"
             yield _Fault(owner, message, is_certain=is_training_feature)
 
 
 def _check_query(plan: Plan, dataset: DatasetEntry) -> Iterator[str]:
-    """Run the query's own check, which a node runs too, on an empty table with the published columns."""
+    """Run each query's own check, which a node runs too, on an empty table with the published columns."""
     coded = {fold(name) for name, code in plan.codebook.items() if code.get("categories")}
     columns = {}
     for column in dataset.columns:

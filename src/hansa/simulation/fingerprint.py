@@ -14,6 +14,7 @@ from typing import Any, Final
 from hansa import plan as plans
 from hansa.config import schema
 from hansa.data import FederatedData
+from hansa.plan.queries import has_queries, trains_and_queries
 from hansa.simulation.plan_data import digest_tables
 from hansa.simulation.settings import Simulation
 
@@ -36,7 +37,9 @@ def fingerprint(plan: plans.Plan, data: FederatedData, settings: Simulation, *, 
         # An attack that is not registered has no name of its own.
         "attacks": [{"name": type(attack).__name__, **schema.write(attack)} for attack in settings.attacks],
     }
-    if tables and plan.protocol.question is not None:
+    if trains_and_queries(plan):
+        content["tables"] = digest_tables(plan, data)
+    elif tables and has_queries(plan):
         # A table's rows count, whichever of them a source would encode or hold out.
         content |= {"examples": None, "tables": digest_tables(plan, data)}
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
 from typing import Protocol
@@ -17,6 +17,7 @@ from hansa.core.message import Message
 from hansa.core.party import Named
 from hansa.core.protocol import Role
 from hansa.data import ByColumn, Columns, Dataset, FederatedData
+from hansa.data.forms import add_table
 from hansa.data.lazy.parties import LocalDataset
 from hansa.data.readers.arrow import is_frame
 from hansa.errors import DataError, PlanError
@@ -55,6 +56,7 @@ class Federation:
         public: public examples held by all parties, or None.
         inputs: for each party, its final states from earlier runs.
         agreement: see :class:`~hansa.core.party.Party`.
+        query_data: by role, the data whose tables a driver queries beside training.
     """
 
     roles: Mapping[str, Role]
@@ -64,10 +66,13 @@ class Federation:
     inputs: Mapping[str, Mapping[str, Message]]
     agreement: bytes
     public: Examples | None = None
+    query_data: Mapping[str, FederatedData] = field(default_factory=dict)
 
     def shard(self, role: str, index: int) -> Shard:
         """Return the shard of the party at ``index`` in a role's roster."""
         shard = self.data[role].shard(index) if role in self.data else self.central
+        if role in self.query_data:
+            shard = add_table(shard, self.query_data[role].shard(index))
         return shard if self.public is None else replace(shard, public=self.public)
 
     def list_train(self, role: str, indices: Sequence[int]) -> Sequence[Examples]:
@@ -84,6 +89,8 @@ def build_federation(
     inputs: Mapping[str, Earlier],
     server_examples: Examples | None = None,
     public: Examples | None = None,
+    *,
+    query_data: Mapping[str, FederatedData] = {},
 ) -> Federation:
     """Build the federation that runs a plan.
 
@@ -91,6 +98,7 @@ def build_federation(
         plan, roles, data, inputs: the run's plan, roles, data by role and earlier runs.
         server_examples: training examples for parties whose roles own no data, or None.
         public: public examples held by all parties, or None.
+        query_data: the result of :func:`~hansa.simulation.plan_data.select_query_data`.
 
     Raises:
         PlanError: a data owner's name collides with the name of a single-party role.
@@ -113,7 +121,7 @@ def build_federation(
         central = Shard(train, test, population.features)
 
     agreement = sha256(f"{plan.digest}/simulation".encode()).digest()
-    return Federation(roles, rosters, data, central, by_party, agreement, public)
+    return Federation(roles, rosters, data, central, by_party, agreement, public, query_data)
 
 
 def _make_roster(name: str, role: Role, data: Mapping[str, FederatedData]) -> Sequence[str]:

@@ -31,6 +31,7 @@ from hansa.data.readers import parquet_streaming
 from hansa.data.sources import load_one, load_party
 from hansa.errors import ConfigError, DataError
 from hansa.plan import DataSpec, Plan
+from hansa.plan.queries import trains_and_queries
 
 _MAX_CHECKED_PARTIES: Final = 100
 """Larger populations come from one source, so their parties have the same columns."""
@@ -158,8 +159,15 @@ def select_form(plan: Plan, data: FederatedData) -> FederatedData:
     return convert_form(data, form)
 
 
+def select_query_data(plan: Plan, role_data: Mapping[str, FederatedData]) -> dict[str, FederatedData]:
+    """Return each role's data in the form ``table`` if the plan needs that beside its learner's form; else nothing."""
+    if not trains_and_queries(plan):
+        return {}
+    return {role: convert_form(data, "table") for role, data in role_data.items()}
+
+
 def check_query_data(plan: Plan, data: FederatedData) -> None:
-    """Check that the parties can answer the plan's query, as each node does before it accepts a run.
+    """Check that the parties can answer the plan's queries, as each node does before it accepts a run.
 
     Raises:
         HansaError: one cannot.
@@ -180,7 +188,10 @@ def check_query_data(plan: Plan, data: FederatedData) -> None:
 
 
 def _list_readings(plan: Plan, data: FederatedData) -> Iterator[tuple[Shard, Reading]]:
-    """Yield the shard of each of the first parties, with how the plan's query reads its columns."""
+    """Yield the shard of each of the first parties, with how the plan's queries read its columns."""
+    if trains_and_queries(plan):
+        data = convert_form(data, "table")
+
     for party in range(min(len(data), _MAX_CHECKED_PARTIES)):
         shard = data.shard(party)
         try:
@@ -192,7 +203,7 @@ def _list_readings(plan: Plan, data: FederatedData) -> Iterator[tuple[Shard, Rea
 
 
 def digest_tables(plan: Plan, data: FederatedData) -> str:
-    """Return the SHA-256, in hex, of the cells that the plan's query reads."""
+    """Return the SHA-256, in hex, of the cells that the plan's queries read."""
     digest = sha256()
     for shard, reading in _list_readings(plan, data):
         digest.update(repr(reading.orders).encode())

@@ -69,6 +69,7 @@ from hansa.simulation.engine.scheduler import Failure, Scheduler
 from hansa.simulation.fingerprint import fingerprint
 from hansa.simulation.model_files import defer_signature, write_classification, write_models
 from hansa.simulation.parties import Earlier, build_federation
+from hansa.simulation.plan_data import select_query_data
 from hansa.simulation.provenance import Provenance, fingerprint_data
 from hansa.simulation.resume import Resumption
 from hansa.simulation.run import Run
@@ -158,6 +159,8 @@ class Session:
             )
             learner = self.resumption.adapt_learner(learner)
 
+        query_data = select_query_data(self.plan, self.role_data)
+
         # An attack changes the attackers' examples, or the updates that they send.
         aggregation = self.plan.aggregation
         data = self.data
@@ -179,7 +182,7 @@ class Session:
         try:
             with limit_threads(settings.threads):
                 batching = self._build_batching(learner, pool, roles, is_network_ideal)
-                scheduler = self._build_scheduler(roles, role_data, batching, network)
+                scheduler = self._build_scheduler(roles, role_data, query_data, batching, network)
                 self.scheduler = scheduler
                 if resume:
                     completed_rounds = self._restore(scheduler)
@@ -223,12 +226,15 @@ class Session:
         self,
         roles: Mapping[str, Role],
         role_data: Mapping[str, FederatedData],
+        query_data: Mapping[str, FederatedData],
         batching: Batching,
         network: Network | None,
     ) -> Scheduler:
         """Assign the parties to their roles, check the names in the settings, and connect a scheduler to this session."""
         settings = self.settings
-        parties = build_federation(self.plan, roles, role_data, self.inputs, self.server_examples, self.public)
+        parties = build_federation(
+            self.plan, roles, role_data, self.inputs, self.server_examples, self.public, query_data=query_data
+        )
         for name in (*settings.record, *self.owner_requests):
             if not any(name in roster for roster in parties.rosters.values()):
                 argument = "asked" if name in self.owner_requests else "record"

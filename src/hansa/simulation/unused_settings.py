@@ -18,6 +18,7 @@ from hansa.data.federated import Packed
 from hansa.data.forms import check_options, check_support
 from hansa.errors import ConfigError
 from hansa.plan import DataSpec, Plan
+from hansa.plan.queries import only_queries
 from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.settings import Simulation
 
@@ -115,7 +116,7 @@ def _check_role_settings(plan: Plan) -> list[str]:
 
 def _list_codebook_warnings(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[str]:
     """Warn of codebook entries that did not encode the data, as when it was loaded without the plan."""
-    if not plan.codebook or plan.protocol.question is not None:
+    if not plan.codebook or only_queries(plan):
         return []
 
     applied = _find_applied_entries(role_data)

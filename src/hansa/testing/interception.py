@@ -80,6 +80,9 @@ class Intercepted(Protocol):
     def question(self) -> object | None:
         return self.protocol.question
 
+    def list_analyses(self, aggregation: Aggregation[Any, Any]) -> Sequence[tuple[Protocol, Aggregation[Any, Any]]]:
+        return self.protocol.list_analyses(aggregation)
+
     @property
     def allowance(self) -> Allowance | None:
         """The privacy budget that the programs enforce."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import final
 
@@ -20,3 +21,12 @@ class Reading:
     columns: set[str] = field(default_factory=set)
     orders: dict[str, tuple[str, ...]] = field(default_factory=dict)
     weighted: bool = False
+
+    @staticmethod
+    def merge(readings: Sequence[Reading]) -> Reading:
+        """Return how several queries together read one table."""
+        return Reading(
+            columns={column for reading in readings for column in reading.columns},
+            orders={column: order for reading in readings for column, order in reading.orders.items()},
+            weighted=any(reading.weighted for reading in readings),
+        )

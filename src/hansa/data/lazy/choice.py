@@ -14,6 +14,8 @@ def _find_array_need(plan: Any) -> str:
     """Return the part of a plan that cannot work without arrays, for an error message; empty if there is none."""
     if "learner" not in plan.protocol.uses:
         return f"the protocol {type(plan.protocol).__name__}"
+    if plan.protocol.list_analyses(plan.aggregation):
+        return "a driver's query"
     if plan.hides_rows:
         return "example-level differential privacy"
     return ""

@@ -22,7 +22,7 @@ class RunTerms:
     """What a node had agreed to when it sent a message. A field is empty or None if the log does not say.
 
     Args:
-        question: the query with its settings.
+        question: the query with its settings; for a driver, each of its queries.
         method: the protocol and the model of a run that is no query.
         columns: the columns that the run reads; a last entry may count further ones.
         rows: the number of the site's rows.
@@ -90,7 +90,7 @@ class TermsTracker:
         # Earlier releases did not record whether the approval of the previous attempt carries over.
         keeps_approval = fields.get("approval", "earlier") == "earlier"
         return RunTerms(
-            question=str(fields.get("question", "")),
+            question=_read_question(fields),
             method=str(fields.get("method", "")),
             approvers=self._current.approvers if self._current and keeps_approval else (),
             privacy=str(fields.get("privacy", "")),
@@ -119,6 +119,13 @@ def _update_terms(terms: RunTerms, kind: str, fields: Mapping[str, Any]) -> RunT
         rows=rows if isinstance(rows, int) else None,
         data_version=str(fields.get("data_version") or ""),
     )
+
+
+def _read_question(fields: Mapping[str, Any]) -> str:
+    driver_queries = fields.get("queries")
+    if isinstance(driver_queries, list):
+        return "; ".join(map(str, driver_queries))
+    return str(fields.get("question", ""))
 
 
 def _read_number(value: object) -> float | None:

@@ -144,7 +144,7 @@ def has_test_set(plan: Described) -> bool:
         return bool(plan.summary.learner)
 
     is_horizontal = sum(role.owns for role in plan.roles.values()) == 1
-    return is_horizontal and not plan.summary.question
+    return is_horizontal and not plan.summary.only_queries
 
 
 def _digest_settings(binding: Binding) -> str:

@@ -4,24 +4,18 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
-from typing import Any, Final
+import textwrap
+from collections.abc import Sequence
+from typing import Final
 
-from hansa.config.respell import to_standard
-from hansa.config.toml import inline
 from hansa.deployment.wire.worker_messages import Described
+from hansa.privacy.query_text import format_driver_queries, format_query
 
-_MAX_COLUMN_BYTES: Final = 8000
-"""The size of the column names in one record, well below the log's limit for a line. Further columns are counted."""
-_MAX_COLUMNS: Final = 150
+_MAX_LIST_BYTES: Final = 8000
+"""The size of the columns or queries in one record, well below the log's limit for a line. Further ones are counted."""
+_MAX_LIST_ITEMS: Final = 150
 """Their number, below the log's limit for a list."""
-
-
-def format_query(query: Mapping[str, Any]) -> str:
-    """Return an analytics query as ``name: key = value, ...``, in the standard spelling."""
-    query = to_standard({"query": query})["query"]
-    settings = ", ".join(f"{key} = {inline(value)}" for key, value in query.items() if key != "name" and value != [])
-    return f"{query.get('name', '')}: {settings}".removesuffix(": ")
+_MIN_QUERY_CHARS: Final = 100
 
 
 def describe_plan(described: Described | None) -> dict[str, object]:
@@ -36,6 +30,13 @@ def describe_plan(described: Described | None) -> dict[str, object]:
         fields["question"] = format_query(query)
     else:
         fields["method"] = "; ".join(part for part in (statement.method, statement.model) if part)
+
+    driver_queries = format_driver_queries(statement.settings)
+    if driver_queries:
+        # Each is cut to an equal share of the record, so that a long query cannot push the others out of it.
+        width = max(_MIN_QUERY_CHARS, _MAX_LIST_BYTES // (2 * len(driver_queries)))
+        texts = [textwrap.shorten(f"{name} ({text})", width) for name, text in driver_queries.items()]
+        fields["queries"] = _fit_to_record(texts)
 
     if not statement.dp:
         return fields | {"privacy": "none"}
@@ -55,13 +56,20 @@ def describe_data_use(described: Described | None) -> dict[str, object]:
         return {}
 
     use = described.data_use
-    columns: list[str] = []
-    size = 0
-    for name in use.columns:
-        size += len(json.dumps(name)) + 1
-        if size > _MAX_COLUMN_BYTES or len(columns) == _MAX_COLUMNS:
-            columns.append(f"and {len(use.columns) - len(columns):,} more")
-            break
-        columns.append(name)
+    queried = {name for columns in use.columns_by_query or () for name in columns}
+    columns = [*use.columns, *sorted(queried - set(use.columns))]
+    return {"columns": _fit_to_record(columns), "rows": use.rows}
 
-    return {"columns": columns, "rows": use.rows}
+
+def _fit_to_record(texts: Sequence[str]) -> list[str]:
+    """Return as many of the texts as fit into a record, followed by the number of the others."""
+    kept: list[str] = []
+    size = 0
+    for text in texts:
+        size += len(json.dumps(text)) + 1
+        if size > _MAX_LIST_BYTES or len(kept) == _MAX_LIST_ITEMS:
+            kept.append(f"and {len(texts) - len(kept):,} more")
+            break
+        kept.append(text)
+
+    return kept

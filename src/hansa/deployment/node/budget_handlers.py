@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from hansa.deployment.machine.policy import ANY
+from hansa.deployment.machine.policy.query_checks import count_queries
 from hansa.deployment.node.ledger.freezing import describe_gaps
 from hansa.deployment.node.ledger.owner_messages import BudgetList, ConfirmBudget, DatasetBudget, MissedCost
 from hansa.deployment.node.node import Node
@@ -40,7 +41,7 @@ def _describe_budget(node: Node, data: str) -> DatasetBudget:
         data=data,
         epsilon=node.budgets.spent(data),
         max_epsilon=None if limit is None else float(limit),
-        queries=len({run for run, _ in ledger.queries.about(data)}),
+        queries=count_queries(ledger.queries.about(data)),
         max_queries=policy.max_queries.get(data, policy.max_queries.get(ANY)),
         frozen=node.budgets.list_frozen(data),
         gap=describe_gaps(gaps) if gaps else "",

@@ -18,8 +18,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import final
 
-from msgspec.structs import replace
-
 from hansa.core.privacy.claim import format_scope
 from hansa.core.privacy.relation import Relation
 from hansa.core.privacy.strength import describe_weakness
@@ -154,7 +152,7 @@ class DataBudgets:
         require_not_frozen(policy, self.list_frozen(offer.data), offer, plan)
 
     def require_budget(self, offer: Offer, plan: PlanSummary) -> None:
-        """Check that the dataset's remaining privacy budget covers the run, and that the run's query may be answered.
+        """Check that the dataset's remaining privacy budget covers the run, and that the run's queries may be answered.
 
         Raises:
             PolicyRefused: the dataset is frozen, the budget would be exceeded, or the query is not allowed.
@@ -164,14 +162,14 @@ class DataBudgets:
         self.query_history.admit(offer, offer, plan)
 
     def begin(self, offer: Offer, start: Start, plan: PlanSummary) -> None:
-        """Charge a starting run, and record its query with the actual parties, which may be fewer than were offered.
+        """Charge a starting run, and record its queries with the actual parties, which may be fewer than were offered.
 
         Raises:
             PolicyRefused: the dataset is frozen or, combined with earlier answers, this one would reveal too much.
         """
         self.require_thawed(offer, plan)
-        query = self.query_history.admit(offer, start, plan)
-        self.ledger.charge(offer.run, replace(make_charge(offer.data, plan, start), query=query))
+        queries = self.query_history.admit(offer, start, plan)
+        self.ledger.charge(offer.run, make_charge(offer.data, plan, start).with_queries(queries))
 
         if plan.terms.rows_a_day is not None:
             self._daily_row_limits[offer.run] = offer.data, plan.terms.rows_a_day

@@ -128,7 +128,7 @@ class RunFacts(msgspec.Struct, frozen=True):
         related: see :func:`find_related`.
         code: the import paths and model files that the plan names.
         programs: the programs of ``node.toml`` that it launches.
-        is_query, is_vertical: whether the plan is an analysis, and whether it joins rows by their IDs.
+        is_query, is_vertical: whether the plan only runs queries, and whether it joins rows by their IDs.
         reports_metrics: whether this node evaluates models on its test rows, which it does not under DP unless asked.
         is_canonical: whether the offered text is the plan's canonical form, which has one line per setting.
         bundle: the digest of the code bundle that comes with the plan; empty for none.
@@ -188,7 +188,7 @@ def collect_facts(
         related=find_related(offer, plan, runs),
         code=summary.code,
         programs=summary.safeguards.programs if summary.safeguards else (),
-        is_query=bool(summary.question),
+        is_query=summary.only_queries,
         is_vertical="guest" in roles,
         reports_metrics=reports_metrics,
         is_canonical=offer.plan == plan.plan,

@@ -7,6 +7,7 @@ its own copy, even after the run is deleted, for the day on which the node has l
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from itertools import chain
 from typing import Annotated, Final
 
@@ -32,9 +33,10 @@ class Charge(msgspec.Struct, frozen=True, omit_defaults=True):
     Args:
         data: the name under which the node binds the dataset.
         expense: the privacy loss; None if the plan has no privacy budget.
-        query: the analytics query; None if the run is none.
+        query: the run's first analytics query; None if it has none.
         rows_per_day: the rows for which a prediction service may answer in 24 hours; 0 for any other run.
         unbudgeted: whether the run uses the data without a privacy budget.
+        further_queries: the other queries of a driver.
     """
 
     data: str
@@ -42,18 +44,29 @@ class Charge(msgspec.Struct, frozen=True, omit_defaults=True):
     query: Answered | None = None
     rows_per_day: int = 0
     unbudgeted: bool = False
+    further_queries: tuple[Answered, ...] = ()
+
+    @property
+    def queries(self) -> tuple[Answered, ...]:
+        """All queries of the run."""
+        return () if self.query is None else (self.query, *self.further_queries)
+
+    def with_queries(self, queries: Sequence[Answered]) -> Charge:
+        """Return the charge with these queries in place of its own."""
+        first = queries[0] if queries else None
+        return msgspec.structs.replace(self, query=first, further_queries=tuple(queries[1:]))
 
 
 def make_charge(data: str, plan: PlanSummary, start: Start) -> Charge:
     """Return what a starting run costs a node that binds ``data`` and receives ``start``."""
     rows_per_day = plan.terms.rows_a_day or 0
-    return Charge(
+    charge = Charge(
         data=data,
         expense=plan.expense,
-        query=describe_query(plan, start) if plan.question else None,
         rows_per_day=0 if rows_per_day == UNCOUNTED else min(rows_per_day, _MAX_COUNT),
-        unbudgeted=plan.expense is None,
+        unbudgeted=any(part.expense is None for part in (plan, *plan.driver_queries)),
     )
+    return charge.with_queries(describe_queries(plan, start))
 
 
 def make_refusal_charge(data: str) -> Charge:
@@ -62,7 +75,12 @@ def make_refusal_charge(data: str) -> Charge:
     return Charge(data, query=Answered(question="", parties=(), whole=False))
 
 
-def describe_query(plan: PlanSummary, roster: Offer | Start) -> Answered:
+def describe_queries(plan: PlanSummary, roster: Offer | Start) -> list[Answered]:
+    """Return :func:`describe_query` of each query that a plan declares, whether or not its driver will run it."""
+    return [describe_query(query, roster, index) for index, query in enumerate(plan.queries)]
+
+
+def describe_query(plan: PlanSummary, roster: Offer | Start, index: int = 0) -> Answered:
     """Return a plan's query as the history records it, with the parties that ``roster`` lists."""
     named = sorted(chain.from_iterable(roster.roles.values()))
     placeholders = make_placeholders(roster)
@@ -79,6 +97,7 @@ def describe_query(plan: PlanSummary, roster: Offer | Start) -> Answered:
         whole=not placeholders and plan.terms.quorum == 1,
         columns=plan.columns,
         noise_delta=noise_delta,
+        index=index,
     )
 
 

@@ -60,6 +60,8 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         folded: a digest of ``names`` and ``codes`` with a table's names in lower case; omitted if they are already, and
             under protocol 1.
         units: digests of the name and the unit of each table column that states a unit; omitted under protocol 1.
+        reading: a digest of how the party reads the columns of a driver's queries; omitted unless the driver both trains
+            and queries.
     """
 
     features: Annotated[tuple[Side, ...], msgspec.Meta(max_length=_MAX_DIMENSIONS)]
@@ -71,6 +73,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     codes: Annotated[tuple[ShortDigest, ...], msgspec.Meta(max_length=MAX_CODES)] = ()
     folded: ShortDigest = ""
     units: Annotated[tuple[tuple[ShortDigest, ShortDigest], ...], msgspec.Meta(max_length=MAX_CODES)] = ()
+    reading: ShortDigest | msgspec.UnsetType = msgspec.UNSET
 
     def without_spelling(self) -> DataShape:
         """Return the shape without the fields that protocol 1 lacks, which only the hub's comparison needs."""
@@ -181,6 +184,12 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         if not (matches_ignoring_case or same_names):
             raise DataError("its feature or class names, or their order, differ from the other parties'")
 
+        if self.reading and other.reading and self.reading != other.reading:
+            raise DataError(
+                "it reads the queried columns differently from the other parties; set weight= at all nodes or at none,"
+                " and list the columns' categories in the plan's codebook"
+            )
+
     def _require_same_codes(self, other: DataShape) -> None:
         """Check that the columns that both tables have are encoded alike, and name the first that is not."""
         for column, (code, other_code) in enumerate(zip(self.codes, other.codes, strict=False), start=1):
@@ -236,6 +245,12 @@ def add_units(shape: DataShape, units: Mapping[str, str]) -> DataShape:
     """Return a shape with the units of its table's columns."""
     pairs = sorted((_digest_shortly(column.casefold()), _digest_shortly(unit)) for column, unit in units.items())
     return msgspec.structs.replace(shape, units=tuple(pairs[:MAX_CODES]))
+
+
+def add_reading(shape: DataShape, query_shape: DataShape) -> DataShape:
+    """Return the shape for a plan that both trains and queries, given the shapes for each alone."""
+    reading = _digest_shortly(json.dumps([query_shape.names, query_shape.codes]))
+    return msgspec.structs.replace(shape, reading=reading)
 
 
 def _digest_shortly(text: str) -> str:

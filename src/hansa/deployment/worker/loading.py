@@ -10,7 +10,7 @@ from msgspec import structs
 
 from hansa.core.examples import Shard, make_empty_like
 from hansa.data import Dataset, FederatedData
-from hansa.data.forms import Form, Tables, convert_form
+from hansa.data.forms import Form, Tables, add_table, convert_form
 from hansa.data.neighbours import find_dependence, require_independent_clients, split_for_unit
 from hansa.data.train_test_split import count_test_rows
 from hansa.deployment.wire.data_shape import shape_of
@@ -22,6 +22,7 @@ from hansa.deployment.worker.binding import (
     LAZY_FORM,
     SCREEN,
     SPLIT_SECRET,
+    WITH_TABLE,
     Binding,
     read_serialized,
 )
@@ -72,7 +73,7 @@ def load(
             split, so the secret is not used.
         screen: the DP unit for which invalid rows of the party's own table are skipped; empty rejects them.
         lazy, form: as :data:`LAZY_FORM` and :data:`FORM`.
-        entries: the version check, and the entries of :mod:`.signatures` and :mod:`.server_alignment`, if any.
+        entries: the version check, :data:`WITH_TABLE`, and the entries of :mod:`.signatures` and :mod:`.server_alignment`, if any.
 
     Raises:
         DataChangedError: the data is not the one that the run is bound to.
@@ -106,6 +107,9 @@ def load(
 
     if owns_data:
         shard = get_own_shard(binding, federated)
+        if entries.get(WITH_TABLE):
+            shard = add_table(shard, get_own_shard(binding, convert_form(bound.federated, "table")))
+
         party = federated.names[get_party_index(binding, federated)]
         signatures.record(federated, party, entries)
         if unit == "example" and binding.partition is None and bound.source_rows is not None:

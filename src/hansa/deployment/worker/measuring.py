@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -16,7 +16,7 @@ from hansa.data import FederatedData
 from hansa.data.forms import Form, convert_form, require_form
 from hansa.data.neighbours import find_dependence, format_declarations
 from hansa.data.readers.detection.record import get_units
-from hansa.deployment.wire.data_shape import add_units, shape_of, shape_of_reading
+from hansa.deployment.wire.data_shape import add_reading, add_units, shape_of, shape_of_reading
 from hansa.deployment.wire.data_version import rank_columns
 from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
 from hansa.deployment.worker import signatures
@@ -33,7 +33,7 @@ from hansa.deployment.worker.fingerprints import read_check
 from hansa.deployment.worker.source_reading import get_own_shard, get_party_index
 from hansa.errors import DataError
 
-_Check: TypeAlias = Callable[[Shard, bool], Reading]
+_Check: TypeAlias = Callable[[Shard, bool], Sequence[Reading]]
 """The argument ``check`` of :func:`measure`."""
 _Admit: TypeAlias = Callable[[FederatedData], object]
 """The argument ``admit`` of :func:`measure`."""
@@ -71,7 +71,7 @@ def measure(
     Args:
         binding, screen, lazy, form, entries: as for :func:`.loading.load`.
         declared_only: whether to reject classes and categories that are inferred from the rows.
-        check: for a query, its check of this party's shard, given ``declared_only``.
+        check: for a plan with queries, their checks of this party's shard, given ``declared_only``.
         admit: raises if the plan does not support the data's options.
 
     Raises:
@@ -85,13 +85,32 @@ def measure(
     if admit is not None:
         admit(data)
 
+    for_queries = None
     if check is not None:
-        measured = _measure_for_query(binding, convert_form(data, form), check, declared_only)
-        return structs.replace(measured, version=version)
+        for_queries = _measure_for_queries(binding, convert_form(data, "table"), check, declared_only)
+        if form == "table":
+            return structs.replace(for_queries, version=version)
 
     if declared_only:
         _require_declarations(data)
-    return structs.replace(_measure_for_training(binding, data, screen, form, entries), version=version)
+    measured = _measure_for_training(binding, data, screen, form, entries)
+    if for_queries is not None:
+        measured = _combine(measured, for_queries)
+    return structs.replace(measured, version=version)
+
+
+def _combine(for_training: Measured, for_queries: Measured) -> Measured:
+    """Return the measurements for a plan that both trains and queries."""
+    assert for_training.use and for_queries.use  # the queries' checks have rejected lazy data
+
+    # The rows and people are those of the table, because a query also reads the rows that training drops.
+    return structs.replace(
+        for_training,
+        shape=add_reading(for_training.shape, for_queries.shape),
+        use=structs.replace(for_queries.use, columns=for_training.use.columns),
+        people=for_queries.people,
+        most_rows=for_queries.most_rows,
+    )
 
 
 def _measure_for_training(
@@ -137,10 +156,11 @@ def _require_declarations(data: FederatedData) -> None:
         )
 
 
-def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, declared_only: bool) -> Measured:
-    """Measure the columns that a query reads, after ``check`` has found that it can be answered."""
+def _measure_for_queries(binding: Binding, data: FederatedData, check: _Check, declared_only: bool) -> Measured:
+    """Measure the columns that the queries read, after ``check`` has found that they can be answered."""
     shard = get_own_shard(binding, data)
-    reading = check(shard, declared_only)
+    readings = check(shard, declared_only)
+    reading = Reading.merge(readings)
     units = {name: unit for name, unit in get_units(data.recipe).items() if name in reading.columns}
     shape = add_units(shape_of_reading(reading), units)
 
@@ -152,7 +172,8 @@ def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, dec
         mixed_by = ""
 
     people, most_rows = _count_people(shard)
-    use = DataUse(tuple(sorted(reading.columns)), rows)
+    columns_by_query = tuple(tuple(sorted(each.columns)) for each in readings)
+    use = DataUse(tuple(sorted(reading.columns)), rows, columns_by_query)
     return Measured(shape, mixed_by=mixed_by, train_rows=rows, use=use, people=people, most_rows=most_rows)
 
 

@@ -47,6 +47,9 @@ def find_constraint(plan: Described) -> Constraint | None:
     if name != "d_psgd" and any(role.peers and role.starts for role in plan.roles.values()):
         return Constraint("the peers' states are consistent only over the set of peers that began")
 
+    # A run of queries alone begins again with the new parties, but that would discard a driver's training.
+    if plan.summary.driver_queries and not plan.summary.only_queries:
+        return Constraint("the sums of its driver's queries with and without a party would reveal that party's")
     if name == "boosting" and versions.uses_secure_aggregation(plan):
         return Constraint("secure sums of histograms with and without a party would reveal that party's")
     if name == "boosting":

@@ -61,7 +61,7 @@ def choose_parties(
 
     invited = [seat.party for seat in seats if plan.is_one_of_several(seat.party)]
     constraint = find_constraint(plan) if previous is not None else None
-    is_started_query = previous is not None and bool(plan.summary.question)
+    is_started_query = previous is not None and plan.summary.only_queries
 
     if parties:
         chosen = _select_named(record, seats, invited, nodes, parties)

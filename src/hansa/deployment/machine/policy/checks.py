@@ -94,9 +94,35 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest, *, clai
 
     # From here on, the policy is that of the rule which applies to this run, if there is one.
     protocol = registry.standard_name("protocols", plan.protocol)
-    policy = policy.select(request.data, request.submitter, protocol)
+    run_policy = policy.select(request.data, request.submitter, protocol)
 
-    _check_allowlists(policy, plan, request, protocol)
+    _check_allowlists(run_policy, plan, request, protocol)
+    _check_terms(run_policy, plan, request, claims)
+    for query in plan.driver_queries:
+        _check_driver_query(policy, run_policy, query, request)
+
+
+def _check_driver_query(policy: Policy, run_policy: Policy, query: PlanSummary, request: RunRequest) -> None:
+    """Check a driver's query as if it were submitted alone. The driver's plan has passed the other allowlists for it."""
+    protocol = registry.standard_name("protocols", query.protocol)
+    if not run_policy.covers(request.data, request.submitter, protocol):
+        allowed = _quoted(_standard_names("protocols", run_policy.protocols))
+        refuse(run_policy, "protocols", f"= {allowed} does not allow {protocol}, which the driver's queries need")
+
+    # A run has one approval and one output checker. They must not replace those that the owner has set for queries.
+    if policy.select(request.data, request.submitter, protocol) != run_policy:
+        reason = f"set other terms for {protocol} than for a driver; submit the driver's queries as runs of their own"
+        refuse(policy, "rules", reason)
+
+    if run_policy.limit_of(request.data) is not None:
+        remedy = "submit them as runs of their own, with record_level_dp"
+        refuse(run_policy, "max_epsilon", f"does not allow a driver's queries, which are exact; {remedy}")
+
+    _check_terms(run_policy, query, request, claims=())
+
+
+def _check_terms(policy: Policy, plan: PlanSummary, request: RunRequest, claims: Sequence[DPClaim]) -> None:
+    """Check a plan's settings against everything in the run's policy except its allowlists."""
     _check_stages(policy, plan)
     _check_group_sizes(policy, plan, request)
     _check_row_counts(policy, plan, claims)

@@ -15,12 +15,25 @@ from hansa.deployment.machine.policy.table import ANY, Policy
 from hansa.deployment.wire.plan_summary import Answered, Differencing, resolve_columns
 
 
-def require_query_left(policy: Policy, data: str, run: str, answered: Sequence[tuple[str, Answered]]) -> None:
-    """Raise ``PolicyRefused`` if other runs have used up the ``max_queries`` of a dataset."""
+def count_queries(answered: Sequence[tuple[str, Answered]]) -> int:
+    """Return how many queries count towards ``max_queries``. A further attempt at a run adds none."""
+    return len({(run, query.index) for run, query in answered})
+
+
+def require_query_left(
+    policy: Policy, data: str, run: str, answered: Sequence[tuple[str, Answered]], *, needed: int = 1
+) -> None:
+    """Raise ``PolicyRefused`` if other runs have left fewer than ``needed`` of the ``max_queries`` of a dataset."""
     max_queries = policy.max_queries.get(data, policy.max_queries.get(ANY))
-    other_runs = {query_run for query_run, _ in answered} - {run}
-    if max_queries is not None and len(other_runs) >= max_queries:
+    if max_queries is None:
+        return
+
+    used = count_queries([(other_run, query) for other_run, query in answered if other_run != run])
+    if used >= max_queries:
         refuse(policy, "max_queries", f"= {max_queries} allows no more queries on this dataset")
+    if used + needed > max_queries:
+        reason = f"= {max_queries} does not allow {needed} more queries on this dataset; declare fewer in the plan"
+        refuse(policy, "max_queries", reason)
 
 
 def is_exact(policy: Policy, query: Answered) -> bool:

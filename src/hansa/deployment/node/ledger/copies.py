@@ -96,7 +96,7 @@ class Ledger:
     def has(self, run: str, charge: Charge) -> bool:
         """Return whether every part of a charge is entered for a run."""
         lacks_expense = charge.expense is not None and self.expenses.get_started(run) is None
-        lacks_query = charge.query is not None and charge.query not in self.queries.list_of_run(run)
+        lacks_query = any(query not in self.queries.list_of_run(run) for query in charge.queries)
         lacks_use = charge.unbudgeted and not self.expenses.is_unbudgeted(run)
         return not (lacks_expense or lacks_query or lacks_use)
 
@@ -228,8 +228,8 @@ class Ledger:
         if charge.expense is not None:
             self.expenses.reserve(run, charge.data, charge.expense)
             self.expenses.mark_started(run)
-        if charge.query is not None:
-            self.queries.add(run, charge.data, charge.query)
+        for query in charge.queries:
+            self.queries.add(run, charge.data, query)
         if charge.unbudgeted:
             self.expenses.add_unbudgeted(run, charge.data)
 
@@ -245,11 +245,11 @@ class Ledger:
 
 
 def _split(charge: Charge) -> Iterator[Charge]:
-    """Yield a charge in one part for each table of the database that holds some of it."""
+    """Yield a charge in one part for each row of the database that holds some of it."""
     if charge.expense is not None:
         yield Charge(charge.data, expense=charge.expense)
-    if charge.query is not None:
-        yield Charge(charge.data, query=charge.query)
+    for query in charge.queries:
+        yield Charge(charge.data, query=query)
     if charge.unbudgeted:
         yield Charge(charge.data, unbudgeted=True)
 

@@ -15,7 +15,7 @@ from hansa.deployment.machine.policy.query_checks import is_exact
 from hansa.deployment.machine.policy.rules import is_listed
 from hansa.deployment.store.tables.ledger_gaps import Gap, GapCause
 from hansa.deployment.store.tables.served_rows import WINDOW_SECONDS
-from hansa.deployment.wire.charges import describe_query
+from hansa.deployment.wire.charges import describe_queries
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.deployment.wire.reasons import DatasetFrozen
@@ -85,11 +85,11 @@ def require_not_frozen(policy: Policy, frozen: Sequence[str], offer: Offer, plan
     Raises:
         PolicyRefused: it does.
     """
-    is_query = bool(plan.question)
+    queries = describe_queries(plan, offer)
     limits_run = {
         "max_epsilon": True,
-        "max_queries": is_query,
-        "min_parties": is_query and policy.min_parties > 1 and is_exact(policy, describe_query(plan, offer)),
+        "max_queries": bool(queries),
+        "min_parties": policy.min_parties > 1 and any(is_exact(policy, query) for query in queries),
         "max_rows_per_day": plan.terms.rows_a_day is not None,
     }
     for setting in frozen:

@@ -18,7 +18,7 @@ from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.policy.query_checks import find_differencing, refuse_differencing, require_query_left
 from hansa.deployment.node.ledger.copies import Ledger
 from hansa.deployment.store import NodeRunTable
-from hansa.deployment.wire.charges import describe_query
+from hansa.deployment.wire.charges import describe_queries
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.plan_summary import Answered, Differencing, PlanSummary
 
@@ -59,9 +59,11 @@ class QueryHistory:
             have_members_changed: returns whether a node has joined or was revoked since a POSIX time.
         """
         self._ledger.queries.clear_request(offer.run)
-        finding = self._find_differencing(offer, offer, plan)
-        if finding is None:
+        results = [self._find_differencing(offer, plan, query) for query in self._describe(offer, offer, plan)]
+        findings = [finding for finding in results if finding is not None]
+        if not findings:
             return
+        finding = Differencing.merge(findings)
 
         # The start time of a run that the node has forgotten is unknown, and then the owner decides.
         first_answer = min(self._runs.began(run) or 0.0 for run in finding.runs)
@@ -73,29 +75,31 @@ class QueryHistory:
         """Return what the difference would reveal, if the owner must decide on that; None for any other run."""
         return self._ledger.queries.get_request(offer.run, offer.attempt)
 
-    def admit(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> Answered | None:
-        """Check a run with the parties that ``roster`` lists, and return its query for the ledger; None if it has none.
+    def admit(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> list[Answered]:
+        """Check a run with the parties that ``roster`` lists, and return its queries for the ledger.
 
         A run with a request gets beyond its examination only if the owner approves it. That approval holds as long as the
         difference reveals what the owner was shown.
 
         Raises:
-            PolicyRefused: ``max_queries`` is reached, or the query allows differencing that the owner has not seen.
+            PolicyRefused: ``max_queries`` is reached, or a query allows differencing that the owner has not seen.
         """
-        if not plan.question:
-            return None
+        queries = self._describe(offer, roster, plan)
+        if not queries:
+            return []
 
         policy = self._select_policy(offer, plan)
-        require_query_left(policy, offer.data, offer.run, self._list_answered(offer.data))
+        require_query_left(policy, offer.data, offer.run, self._list_answered(offer.data), needed=len(queries))
+        return [self._admit_query(offer, plan, query) for query in queries]
 
-        query = self._describe(offer, roster, plan)
-        finding = self._find_differencing(offer, roster, plan)
+    def _admit_query(self, offer: Offer, plan: PlanSummary, query: Answered) -> Answered:
+        finding = self._find_differencing(offer, plan, query)
         if finding is None:
             return query
 
         request = self.get_request(offer)
         if request is None or not request.covers(finding):
-            refuse_differencing(policy, finding)
+            refuse_differencing(self._select_policy(offer, plan), finding)
         return replace(query, approved=True)
 
     def resolve_earlier_queries(self) -> None:
@@ -106,20 +110,18 @@ class QueryHistory:
             if query.question and resolved not in queries.list_of_run(run):
                 queries.add(run, data, resolved)
 
-    def _find_differencing(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> Differencing | None:
-        if not plan.question:
-            return None
+    def _find_differencing(self, offer: Offer, plan: PlanSummary, query: Answered) -> Differencing | None:
         return find_differencing(
             policy=self._select_policy(offer, plan),
-            query=self._describe(offer, roster, plan),
+            query=query,
             run=offer.run,
             answered=self._list_answered(offer.data),
             target=self._get_target(offer.data),
-            tolerates_dropouts=plan.terms.quorum < 1,
+            tolerates_dropouts=plan.queries[query.index].terms.quorum < 1,
         )
 
-    def _describe(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> Answered:
-        return self._add_read_columns(offer.run, describe_query(plan, roster))
+    def _describe(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> list[Answered]:
+        return [self._add_read_columns(offer.run, query) for query in describe_queries(plan, roster)]
 
     def _add_read_columns(self, run: str, query: Answered) -> Answered:
         """Add the columns that the table resolved a query's names to, which are known once its data is reviewed.
@@ -129,12 +131,17 @@ class QueryHistory:
         described = self._runs.described(run)
         if described is None or not described.data_use:
             return query
-        return replace(query, columns=tuple(sorted({*query.columns, *described.data_use.columns})))
+
+        # An earlier release recorded only `columns`. A record that came from the hub may have any index.
+        use = described.data_use
+        columns_by_index = dict(enumerate(use.columns_by_query or ()))
+        read_columns = columns_by_index.get(query.index, use.columns)
+        return replace(query, columns=tuple(sorted({*query.columns, *read_columns})))
 
     def _list_answered(self, data: str) -> list[tuple[str, Answered]]:
         """Return the queries on a dataset with their runs, including those that only the hub remembers."""
         missed = self._ledger.gaps.list_missed(data)
-        missed_queries = [(run, charge.query) for run, _, charge in missed if charge.query is not None]
+        missed_queries = [(run, query) for run, _, charge in missed for query in charge.queries]
         return [*self._ledger.queries.about(data), *missed_queries]
 
     def _select_policy(self, offer: Offer, plan: PlanSummary) -> Policy:

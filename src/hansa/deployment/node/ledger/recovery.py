@@ -168,10 +168,10 @@ class LedgerRecovery:
             return False
 
         # The node's own record of a query also names the columns that it read, so only the parties are compared.
-        recorded_parties = [query.parties for query in self._ledger.queries.list_of_run(run)]
-        if charge.query is not None and charge.query.parties not in recorded_parties:
+        recorded = {(query.index, query.parties) for query in self._ledger.queries.list_of_run(run)}
+        if any((query.index, query.parties) not in recorded for query in charge.queries):
             return False
-        if not self._ledger.has(run, replace(charge, query=None)):
+        if not self._ledger.has(run, charge.with_queries(())):
             return False
 
         # A run that the node has seen end may have been resumed since, and then have given more answers.
@@ -283,8 +283,8 @@ class LedgerRecovery:
 
 def _sanitize(charge: Charge, has_left_window: bool) -> Charge:
     """Return a charge of the hub without an approval, which only the owner gives, and without rows that no longer count."""
-    query = None if charge.query is None else replace(charge.query, approved=False)
-    return replace(charge, query=query, rows_per_day=0 if has_left_window else charge.rows_per_day)
+    queries = [replace(query, approved=False) for query in charge.queries]
+    return replace(charge.with_queries(queries), rows_per_day=0 if has_left_window else charge.rows_per_day)
 
 
 def _require_valid_amounts(epsilon: float | None, queries: int | None) -> None:

@@ -17,6 +17,7 @@ from hansa.deployment.node.review.disclosure_texts import is_prominent, is_test_
 from hansa.deployment.node.review.model import Item, Section, join_words, name_machines
 from hansa.deployment.node.run_facts import RunFacts
 from hansa.privacy import phrases
+from hansa.privacy.query_text import format_driver_queries
 from hansa.privacy.statement import Disclosure, Statement
 
 _REPORT: Final = "a report on each round: metrics, also those of single sites, who took part, and a hash of the model"
@@ -112,6 +113,9 @@ def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
         contribution = "This site's model updates and the extra tensors listed below"
     else:
         contribution = "This site's model updates"
+
+    if statement.model and format_driver_queries(statement.settings):
+        contribution += ", and statistics of its rows for each query"
 
     if statement.visibility.startswith(phrases.HIDES_UPDATES):
         return f"{contribution}, protected by secure aggregation."

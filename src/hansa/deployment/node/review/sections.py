@@ -15,13 +15,13 @@ from typing import Final
 from hansa.config.toml import respell_text
 from hansa.core.escaping import unmistakable
 from hansa.core.initial_model import SCHEME
-from hansa.deployment.node.audit_fields import format_query
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import findings, flows, guarantee
 from hansa.deployment.node.review.data_version import describe_version
 from hansa.deployment.node.review.history import describe_history
 from hansa.deployment.node.review.model import Item, Section, as_sentence
 from hansa.deployment.node.run_facts import RunFacts
+from hansa.privacy.query_text import format_driver_queries, format_query
 from hansa.privacy.statement import Statement
 
 UNUSED_DATA: Final = (
@@ -107,6 +107,8 @@ def _describe_method(statement: Statement) -> Iterator[Item]:
         yield Item("Query", _escape(format_query(query)))
     else:
         yield Item("Method", statement.method)
+    for name, text in format_driver_queries(statement.settings).items():
+        yield Item("Query", _escape(f"{name} ({text})"))
 
     if statement.model:
         yield Item("Model", statement.model)

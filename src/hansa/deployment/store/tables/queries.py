@@ -13,7 +13,7 @@ from hansa.deployment.wire.plan_summary import Answered, Differencing
 
 @final
 class QuestionTable:
-    """Answered queries: one per run, plus one for each later attempt with a different set of parties."""
+    """Answered queries: a record for each query of a run, and again for each later attempt with a different set of parties."""
 
     def __init__(self, database: Database) -> None:
         self._db = database

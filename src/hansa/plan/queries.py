@@ -1,0 +1,33 @@
+"""The analytics queries of a plan: that of an analysis, or those that a driver may run.
+
+Each query of a driver must meet the same conditions as if it were submitted alone. It is therefore represented by the plan
+that would ask only this query, to which the usual checks of a policy and of the data apply.
+"""
+
+from __future__ import annotations
+
+from hansa.plan.plan import Plan
+
+
+def list_driver_queries(plan: Plan) -> list[Plan]:
+    """Return a stand-alone plan for each query that the plan's driver may run, in the order of their declaration."""
+    analyses = plan.protocol.list_analyses(plan.aggregation)
+    return [
+        Plan(analysis, aggregation=aggregation, seed=plan.seed, codebook=plan.codebook)
+        for analysis, aggregation in analyses
+    ]
+
+
+def has_queries(plan: Plan) -> bool:
+    """Return whether the parties answer any query."""
+    return plan.protocol.question is not None or bool(plan.protocol.list_analyses(plan.aggregation))
+
+
+def trains_and_queries(plan: Plan) -> bool:
+    """Return whether the parties train a model and answer a driver's queries, and so read their data in two forms."""
+    return "learner" in plan.protocol.uses and bool(plan.protocol.list_analyses(plan.aggregation))
+
+
+def only_queries(plan: Plan) -> bool:
+    """Return whether the parties answer queries and train no model."""
+    return has_queries(plan) and not trains_and_queries(plan)

@@ -1,0 +1,24 @@
+"""A plan's analytics queries as text, for ``hansa explain``, a node's approval screen and its audit log."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from hansa.config.respell import to_standard
+from hansa.config.toml import inline
+
+
+def format_query(query: Mapping[str, Any]) -> str:
+    """Return an analytics query as ``name: key = value, ...``, in the standard spelling."""
+    query = to_standard({"query": query})["query"]
+    settings = ", ".join(f"{key} = {inline(value)}" for key, value in query.items() if key != "name" and value != [])
+    return f"{query.get('name', '')}: {settings}".removesuffix(": ")
+
+
+def format_driver_queries(settings: Mapping[str, Any]) -> dict[str, str]:
+    """Return the queries that a driver may run, by their names in the plan, given the ``settings`` of its statement."""
+    protocol = settings.get("protocol", {})
+    if protocol.get("name") != "driver":
+        return {}
+    return {name: format_query(query) for name, query in protocol.get("queries", {}).items()}
