@@ -8,32 +8,35 @@ its ``[programs.NAME]`` table runs this module:
 
 from __future__ import annotations
 
+import copy
 import functools
 import hashlib
 import importlib
+import inspect
 import io
-import json
 import os
 import random  # noqa: TID251 - the app draws from the global generator
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, final
 
 import numpy as np
 import numpy.typing as npt
-from safetensors import safe_open
-from safetensors.numpy import save_file
 
+from hansa.client.flower_records import Arrays, decode_records, decode_state, encode_records, encode_state
 from hansa.client.session import get_session
 
 # flwr reads this when it is imported.
 os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 
-Arrays = dict[str, npt.NDArray[Any]]
+SERVER_NODE_ID: Final = 1
+"""The node ID that Flower reserves for the server."""
+CONTENT: Final = "content"
+"""The name of the only array of a whole message or reply, which holds the bytes of its encoded records."""
 
 _STATE_FILE: Final = "flower.safetensors"
 _NPY: Final = "numpy.ndarray"
@@ -51,17 +54,23 @@ class Request:
     """One message to an app, with its ``Context``. All fields are JSON values.
 
     Args:
-        kind: ``"train"`` or ``"evaluate"``.
-        round: the round, which becomes the message's ``group_id``.
-        party: the party's name, from which ``context.node_id`` is derived.
+        kind: the message type; ``"train"`` or ``"evaluate"`` unless the message is whole.
+        round: the round, or the number of a whole message.
+        group_id, message_id: the message's metadata.
+        run, party: Hansa's run ID and the party's name, from which Flower's run and node IDs are derived.
         config, run_config, node_config: as in Flower.
         arrays_key, config_key, weight_key: the Message API's keys of the model, the config and the weight.
         counters: the names of the arrays that stay with the party.
         seed: the seed of the global generators; None leaves them alone.
+        is_whole: whether the message and its reply are a ``ServerApp``'s own records, which pass unread as :data:`CONTENT`.
+        skips_secagg: whether to bypass the app's SecAgg mod, because the plan aggregates securely itself.
     """
 
     kind: str
     round: int
+    group_id: str
+    message_id: str
+    run: str
     party: str
     config: Mapping[str, Any]
     run_config: Mapping[str, Any]
@@ -71,16 +80,44 @@ class Request:
     weight_key: str
     counters: list[str]
     seed: int | None
+    is_whole: bool = False
+    skips_secagg: bool = False
 
 
 @final
 @dataclass(frozen=True)
 class Reply:
-    """An app's arrays (none in evaluation), the number of examples behind them, and its scalar metrics."""
+    """An app's reply.
+
+    Args:
+        arrays: its arrays; none in evaluation.
+        weight: the number of examples behind them.
+        metrics: its numeric metrics. The elements of a list are named ``name_0``, ``name_1`` and so on.
+        discarded: descriptions of the parts of the reply that these fields cannot hold.
+        error: the code and reason of an error reply to a whole message.
+        changed_state: whether the app changed ``context.state`` or its counters.
+    """
 
     arrays: Arrays
     weight: float
     metrics: dict[str, float]
+    discarded: list[str] = field(default_factory=list)
+    error: tuple[int, str] | None = None
+    changed_state: bool = False
+
+
+def derive_node_id(party: str) -> int:
+    """Return the Flower node ID of a party's name. It is the same in every run."""
+    return _hash_to_id(party)
+
+
+def derive_run_id(run: str) -> int:
+    """Return the Flower run ID for Hansa's ID of a run, which every party finds in ``site.run.id``."""
+    return _hash_to_id(f"run/{run}")
+
+
+def _hash_to_id(text: str) -> int:
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big")
 
 
 def call_app(
@@ -95,69 +132,131 @@ def call_app(
         app: the ``ClientApp``.
         request: the message and context.
         arrays: the global model, in the app's order and dtypes.
-        state: the folder of the state to start from; None before the party's first training.
-        open_state: returns the folder for the resulting state, and is not called while the app keeps none; None
+        state: the folder of the state to start from; None if the party has none.
+        open_state: returns the folder for the resulting state, and is called only if that has changed; None
             discards the state.
 
     Raises:
-        ClientAppError: the reply is an error, or lacks the model or the weight.
+        ClientAppError: the app returned no message; or the reply to a message that is not whole is an error, or lacks
+            the model or the weight.
     """
-    from flwr.app import Context, Message, Metadata, RecordDict
+    from flwr.app import Context, RecordDict
 
+    saved = b""
+    records = RecordDict()
+    counters: Arrays = {}
+    if state is not None and (state / _STATE_FILE).exists():
+        saved = (state / _STATE_FILE).read_bytes()
+        records, counters = decode_state(saved)
+
+    context = Context(
+        run_id=derive_run_id(request.run),
+        node_id=derive_node_id(request.party),
+        node_config=dict(request.node_config),
+        state=records,
+        run_config=dict(request.run_config),
+    )
+
+    if request.is_whole:
+        reply = _send_whole_message(app, request, context, arrays[CONTENT].tobytes())
+    else:
+        arrays = {name: counters.get(name, array) for name, array in arrays.items()}
+        reply = _send_model(app, request, context, arrays)
+        returned = [name for name in request.counters if name in reply.arrays]
+        counters |= {name: reply.arrays[name].astype(arrays[name].dtype) for name in returned}
+
+    is_stateless = not (context.state or counters or saved)
+    encoded = b"" if is_stateless else encode_state(context.state, counters)
+    if encoded == saved:
+        return reply
+
+    if open_state is not None:
+        (open_state() / _STATE_FILE).write_bytes(encoded)
+    return replace(reply, changed_state=True)
+
+
+def _send_whole_message(app: Any, request: Request, context: Any, content: bytes) -> Reply:
+    try:
+        records = decode_records(content)
+    except ValueError as error:
+        raise ClientAppError(f"the ServerApp sent {error}") from None
+
+    message = _send(app, request, context, records)
+    if message.has_error():
+        return Reply({}, 0.0, {}, error=(int(message.error.code), message.error.reason or ""))
+    return Reply({CONTENT: np.frombuffer(encode_records(message.content), np.uint8)}, 0.0, {})
+
+
+def _send_model(app: Any, request: Request, context: Any, arrays: Arrays) -> Reply:
+    """Have the app train or evaluate a model, with the message that a built-in strategy would send."""
     # An app has either a client_fn, for the Client API, or functions that are registered with the Message API.
     uses_client_fn = getattr(app, "_call", None) is not None
     if request.kind == "evaluate" and not uses_client_fn and "evaluate.default" not in app._registered_funcs:
         return Reply({}, 0.0, {})
 
-    records = RecordDict()
-    counters: Arrays = {}
-    has_saved_state = False
-    if state is not None and (state / _STATE_FILE).exists():
-        records, counters = _read_state(state / _STATE_FILE)
-        has_saved_state = True
-    arrays = {name: counters.get(name, array) for name, array in arrays.items()}
+    if request.kind == "train" and uses_client_fn and any(map(_is_secagg_mod, app._mods)):
+        if not request.skips_secagg:
+            raise ClientAppError(
+                "the ClientApp has secaggplus_mod or secagg_mod, which needs Flower's SecAgg workflow; aggregate with"
+                " secure_sum and set the learner's skip_secagg_mod, or use 'hansa flower run'"
+            )
+        app = _remove_secagg_mods(app)
 
-    node_id = int.from_bytes(hashlib.sha256(request.party.encode()).digest()[:7], "big")
-    context = Context(
-        run_id=1,
-        node_id=node_id,
-        node_config=dict(request.node_config),
-        state=records,
-        run_config=dict(request.run_config),
-    )
+    content = _pack_instructions(request, arrays) if uses_client_fn else _pack_records(request, arrays)
+    message = _send(app, request, context, content)
+    if message.has_error():
+        raise ClientAppError(f"the ClientApp replied with an error: {message.error.reason}")
+
+    if uses_client_fn:
+        return _unpack_result(request, message.content, list(arrays))
+    return _unpack_records(request, message.content, arrays)
+
+
+def _send(app: Any, request: Request, context: Any, content: Any) -> Any:
+    """Call the app with a message of this content, and return the message with which it replies."""
+    from flwr.app import Message, Metadata
+
     metadata = Metadata(
-        run_id=1,
-        message_id=f"{request.kind}-{request.round}",
-        src_node_id=1,
-        dst_node_id=node_id,
+        run_id=context.run_id,
+        message_id=request.message_id,
+        src_node_id=SERVER_NODE_ID,
+        dst_node_id=context.node_id,
         reply_to_message_id="",
-        group_id=str(request.round),
+        group_id=request.group_id,
         created_at=time.time(),
         ttl=_TTL,
         message_type=request.kind,
     )
-
-    content = _pack_instructions(request, arrays) if uses_client_fn else _pack_records(request, arrays)
     with seed_globals(request.seed):
         message = app(Message(content=content, metadata=metadata), context)
 
     if not isinstance(message, Message):
         raise ClientAppError(f"the ClientApp returned {type(message).__name__}, not a Message")
-    if message.has_error():
-        raise ClientAppError(f"the ClientApp replied with an error: {message.error.reason}")
+    return message
 
-    if uses_client_fn:
-        reply = _unpack_result(request, message.content, list(arrays))
-    else:
-        reply = _unpack_records(request, message.content, arrays)
 
-    if open_state is not None:
-        returned = [name for name in request.counters if name in reply.arrays]
-        counters = {name: reply.arrays[name].astype(arrays[name].dtype) for name in returned}
-        if context.state or counters or has_saved_state:
-            _write_state(open_state() / _STATE_FILE, context.state, counters)
+def _is_secagg_mod(mod: Any) -> bool:
+    return getattr(mod, "__name__", "") in ("secaggplus_mod", "secagg_mod") and mod.__module__.startswith("flwr.")
 
-    return reply
+
+def _remove_secagg_mods(app: Any) -> Any:
+    """Return a copy of an app with a ``client_fn`` that runs only its other mods."""
+    # flwr wraps the handler in one closure per mod, and keeps no other reference to it.
+    handler = app._call
+    for _ in app._mods:
+        handler = inspect.getclosurevars(handler).nonlocals["_ffn"]
+
+    for mod in reversed(app._mods):
+        if not _is_secagg_mod(mod):
+            handler = functools.partial(_call_mod, mod, handler)
+
+    stripped = copy.copy(app)
+    stripped._call = handler
+    return stripped
+
+
+def _call_mod(mod: Any, call_next: Any, message: Any, context: Any) -> Any:
+    return mod(message, context, call_next)
 
 
 @contextmanager
@@ -237,17 +336,21 @@ def _unpack_records(request: Request, content: Any, sent: Arrays) -> Reply:
             " MetricRecords; it needs one MetricRecord and, in training, one ArrayRecord"
         )
 
-    metrics = _select_scalars(metric_records[0])
+    metrics, discarded = _flatten_metrics(metric_records[0])
     if request.weight_key not in metrics:
         raise ClientAppError(
             f"the ClientApp's {request.kind} reply has no metric {request.weight_key!r}; report it, or set the"
             f" learner's weight_key to one of {sorted(metrics)}"
         )
 
+    discarded += [f"the ConfigRecord {name!r}" for name in content.config_records]
+    if request.kind != "train":
+        discarded += [f"the ArrayRecord {name!r}" for name in content.array_records]
+
     returned = models[0] if request.kind == "train" else {}
     arrays = {name: _unpack_array(array, sent.get(name)) for name, array in returned.items()}
     weight = metrics.pop(request.weight_key)
-    return Reply(arrays, weight, metrics)
+    return Reply(arrays, weight, metrics, discarded)
 
 
 def _import_compat() -> Any:
@@ -282,66 +385,37 @@ def _unpack_result(request: Request, content: Any, names: list[str]) -> Reply:
     if result.status.code != Code.OK:
         raise ClientAppError(f"the ClientApp replied with {result.status.code.name}: {result.status.message}")
     if not training:
-        return Reply({}, float(result.num_examples), _select_scalars({**result.metrics, "loss": result.loss}))
+        metrics, discarded = _flatten_metrics({**result.metrics, "loss": result.loss})
+        return Reply({}, float(result.num_examples), metrics, discarded)
 
     arrays = parameters_to_ndarrays(result.parameters)
     if len(arrays) != len(names):
         raise ClientAppError(f"the ClientApp received {len(names)} arrays but returned {len(arrays)}")
-    return Reply(dict(zip(names, arrays, strict=True)), float(result.num_examples), _select_scalars(result.metrics))
+
+    metrics, discarded = _flatten_metrics(result.metrics)
+    return Reply(dict(zip(names, arrays, strict=True)), float(result.num_examples), metrics, discarded)
 
 
-def _select_scalars(metrics: Mapping[str, Any]) -> dict[str, float]:
-    return {name: float(value) for name, value in metrics.items() if isinstance(value, int | float)}
+def _flatten_metrics(reported: Mapping[str, Any]) -> tuple[dict[str, float], list[str]]:
+    """Return the metrics as single numbers, and descriptions of those that cannot be.
 
+    >>> _flatten_metrics({"recall": [0.5, 1], "device": "cpu"})
+    ({'recall_0': 0.5, 'recall_1': 1.0}, ["the non-numeric metric 'device'"])
+    """
+    metrics: dict[str, float] = {}
+    discarded = []
+    for name, value in reported.items():
+        is_list = isinstance(value, list)
+        elements = {f"{name}_{index}": item for index, item in enumerate(value)} if is_list else {name: value}
 
-def _write_state(path: Path, state: Any, counters: Arrays) -> None:
-    """Write a ``RecordDict`` and the party's counters as safetensors, which unlike protobuf has no 2 GB limit."""
-    from flwr.app import Array
+        if not all(isinstance(item, int | float) for item in elements.values()):
+            discarded.append(f"the non-numeric metric {name!r}")
+        elif is_list and any(element in reported for element in elements):
+            discarded.append(f"the list {name!r} (other metrics have the names of its elements)")
+        else:
+            metrics |= {element: float(item) for element, item in elements.items()}
 
-    tensors: Arrays = {f"counter/{name}": np.asarray(array, order="C") for name, array in counters.items()}
-
-    def encode(value: Any) -> Any:
-        """Return a value as JSON data, and move its bytes into ``tensors``."""
-        if isinstance(value, Array):
-            return {"array": [value.dtype, list(value.shape), value.stype, encode(value.data)]}
-        if isinstance(value, bytes):
-            key = f"bytes/{len(tensors)}"
-            tensors[key] = np.frombuffer(value, np.uint8)
-            return {"bytes": key}
-        if isinstance(value, list):
-            return [encode(item) for item in value]
-        return value
-
-    kinds = dict.fromkeys(state.array_records, "array") | dict.fromkeys(state.metric_records, "metric")
-    tree = []
-    for name, record in state.items():
-        values = {key: encode(value) for key, value in record.items()}
-        tree.append([name, kinds.get(name, "config"), values])
-    save_file(tensors, path, {"records": json.dumps(tree)})
-
-
-def _read_state(path: Path) -> tuple[Any, Arrays]:
-    from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
-
-    kinds = {"array": ArrayRecord, "metric": MetricRecord, "config": ConfigRecord}
-    with safe_open(path, "np") as file:
-
-        def decode(node: Any) -> Any:
-            if isinstance(node, dict) and "array" in node:
-                dtype, shape, stype, data = node["array"]
-                return Array(dtype, tuple(shape), stype, decode(data))
-            if isinstance(node, dict):
-                return file.get_tensor(node["bytes"]).tobytes()
-            if isinstance(node, list):
-                return [decode(item) for item in node]
-            return node
-
-        state = RecordDict()
-        for name, kind, values in json.loads(file.metadata()["records"]):
-            state[name] = kinds[kind]({key: decode(node) for key, node in values.items()})
-
-        keys = [key for key in file.keys() if key.startswith("counter/")]  # noqa: SIM118 - not a mapping
-        return state, {key.removeprefix("counter/"): file.get_tensor(key) for key in keys}
+    return metrics, discarded
 
 
 def serve(reference: str) -> None:
@@ -350,9 +424,16 @@ def serve(reference: str) -> None:
     app = functools.reduce(getattr, attributes.split("."), importlib.import_module(module))
     session = get_session()
     while (task := session.fetch()) is not None:
-        open_state = functools.partial(Path, task.state) if task.kind == "train" else None
+        open_state = functools.partial(Path, task.state)
         reply = call_app(app, Request(**task.header["flower"]), task.tensors, task.state, open_state)
-        session.answer(reply.arrays, reply.weight, reply.metrics)
+        session.answer(
+            reply.arrays,
+            reply.weight,
+            reply.metrics,
+            discarded=reply.discarded,
+            error=reply.error,
+            changed_state=reply.changed_state,
+        )
 
 
 if __name__ == "__main__":

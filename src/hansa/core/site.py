@@ -43,7 +43,7 @@ class RunContext:
     """What a machine tells a learner that launches programs.
 
     Args:
-        id: the run's ID.
+        id: the run's ID. It is the same at all parties and after a resume, and differs between runs of one plan.
         programs: the owner's ``[programs]`` tables, by name; see :func:`hansa.config.programs.read_program`.
         logs: the folder for the programs' output.
         exchange: the default parent of their exchange folders; None for the party's state folder.
@@ -51,6 +51,7 @@ class RunContext:
         is_simulated: whether one user owns every party, so that an error may quote a log.
         keeps_logs: whether the logs outlive the run.
         bundle: the encoding of the plan's code bundle, if this machine may run it.
+        seed: in a simulation, the plan's seed, for the calls of a learner that get no key.
         driver_folder: on a coordinator, the driver's working directory; None for that of this process.
     """
 
@@ -62,6 +63,7 @@ class RunContext:
     is_simulated: bool = True
     keeps_logs: bool = True
     bundle: bytes = field(default=b"", kw_only=True, repr=False)
+    seed: int = field(default=0, kw_only=True)
     driver_folder: Path | None = field(default=None, kw_only=True)
 
 
@@ -118,6 +120,10 @@ class Site:
         if damage:
             raise ResumeError(damage)
         return self._get_path(rounds[-1])
+
+    def find_last_round(self, before: int | None = None) -> int:
+        """Return the round of the state that :meth:`find_state` returns; 0 if there is none."""
+        return max((round for round in self._list_rounds() if before is None or round < before), default=0)
 
     def list_damage(self) -> list[str]:
         """Verify every committed state, and return what is wrong with each damaged one."""

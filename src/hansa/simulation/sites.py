@@ -33,6 +33,7 @@ from hansa.plan import Plan
 from hansa.simulation.settings import Simulation
 
 _CHECKPOINT_MARKER: Final = "checkpoint"
+_RUN_ID_FILE: Final = "run-id"
 
 
 @final
@@ -120,10 +121,33 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
 
         programs = _resolve_programs(plan, settings)
         bundle = b"" if plan.bundle is None else plan.bundle.encoded
-        run = RunContext(programs=programs, logs=logs, keeps_logs=run_folder is not None, bundle=bundle)
+        run = RunContext(
+            id=_assign_run_id(root, resume),
+            seed=plan.seed,
+            programs=programs,
+            logs=logs,
+            keeps_logs=run_folder is not None,
+            bundle=bundle,
+        )
         yield Sites(
             root=root, checkpoint_every=max(1, settings.checkpoint_every), rounds=plan.protocol.terms().rounds, run=run
         )
+
+
+def _assign_run_id(root: Path, resume: bool) -> str:
+    """Return a new run ID, or the stored one of a resumed run.
+
+    The user's code may name its own files after the ID, so two runs must not share one, even with the same seed.
+    """
+    path = root / _RUN_ID_FILE
+    if resume:
+        # Releases before 0.4.0 stored none, and gave every simulation the default.
+        return path.read_text() if path.exists() else RunContext().id
+
+    run_id = f"simulation-{uuid.uuid4().hex[:16]}"
+    root.mkdir(parents=True, exist_ok=True)
+    path.write_text(run_id)
+    return run_id
 
 
 def _resolve_programs(plan: Plan, settings: Simulation) -> dict[str, Program]:

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import os
 import shutil
-import tomllib
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from hansa.cli.output import Json, emit, show, write
 from hansa.errors import ConfigError
 from hansa.learners.flower.project import MODEL_FILE, PROGRAM, import_project
+from hansa.learners.flower.pyproject import parse_run_config
 from hansa.plan import inline, parse
 
 group = typer.Typer(name="import", no_args_is_help=True, add_completion=False, rich_markup_mode=None)
@@ -55,7 +54,7 @@ def flower(
         if path.exists():
             raise ConfigError(f"{path} already exists; remove it, or choose another name with --out")
 
-    overrides = _parse_overrides(run_config or ())
+    overrides = parse_run_config(run_config or ())
     project = import_project(folder, parties, overrides, ignore_overrides=ignore_overrides, python=python)
     text = project.format_plan(Path(model.name))
     notes = list(project.notes)
@@ -92,22 +91,3 @@ def _format_program(python: str, client_app: str, folder: str) -> str:
         f"command = {inline(command)}\n"
         f"folder = {inline(folder)}\n"
     )
-
-
-def _parse_overrides(assignments: Sequence[str]) -> dict[str, Any]:
-    """Parse each value as TOML, or else keep it as a string.
-
-    >>> _parse_overrides(["lr=0.1", "model=resnet"])
-    {'lr': 0.1, 'model': 'resnet'}
-    """
-    overrides = {}
-    for assignment in assignments:
-        key, equals, value = map(str.strip, assignment.partition("="))
-        if not equals:
-            raise ConfigError(f"--run-config takes KEY=VALUE, not {assignment!r}")
-        try:
-            overrides[key] = tomllib.loads(f"value = {value}")["value"]
-        except tomllib.TOMLDecodeError:
-            overrides[key] = value
-
-    return overrides

@@ -3,26 +3,26 @@
 Each call converts the model to the app's named arrays, builds a ``Request``, and checks the app's ``Reply``. The app
 runs either in Hansa's process or, if the learner has a ``program`` or a code bundle, in one subprocess per party.
 
-Between calls, the app's ``context.state`` is kept in the party's *site*, its private folder for the run. A call reads
-the folder ``state`` of an earlier round. Training also writes a new folder, which is committed only if the call succeeds.
+Between calls, the app's ``context.state`` is kept in the party's *site*, its private folder for the run; see
+:mod:`~hansa.learners.flower.state`.
 """
 
 from __future__ import annotations
 
-import functools
+import dataclasses
 import importlib.util
+import logging
 import math
 import tomllib
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeAlias, final
+from typing import Any, Literal, final
 
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.client.flower import ClientAppError, Reply, Request, call_app, seed_globals
+from hansa.client.flower import CONTENT, ClientAppError, Reply, Request, call_app, seed_globals
 from hansa.config import registry
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.programs import read_program
@@ -42,24 +42,12 @@ from hansa.errors import ConfigError, RunError
 from hansa.learners.flower.probe import read_arrays, read_roles
 from hansa.learners.flower.project import PROGRAM, import_project
 from hansa.learners.flower.signature import pack_arrays, read_signature, unpack_arrays
+from hansa.learners.flower.state import StateFolders, open_state
 from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
-from hansa.learners.script.process import Fault, ScriptProcess, stop_processes
+from hansa.learners.script.process import Answer, Fault, ScriptProcess, stop_processes
 from hansa.plan import Plan
 
-OpenState: TypeAlias = Callable[[], Path]
-"""Returns the folder for the app's new state, and creates it on the first call."""
-
-
-class _StateFolders(NamedTuple):
-    """Where one call of the app reads and writes its ``context.state``.
-
-    Args:
-        previous: the folder of its earlier state; None if it has none.
-        open_new: gives the folder for its new state; None discards that state.
-    """
-
-    previous: Path | None = None
-    open_new: OpenState | None = None
+_log = logging.getLogger(__name__)
 
 
 @final
@@ -74,8 +62,9 @@ class Flower:
 
     No SuperLink or SuperNode runs. The app reads its own data, and ``context.node_config`` holds the options of the
     party's data binding; a simulation adds ``partition-id`` and ``num-partitions``. ``context.state`` stays with the
-    party, between rounds and through a crash; changes during evaluation are discarded. Counters, such as integer arrays, stay with the
-    party too. Scalar metrics are reported without the prefixes ``train_`` and ``eval_``.
+    party after every message, and through a crash. Counters, such as integer arrays, stay with the party too. Metrics are
+    reported without the prefixes ``train_`` and ``eval_``, and a list as ``name_0``, ``name_1`` and so on. The party logs a
+    warning for any part of a reply that is discarded.
 
     A simulation seeds the global generators before each call. A node does not, because the seed is public and the app
     may draw DP noise from them.
@@ -119,6 +108,7 @@ class Flower:
     loss_key: str = "train_loss"
     code: Code | None = field(default=None, init=False, repr=False, compare=False)
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _warnings: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self, "program", "round_keys", "buffers")
@@ -196,6 +186,36 @@ class Flower:
         if code is None and self.code is None:
             return self
         return attach_code(self, code)
+
+    def with_config(
+        self,
+        config: Mapping[str, Any],
+        *,
+        arrays_key: str | None = None,
+        config_key: str | None = None,
+        weight_key: str | None = None,
+    ) -> Flower:
+        """Return a learner whose messages also carry ``config``, and which shares this one's code and processes.
+
+        The entries replace those of the configs, the schedules and ``round_keys``. A key that is None stays as it is.
+
+        Raises:
+            ConfigError: a value is not a number, a string or a list.
+        """
+        learner = dataclasses.replace(
+            self,
+            train_config={**self.train_config, **config},
+            evaluate_config={**self.evaluate_config, **config},
+            train_schedule={key: values for key, values in self.train_schedule.items() if key not in config},
+            evaluate_schedule={key: values for key, values in self.evaluate_schedule.items() if key not in config},
+            round_keys=tuple(key for key in self.round_keys if key not in config),
+            arrays_key=arrays_key or self.arrays_key,
+            config_key=config_key or self.config_key,
+            weight_key=weight_key or self.weight_key,
+        )
+        for name in ("code", "_processes", "_warnings"):
+            object.__setattr__(learner, name, getattr(self, name))
+        return learner
 
     @property
     def entry(self) -> str:
@@ -292,7 +312,9 @@ class Flower:
         start = params if work.initial_params is None else params.replaced(work.initial_params)
         sent = unpack_arrays(start)
         request = self._make_request("train", params, data, work.round, _draw_seed(rng))
-        reply = self._call_and_commit(request, data, sent)
+        with open_state(data.site, work.round) as state:
+            reply = self._call(request, data, sent, state)
+        self._warn_of_unfrozen_arrays(params, sent, reply.arrays)
 
         # Some algorithms ask for the trained model itself instead of its change.
         origin = None if work.returns_model else sent
@@ -317,14 +339,43 @@ class Flower:
         if round == 0:  # Flower never has clients evaluate the initial model, so an app may rely on its state
             return {"examples": 0.0}
 
-        state = _StateFolders()
-        if site is not None:  # the app reads its state from after this round's training
-            next_round = None if round is None else round + 1
-            state = _StateFolders(previous=site.find_state(before=next_round))
+        # Evaluation gets no key, but an app may draw noise or a subsample, which must differ by party and round.
+        rng = (
+            Key.root(0) if site is None else Key.root(site.run.seed).child(f"flower-evaluation/{site.name}", round or 0)
+        )
+        request = self._make_request("evaluate", params, data, round or 0, _draw_seed(rng))
+        with open_state(site, request.round, is_evaluation=True) as state:
+            reply = self._call(request, data, unpack_arrays(params), state)
 
-        request = self._make_request("evaluate", params, data, round or 0, seed=0)
-        reply = self._call(request, data, unpack_arrays(params), state)
+        if reply.changed_state and state.open_new is None:
+            self._warn(
+                "the ClientApp changed context.state in an evaluation outside the rounds; that change is discarded"
+            )
         return _strip_prefix("eval_", reply.metrics) | {"examples": reply.weight}
+
+    def deliver(
+        self, data: Examples, number: int, message_type: str, group_id: str, message_id: str, content: bytes, rng: Key
+    ) -> tuple[bytes, tuple[int, str] | None]:
+        """Pass any message of a ``ServerApp`` to the app, through all of its mods, and commit its state.
+
+        Args:
+            data: the party's data, with its site.
+            number: a positive number that grows with each message. It identifies the state as a round does.
+            message_type, group_id, message_id: the message's metadata.
+            content: its records, as ``hansa.client.flower_records.encode_records`` returns them.
+            rng: seeds the global generators in a simulation.
+
+        Returns:
+            The reply's encoded records and None; or, if the app replies with an error, no bytes and its code and reason.
+        """
+        request = self._make_request(message_type, None, data, number, _draw_seed(rng))
+        request = dataclasses.replace(request, group_id=group_id, message_id=message_id, is_whole=True)
+        with open_state(data.site, number) as state:
+            reply = self._call(request, data, {CONTENT: np.frombuffer(content, np.uint8)}, state)
+
+        if reply.error is not None:
+            return b"", reply.error
+        return reply.arrays[CONTENT].tobytes(), None
 
     def fit_many(
         self,
@@ -344,8 +395,8 @@ class Flower:
         """Return 1, so that one party's failure never makes another party's app repeat its round."""
         return 1
 
-    def _make_request(self, kind: str, params: Params, data: Examples, round: int, seed: int) -> Request:
-        """Return the request for a message of the ``kind`` "train" or "evaluate". Only a simulation uses ``seed``."""
+    def _make_request(self, kind: str, params: Params | None, data: Examples, round: int, seed: int) -> Request:
+        """Return the request for a message of the type ``kind``. Only a simulation uses ``seed``."""
         if not isinstance(data, LocalData):
             raise ConfigError("a Flower app reads its own data; use hs.data.local, or a 'site:' source")
 
@@ -362,6 +413,9 @@ class Flower:
         return Request(
             kind=kind,
             round=round,
+            group_id=str(round),
+            message_id=f"{kind}-{round}",
+            run="" if site is None else site.run.id,
             party="" if site is None else site.name,
             config=self._build_config(kind, round),
             run_config=dict(self.run_config),
@@ -369,7 +423,7 @@ class Flower:
             arrays_key=self.arrays_key,
             config_key=self.config_key,
             weight_key=self.weight_key,
-            counters=list(read_signature(params.layout).counters),
+            counters=[] if params is None else list(read_signature(params.layout).counters),
             seed=None if partition is None else seed,
         )
 
@@ -383,22 +437,39 @@ class Flower:
             config[key] = values[scheduled_round - 1]
         return config | dict.fromkeys(self.round_keys, round)
 
-    def _call_and_commit(self, request: Request, data: Examples, arrays: dict[str, Array]) -> Reply:
-        """Call the app with its state from before the round, and commit its new state unless the call fails."""
-        site = data.site
-        if site is None:
-            return self._call(request, data, arrays, _StateFolders())
-
-        # Round 0 is training outside any round, which starts from the latest state.
-        previous = site.find_state(before=request.round or None)
-        with ExitStack() as stack:
-            state = _StateFolders(previous, open_new=_open_state_lazily(stack, site, request.round))
-            return self._call(request, data, arrays, state)
-
-    def _call(self, request: Request, data: Examples, arrays: dict[str, Array], state: _StateFolders) -> Reply:
+    def _call(self, request: Request, data: Examples, arrays: dict[str, Array], state: StateFolders) -> Reply:
         """Send the app a request with the model's ``arrays``, and return its checked reply."""
         if self.programs:
-            return self._call_program(request, data, arrays, state)
+            reply = self._call_program(request, data, arrays, state)
+        else:
+            reply = self._call_in_process(request, arrays, state)
+
+        for part in reply.discarded:
+            self._warn(
+                f"{part} in the ClientApp's {request.kind} reply is discarded, because this plan aggregates only a model"
+                " and numeric metrics"
+            )
+        return reply
+
+    def _warn(self, warning: str) -> None:
+        """Log a warning once, and not in every round."""
+        if warning not in self._warnings:
+            self._warnings.add(warning)
+            _log.warning("%s", warning)
+
+    def _warn_of_unfrozen_arrays(
+        self, params: Params, sent: Mapping[str, Array], returned: Mapping[str, Array]
+    ) -> None:
+        fixed = [spec for spec in self.list_tensors(params) if spec.role in ("frozen", "constant")]
+        changed = next((spec for spec in fixed if not np.array_equal(sent[spec.name], returned[spec.name])), None)
+        if changed is not None:
+            self._warn(
+                f"the ClientApp changed the {changed.role} array {changed.name!r}. Such changes bypass a server"
+                " optimizer, and DP discards them; give the layers that clients unfreeze the role 'trainable' in the"
+                " learner's roles"
+            )
+
+    def _call_in_process(self, request: Request, arrays: dict[str, Array], state: StateFolders) -> Reply:
         if importlib.util.find_spec("flwr") is None:
             raise ConfigError(
                 "Flower.app needs flwr in Hansa's environment (see docs/migrate.md); install it, or set program to run"
@@ -411,7 +482,7 @@ class Flower:
         except ClientAppError as error:
             raise RunError(str(error)) from None
 
-    def _call_program(self, request: Request, data: Examples, arrays: dict[str, Array], state: _StateFolders) -> Reply:
+    def _call_program(self, request: Request, data: Examples, arrays: dict[str, Array], state: StateFolders) -> Reply:
         """Do as :meth:`_call` does, for an app that runs in the party's subprocess."""
         site = data.site
         if site is None or (self.code is None and self.program not in site.run.programs):
@@ -420,9 +491,10 @@ class Flower:
         if site.folder not in self._processes:
             self._processes[site.folder] = self._make_process(site, request.node_config)
 
-        # This is the header of a training script's task, with Flower's request added.
+        # This is the header of a training script's task, with Flower's request added. Only the answer to a training
+        # task may hold arrays, so a whole message counts as one.
         header = {
-            "kind": request.kind,
+            "kind": "train" if request.is_whole else request.kind,
             "round": request.round,
             "total_rounds": site.rounds,
             "seed": 0,
@@ -432,14 +504,13 @@ class Flower:
             "flower": asdict(request),
         }
         with self._processes[site.folder].request(header, arrays, state.previous) as answer:
-            returned = {name: answer.file.get_tensor(name) for name in answer.header["dtypes"]}
-            reply = Reply(returned, answer.header["examples"], answer.header["metrics"])
+            reply = _read_reply(answer)
             try:
                 _check_reply(request, arrays, reply)
             except ClientAppError as error:
                 raise Fault("sent an invalid reply", str(error)) from None
 
-            if state.open_new is not None and answer.has_state():
+            if state.open_new is not None and reply.changed_state:
                 answer.copy_state(state.open_new())
 
         return reply
@@ -455,16 +526,22 @@ class Flower:
         return ScriptProcess(name=self.programs[0], program=program, site=site, options=node_config, launch=launch)
 
 
-def _open_state_lazily(stack: ExitStack, site: Site, round: int) -> OpenState:
-    """Return a function for the folder of the state after ``round``, which ``stack`` commits.
+def _read_reply(answer: Answer) -> Reply:
+    """Return the reply in the answer of an app that runs as a program."""
+    header = answer.header
+    error = None
+    if header["error"] is not None:
+        code, reason = header["error"]
+        error = (int(code), str(reason))
 
-    A party that has never kept a state has nothing to commit. Any other one commits even an empty state, which replaces
-    that of an earlier attempt at this round.
-    """
-    open_state = functools.cache(lambda: stack.enter_context(site.write_state(round)))
-    if site.find_state() is not None:
-        open_state()
-    return open_state
+    return Reply(
+        arrays={name: answer.file.get_tensor(name) for name in header["dtypes"]},
+        weight=header["examples"],
+        metrics=header["metrics"],
+        discarded=[str(part) for part in header["discarded"]],
+        error=error,
+        changed_state=bool(header["changed_state"]),
+    )
 
 
 def _find_client_app(bundle: Bundle) -> str:
@@ -507,6 +584,11 @@ def _check_reply(request: Request, sent: Mapping[str, Array], reply: Reply) -> R
     Raises:
         ClientAppError: its weight is invalid, or its arrays do not match those that were sent.
     """
+    if request.is_whole:
+        if reply.error is None and CONTENT not in reply.arrays:
+            raise ClientAppError("the ClientApp's reply has neither content nor an error")
+        return reply
+
     if not 0 <= reply.weight < math.inf:
         raise ClientAppError(f"the ClientApp reported {reply.weight} examples")
     if request.kind != "train":

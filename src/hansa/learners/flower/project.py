@@ -12,7 +12,6 @@ import os
 import subprocess
 import sys
 import tempfile
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,14 +22,12 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import save_file
 
-from hansa.config.extras import subtable
-from hansa.config.text_files import decode_text
-from hansa.config.toml import describe_error
 from hansa.core.initial_model import LAYOUT_KEY, serialize_layout
 from hansa.core.params import Params
 from hansa.core.tensor import Array
-from hansa.errors import ConfigError, nearest
+from hansa.errors import ConfigError
 from hansa.learners.flower import probe
+from hansa.learners.flower.pyproject import read_pyproject
 from hansa.learners.flower.signature import pack_arrays, unpack_arrays
 from hansa.learners.flower.strategies import Start, map_strategy
 from hansa.plan import Plan, parse, to_toml
@@ -106,13 +103,12 @@ def import_project(
     Raises:
         ConfigError: the project is invalid, or its strategy has no equivalent.
     """
-    folder = folder.parent if folder.name == "pyproject.toml" else folder
-    pyproject = _read_pyproject(folder / "pyproject.toml")
-    flwr = _get_table(pyproject, "tool", "flwr")
-    components = _read_components(flwr, folder / "pyproject.toml")
-    run_config = _read_run_config(flwr, overrides)
+    pyproject = read_pyproject(folder, overrides)
+    folder = pyproject.folder
+    components = {"serverapp": pyproject.server_app, "clientapp": pyproject.client_app}
+    run_config = pyproject.run_config
 
-    declared_parties = _read_num_supernodes(flwr) if parties is None else parties
+    declared_parties = pyproject.num_supernodes if parties is None else parties
     if declared_parties is not None and (type(declared_parties) is not int or declared_parties < 1):
         raise ConfigError(
             f"the number of parties (num-supernodes) must be a positive integer, not {declared_parties!r}"
@@ -137,7 +133,7 @@ def import_project(
 
     client_app = components["clientapp"]
     plan = {
-        "name": str(subtable(pyproject, "project").get("name") or folder.resolve().name),
+        "name": pyproject.name,
         "protocol": tables.protocol,
         "learner": _make_learner_table(client_app, run_config, as_program=bool(python)) | tables.learner,
         "aggregation": tables.stages,
@@ -184,79 +180,6 @@ def _list_array_notes(start: Start, arrays: Mapping[str, Array]) -> list[str]:
     if any(array.dtype.kind != "f" for array in arrays.values()):
         notes.append("integer arrays, such as batch counters, stay with each party and are not averaged")
     return notes
-
-
-def _read_pyproject(path: Path) -> dict[str, Any]:
-    text = ""
-    try:
-        text = decode_text(path.read_bytes())
-        return tomllib.loads(text)
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}; name the folder of a Flower project") from None
-    except ConfigError as error:
-        raise ConfigError(f"{path} {error}") from None
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path} {describe_error(text, error).replace('not TOML', 'not valid TOML', 1)}") from None
-
-
-def _read_components(flwr: Mapping[str, Any], pyproject: Path) -> dict[str, str]:
-    """Return the import paths of the project's ``serverapp`` and ``clientapp``."""
-    components = {}
-    for name in ("serverapp", "clientapp"):
-        reference = _get_table(flwr, "app", "components").get(name)
-        is_valid = isinstance(reference, str) and all(reference.partition(":"))  # no part of module:name is empty
-        if not is_valid:
-            raise ConfigError(f'{pyproject} needs {name} = "package.module:app" in [tool.flwr.app.components]')
-        components[name] = str(reference)
-    return components
-
-
-def _read_run_config(flwr: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the project's run config with the overrides, each of which must replace an existing key."""
-    run_config = _flatten(_get_table(flwr, "app", "config"))
-    for key, value in _flatten(overrides).items():
-        if key not in run_config:
-            raise ConfigError(f"[tool.flwr.app.config] has no {key!r} to override; {nearest(key, run_config)}")
-        run_config[key] = value
-    return run_config
-
-
-def _get_table(table: Mapping[str, Any], *keys: str) -> Mapping[str, Any]:
-    """Return the nested table at a path of keys; empty if the path does not lead to a table."""
-    for key in keys:
-        table = table[key] if isinstance(table.get(key), Mapping) else {}
-    return table
-
-
-def _flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Join the keys of nested tables with dots, as Flower does for a run config.
-
-    >>> _flatten({"model": {"depth": 2}, "lr": 0.1})
-    {'model.depth': 2, 'lr': 0.1}
-    """
-    flat: dict[str, Any] = {}
-    for key, value in table.items():
-        if isinstance(value, Mapping):
-            flat |= _flatten(value, f"{prefix}{key}.")
-        elif isinstance(value, int | float | str):
-            flat[prefix + key] = value
-        else:
-            raise ConfigError(
-                f"the run config's {prefix + key!r} must be a number, a string or a boolean, not {value!r}"
-            )
-
-    return flat
-
-
-def _read_num_supernodes(flwr: Mapping[str, Any]) -> Any:
-    """Return the unchecked ``num-supernodes`` of the project's default federation; None if it has none."""
-    federations = _get_table(flwr, "federations")
-    default = federations.get("default")
-    names = [name for name in federations if name != "default"]
-    if default is not None and default not in names:
-        raise ConfigError(f"[tool.flwr.federations] has no federation {default!r}; {nearest(str(default), names)}")
-
-    return _get_table(federations, str(default), "options").get("num-supernodes")
 
 
 def _run_probe(folder: Path, request: Mapping[str, Any], python: str) -> tuple[Start, dict[str, Array]]:
