@@ -6,6 +6,7 @@ from hansa import client as client
 from hansa import data as data
 from hansa import decentralized as decentralized
 from hansa import distillation as distillation
+from hansa import driver as driver
 from hansa import errors as errors
 from hansa import horizontal as horizontal
 from hansa import learners as learners
@@ -63,6 +64,8 @@ from hansa.aggregation.robust import worker_momentum as worker_momentum
 from hansa.artifacts.model_artifact import read_model as read_model
 from hansa.artifacts.saved_run import read_run as read_run
 from hansa.decentralized import DecentralizedSGD as _DecentralizedSGD
+from hansa.driver import Driven as Driven
+from hansa.driver import Driver as Driver
 from hansa.horizontal import AFL as AFL
 from hansa.horizontal import APFL as APFL
 from hansa.horizontal import IFCA as IFCA

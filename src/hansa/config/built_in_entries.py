@@ -47,6 +47,8 @@ ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
         "fedbuff": "hansa.horizontal.fedbuff:FedBuff",
         "cyclic": "hansa.horizontal.cyclic:Cyclic",
         "cross_site": "hansa.horizontal.cross_site:CrossSiteEvaluation",
+        "driver": "hansa.driver.protocol:Driven",
+        "flower": "hansa.driver.flower:FlowerServer",
         "federaser": "hansa.horizontal.federaser:FedEraser",
         "hierarchical": "hansa.horizontal.hierarchical.protocol:Hierarchical",
         "fleet": "hansa.horizontal.fleet.training:Fleet",

@@ -65,6 +65,10 @@ _PROTOCOLS: Final[Families] = {
         "cross_site": "Cross-site evaluation of locally trained models",
         "federaser": "FedEraser: FedAvg that supports approximate unlearning",
     },
+    "Your own server code": {
+        "driver": "A custom workflow, written as a Python function",
+        "flower": "A whole Flower app, with its unchanged ServerApp",
+    },
     "Fleets of devices": {
         "fleet": "Training and evaluation on browsers, phones and sensors",
         "fleet_statistics": "Means and histograms over browsers, phones and sensors",

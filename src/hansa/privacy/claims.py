@@ -102,6 +102,9 @@ def needs_client_metrics(plan: Plan) -> bool:
     The default evaluation after the last round does not count, because the server can evaluate on its own test set. A
     protocol without :class:`~hansa.horizontal.Evaluation` settings may have no other source of metrics.
     """
+    if plan.protocol.driver:  # under DP, the parties refuse a driver's evaluations
+        return False
+
     evaluation = getattr(plan.protocol, "evaluation", None)
     if evaluation is None:
         return plan.protocol.allowance is None

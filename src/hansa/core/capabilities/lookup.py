@@ -55,7 +55,10 @@ def get_stage_requirements(stage: Any) -> Requirements:
 
 
 def needs_sites(protocol: Any, learner: Any) -> bool:
-    """Return whether the parties need a :class:`~hansa.core.site.Site`, for a learner's own code or its optimizer's state."""
+    """Return whether the parties need a :class:`~hansa.core.site.Site`, for the user's own code or an optimizer's state."""
+    if getattr(protocol, "driver", ""):
+        return True
+
     learners = [learner]
     for record in list_requirements(protocol):
         learners += record.further_learners.values()

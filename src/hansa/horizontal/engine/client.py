@@ -522,26 +522,35 @@ async def evaluate(
     task: EvaluateTask,
 ) -> None:
     """Answer a request to evaluate a model on this client's test examples."""
-    slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
-    local = make_client_round(me, task.round, task.params, _to_arrays(task.shared), slots)
-
-    metrics: dict[str, float] = {}
-    examples = 0
     try:
-        if me.data.test.total:
-            model = await personalize(algorithm, learner, me, local) if len(me.data.train) else task.params
-            test = me.data.test if algorithm.nested else me.data.test.after_round(task.round)
-            metrics, examples = split_count(await me.compute(learner.evaluate, model, test), test)
-            if comparison is not None and len(me.data.train):
-                metrics |= await evaluate_baselines(comparison, learner, me, task.round, task.params)
+        scores = await compute_scores(algorithm, learner, comparison, me, task)
     except Exception:
         # An empty answer stops the server from waiting.
         await me.send(server, Scores(task.round, {}, 0))
         raise
 
+    await me.send(server, scores)
+
+
+async def compute_scores(
+    algorithm: Algorithm, learner: Learner, comparison: PersonalizationBaselines | None, me: Party, task: EvaluateTask
+) -> Scores:
+    """Return this client's metrics of a model, as far as its output checker releases them."""
+    slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
+    local = make_client_round(me, task.round, task.params, _to_arrays(task.shared), slots)
+
+    metrics: dict[str, float] = {}
+    examples = 0
+    if me.data.test.total:
+        model = await personalize(algorithm, learner, me, local) if len(me.data.train) else task.params
+        test = me.data.test if algorithm.nested else me.data.test.after_round(task.round)
+        metrics, examples = split_count(await me.compute(learner.evaluate, model, test), test)
+        if comparison is not None and len(me.data.train):
+            metrics |= await evaluate_baselines(comparison, learner, me, task.round, task.params)
+
     metrics = add_total_weight(metrics, me.data.test)
     metrics, examples = check_metrics(me.data.output_checker, metrics, me.data.test, examples)
-    await me.send(server, Scores(task.round, metrics, examples))
+    return Scores(task.round, metrics, examples)
 
 
 def _to_arrays(tensors: Mapping[str, Tensor]) -> Slots:

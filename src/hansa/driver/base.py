@@ -1,0 +1,188 @@
+"""What every plan with a driver declares: what the driver may see, and how much it may ask."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, Final, Literal, Self, get_args
+
+from hansa.aggregation.clipping import clip
+from hansa.aggregation.statistics.exact_sum import is_noisy
+from hansa.aggregation.weighted_mean import mean
+from hansa.config import registry, schema, validation
+from hansa.config.settings import coerce_fields
+from hansa.config.units import in_bytes
+from hansa.core.capabilities import TRAINING_OPTIONS, ClientWeights, Requirements
+from hansa.core.learner import Learner
+from hansa.core.message import Message
+from hansa.core.params import Params
+from hansa.core.party import Party
+from hansa.core.pipeline import ServerStage, stages
+from hansa.core.privacy.allowance import Allowance
+from hansa.core.privacy.events import Mechanism
+from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, sent_by
+from hansa.core.terms import Drawing, Terms
+from hansa.driver.client import make_client_role
+from hansa.driver.limits import Limits, Visibility, make_summation
+from hansa.driver.messages import CoordinatorState, MetricNames, PartyMetrics
+from hansa.errors import ConfigError
+
+THREAT_MODEL: Final = ThreatModel(
+    "The driver and its coordinator may be malicious; the other assumptions are those of the plan's aggregation. Each"
+    " party answers only as many calls as the plan declares. The driver chooses every model and every local setting. With"
+    ' ``visibility = "replies"`` it sees the update and the metrics of each party. With ``"sums"`` it sees only secure'
+    " sums, over cohorts that the plan fixes and for which all parties got the same model and settings, and the names of"
+    " each party's metrics. A sum can still reveal much: a crafted model can make it expose training rows, a metric that"
+    " only one party has is that party's, and with a smaller cohort or a quorum below 1, two sums can differ by one party."
+    ' Only ``"noised"`` bounds that. The parties then add the noise themselves, and answer neither evaluations nor queries.'
+)
+
+_DEFAULT_CLIP_NORM: Final = 1000.0
+"""A secure sum needs a bound. Ordinary updates stay far below this one, and 64 bits still resolve them finely."""
+_DEFAULT_MAX_WEIGHT: Final = 2.0**24
+
+
+@dataclass(frozen=True, kw_only=True)
+class DriverProtocol(Protocol):
+    """The settings common to all protocols whose server runs the submitter's code.
+
+    Args:
+        rounds: the maximum number of rounds that the driver may ask for.
+        visibility: the most that the driver sees: each party's ``"replies"``, only secure ``"sums"``, or only
+            ``"noised"`` aggregates. ``"sums"`` adds secure aggregation to a plan that sets no aggregation. A plan with
+            secure aggregation or client-level DP gets the matching value by itself.
+        cohort: the number of parties in a round; None for all. A driver that sees replies can choose others. Otherwise
+            the parties take turns.
+        quorum: the minimum fraction of a call's parties that must answer, in (0, 1].
+        missed_quorum: ``"stop"`` ends the run; ``"skip"`` gives the driver a result without contributors.
+        deadline: the timeout of a call, in seconds.
+        max_journal_size: the limit in bytes on the results that the coordinator keeps for a replay.
+        allowance: the privacy budget. It is set from the plan's budget and never appears here in a plan file.
+    """
+
+    rounds: int = 0
+    visibility: Visibility = "replies"
+    cohort: int | None = None
+    quorum: float = 1.0
+    missed_quorum: Literal["stop", "skip"] = "stop"
+    deadline: float = 600.0
+    max_journal_size: Annotated[int, schema.Text(in_bytes)] = 10**10
+    allowance: Allowance | None = field(default=None, repr=False, metadata={schema.ASIDE: True})
+
+    def __post_init__(self) -> None:
+        coerce_fields(self)
+        name = type(self).__name__
+        validation.count(f"{name}.rounds", self.rounds, least=0)
+        validation.choice(f"{name}.visibility", self.visibility, get_args(Visibility))
+        validation.in_unit(f"{name}.quorum", self.quorum, zero=False)
+        validation.choice(f"{name}.missed_quorum", self.missed_quorum, ("stop", "skip"))
+        validation.positive(f"{name}.deadline", self.deadline)
+        validation.count(f"{name}.max_journal_size", self.max_journal_size, least=0)
+        if self.cohort is not None:
+            validation.count(f"{name}.cohort", self.cohort)
+
+    @property
+    def exposes(self) -> str:
+        if self.visibility == "replies":
+            return "The submitter's driver can ask single parties, and sees each reply"
+        return ""
+
+    @property
+    def _allowed_rounds(self) -> int:
+        return self.rounds if self.allowance is None else min(self.rounds, self.allowance.rounds)
+
+    def terms(self) -> Terms:
+        sampling: Drawing = "all"
+        if self.cohort is not None:
+            sampling = "other" if self.visibility == "replies" else "turns"
+
+        population = 1 if self.allowance is None else self.allowance.population
+        min_parties = max(self.cohort or 1, population)
+        return Terms(
+            rounds=max(1, self._allowed_rounds),
+            timeout=self.deadline,
+            cohort=self.cohort,
+            quorum=self.quorum,
+            sampling=sampling,
+            skips=self.missed_quorum == "skip",
+            min_parties=min_parties,
+            setting="cohort" if min_parties == self.cohort else "",
+        )
+
+    def requirements(self) -> Requirements:
+        return Requirements(
+            data_options=(*TRAINING_OPTIONS, "test"), allows_local_tensors=True, weights=ClientWeights("examples")
+        )
+
+    def within(self, allowance: Allowance | None) -> Self:
+        return replace(self, allowance=allowance)
+
+    def fill_defaults(self, aggregation: Aggregation[Any, Any], privacy: Any) -> Mapping[str, Any]:
+        has_client_budget = privacy is not None and privacy.unit == "client"
+        if has_client_budget or is_noisy(aggregation):
+            return {"protocol": replace(self, visibility="noised")}
+        if self.visibility == "noised":
+            raise ConfigError('visibility = "noised" needs client-level DP; add a [privacy] table with epsilon')
+
+        if aggregation.is_secure:
+            return {"protocol": replace(self, visibility="sums")}
+        if self.visibility == "replies":
+            return {}
+        if aggregation != mean():
+            raise ConfigError('visibility = "sums" needs an aggregation that ends with secure_sum, or none')
+
+        secure_sum = registry.find("stages", "secure_sum")(bits=64, weights="examples", max_weight=_DEFAULT_MAX_WEIGHT)
+        return {"aggregation": clip(_DEFAULT_CLIP_NORM) | secure_sum}
+
+    def _make_limits(self, learner: Learner, aggregation: Aggregation[Any, Any], **further: Any) -> Limits:
+        """Return the limits of a run with these parts.
+
+        Raises:
+            ConfigError: the parties could not enforce the aggregation against the driver.
+        """
+        for stage in stages(aggregation):
+            name = schema.display_name(type(stage))
+            if isinstance(stage, ServerStage) and isinstance(stage, Mechanism):
+                raise ConfigError(
+                    f"{name} adds its noise on the driver's own machine, so it protects nobody from the driver; use"
+                    " skellam with secure_sum, as a [privacy] table does for three or more parties, or local noise"
+                )
+            if isinstance(stage, Aggregation) and stage.is_secure and name != "secure_sum":
+                raise ConfigError(f"a driver's secure aggregation must be secure_sum, not {name}")
+
+        # Only a secure sum gives a party the roster, from which it derives its turns.
+        if self.visibility == "noised" and self.cohort is not None and not aggregation.is_secure:
+            raise ConfigError("without secure_sum, the parties cannot hold a driver to their turns; remove cohort")
+
+        return Limits(
+            visibility=self.visibility,
+            rounds=self._allowed_rounds,
+            deadline=self.deadline,
+            allowance=self.allowance,
+            terms=self.terms(),
+            learner=learner,
+            aggregation=aggregation,
+            **further,
+        )
+
+
+def make_roles(limits: Limits, server: Callable[[Party], Coroutine[Any, Any, Any]]) -> dict[str, Role]:
+    """Return the roles of a run whose parties train, evaluate and answer queries through Hansa's own programs."""
+    replies: list[type[Message]] = [*limits.aggregation.messages, Withdraw]
+    if limits.analyses:
+        replies += make_summation(limits.aggregation, limits.terms).messages
+    if limits.evaluation_numbers or limits.train_metrics_numbers:
+        replies.append(PartyMetrics if limits.shows_replies else MetricNames)
+
+    return {
+        "server": Role(server, sent_by("client", kinds=replies), starts=True, saves=CoordinatorState, result=Params),
+        "client": make_client_role(limits),
+    }
+
+
+def check_reference(setting: str, reference: object) -> None:
+    """Check that a setting names an object as ``"package.module:name"``."""
+    module, _, name = str(reference).partition(":")
+    if not isinstance(reference, str) or not module or not name:
+        raise ConfigError(f"{setting} must be named as 'package.module:name', not {reference!r}")

@@ -1,0 +1,146 @@
+"""A driver's calls ``evaluate`` and ``evaluate_locally``."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from hansa.core.examples import Examples
+from hansa.core.params import Params
+from hansa.core.patterns.phase import at_least, gather
+from hansa.core.protocol import MAX_LISTED_PARTIES
+from hansa.core.tensor import Array
+from hansa.core.terms import share_of
+from hansa.driver.calls.arguments import Settings, list_departed, prepare_settings, require_replies
+from hansa.driver.coordinator import Coordinator, get_site
+from hansa.driver.messages import EvaluateCall, PartyMetrics
+from hansa.driver.metric_sums import bind_to_call, collect_metrics
+from hansa.driver.replies import describe_failures, list_failures, require_quorum
+from hansa.errors import ConfigError, QuorumNotReached
+from hansa.learners.metric_distribution import distribution
+from hansa.learners.metrics import WITHHELD, own_metrics, values
+
+
+async def evaluate(
+    coordinator: Coordinator,
+    model: Params,
+    parties: Sequence[str] | None,
+    settings: Settings,
+    per_party: Mapping[str, Settings],
+) -> dict[str, Any]:
+    """Run a federated evaluation, record it, and return the fields of its result."""
+    limits = coordinator.limits
+    roster = list(coordinator.me.roster["client"])
+    if parties is None:
+        parties = roster
+    elif not set(parties) >= set(roster):
+        require_replies(coordinator, "evaluates at some of the parties")
+
+    scores, failures = await collect_scores(coordinator, model, parties, settings, per_party)
+    summary = distribution(scores, own_metrics(limits.learner))
+    measured = {name: values(own) for name, own in scores.items() if own["examples"]}
+    names = dict.fromkeys(name for own in measured.values() for name in own)
+    metrics = {name: summary[f"party_{name}"] for name in names if f"party_{name}" in summary}
+
+    if limits.shows_replies:
+        for name in parties:
+            if name not in measured:
+                failures.setdefault(name, "it has no test examples, or withholds its metrics")
+        coordinator.record(summary, parties=measured if len(measured) <= MAX_LISTED_PARTIES else {})
+    else:
+        coordinator.record({f"party_{name}": value for name, value in metrics.items()})
+    coordinator.add_note(describe_failures(failures))
+
+    return {
+        "metrics": metrics,
+        "examples": sum(own["examples"] for own in measured.values()),
+        "failures": failures,
+        "parties": measured if limits.shows_replies else None,
+    }
+
+
+async def collect_scores(
+    coordinator: Coordinator,
+    model: Params,
+    parties: Sequence[str],
+    settings: Settings,
+    per_party: Mapping[str, Settings],
+) -> tuple[dict[str, dict[str, float]], dict[str, str]]:
+    """Return the parties' metrics by name, and the reason for each missing party. A secure sum has the one name ``""``."""
+    me = coordinator.me
+    limits = coordinator.limits
+    number = _count_evaluation(coordinator)
+    encoded = prepare_settings(coordinator, parties, settings, per_party, is_training=False)
+
+    calls = {own: EvaluateCall(number, coordinator.state.rounds, model, own) for own in encoded.values()}
+    for name, own in encoded.items():
+        await me.send(name, calls[own])
+
+    try:
+        if limits.shows_replies:
+            scores, failures = await _gather_scores(coordinator, list(encoded), number)
+        else:
+            (call,) = calls.values()
+            pooled, failures = await collect_metrics(limits, me, list(encoded), number, bind_to_call(call))
+            scores = {"": pooled}
+    except QuorumNotReached as missed:
+        if not limits.terms.skips:
+            missed.set_round(coordinator.state.rounds)
+            raise
+        coordinator.add_note(f"no evaluation: {missed.what}")
+        return {}, dict.fromkeys(parties, "the evaluation was skipped")
+
+    reported = {name: own for name, own in scores.items() if own["examples"] or WITHHELD in own}
+    return reported, failures | list_departed(parties, encoded)
+
+
+def _count_evaluation(coordinator: Coordinator) -> int:
+    """Use up one of the plan's evaluations, and return its wire number."""
+    limits = coordinator.limits
+    used = coordinator.state.evaluations
+    if limits.is_private:
+        raise ConfigError(
+            "no noise covers the parties' test metrics, so they refuse to evaluate; use evaluate_locally()"
+        )
+    if used >= limits.evaluations:
+        raise ConfigError(
+            f"the driver asks for evaluation {used + 1}, but the plan allows {limits.evaluations}, and the parties would"
+            " refuse it; raise [protocol] evaluations"
+        )
+
+    coordinator.update(evaluations=used + 1)
+    return limits.evaluation_numbers[used]
+
+
+async def _gather_scores(
+    coordinator: Coordinator, parties: Sequence[str], number: int
+) -> tuple[dict[str, dict[str, float]], dict[str, str]]:
+    me = coordinator.me
+    quorum = share_of(len(parties), coordinator.limits.terms.quorum)
+    scores = {}
+
+    def take(sender: str, reply: PartyMetrics) -> str | None:
+        if not 0 <= reply.metrics.get("examples", math.nan) < math.inf:
+            return "its number of examples is invalid"
+        scores[sender] = reply.metrics
+        return None
+
+    until = me.now() + coordinator.limits.deadline
+    arrived = await gather(me, PartyMetrics, parties, round=number, until=until, take=take, has_quorum=at_least(quorum))
+    failures = list_failures(parties, arrived.parties, arrived.refused)
+    require_quorum(me, parties, failures, quorum)
+    return {name: scores[name] for name in parties if name in scores}, failures
+
+
+async def evaluate_locally(coordinator: Coordinator, model: Params, x: Array, y: Array) -> dict[str, float]:
+    """Evaluate a model on the driver's own examples."""
+    me = coordinator.me
+    features = x.astype(np.float32) if x.dtype.kind == "f" else x  # as the parties' data is read
+    examples = Examples(features, y).at(get_site(me))
+
+    metrics = values(await me.compute(coordinator.limits.learner.evaluate, model, examples))
+    coordinator.record({f"test_{name}": value for name, value in metrics.items()})
+    return metrics

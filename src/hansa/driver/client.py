@@ -1,0 +1,213 @@
+"""A party's side of a driver's run: check each call against the plan, and then answer it.
+
+Training and queries are answered by the client programs of their own protocols, so a node's aggregation stages, output
+checker and privacy budget apply to them as in any other run.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final, NoReturn
+
+from msgspec.structs import replace
+
+from hansa.analytics.analysis import Question
+from hansa.core.learner import Learner
+from hansa.core.message import Message
+from hansa.core.party import Party
+from hansa.core.protocol import Role, Withdraw, sent_by
+from hansa.core.update import Update
+from hansa.driver.limits import Limits, make_summation
+from hansa.driver.local_settings import LocalSettings, decode_settings
+from hansa.driver.messages import ClientState, EvaluateCall, HeldMetrics, MetricNames, PartyMetrics, SumMetrics
+from hansa.driver.metric_sums import bind_to_call, contribute_metrics
+from hansa.driver.nested_party import NestedParty
+from hansa.errors import ConfigError, MessageRefused
+from hansa.horizontal.engine import client as engine
+from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, fedavg_step
+from hansa.horizontal.engine.client import TrainTask
+from hansa.horizontal.engine.evaluation import EvaluateTask
+from hansa.horizontal.engine.local_training import add_local_tensors
+from hansa.horizontal.engine.party_state import PartyState
+
+SETTINGS: Final = "settings"
+"""The key of the encoded settings in a task's broadcast state, to which secure aggregation binds its masks."""
+
+
+def make_client_role(limits: Limits) -> Role:
+    """Return the role of the parties with data. It accepts only the kinds of call that the plan allows."""
+    invitations: list[type[Message]] = []
+    if limits.train_numbers:
+        invitations.append(TrainTask)
+    if limits.evaluation_numbers:
+        invitations.append(EvaluateCall)
+    if limits.visibility == "sums" and (limits.evaluation_numbers or limits.train_metrics_numbers):
+        invitations.append(SumMetrics)
+    if limits.analyses:
+        invitations.append(Question)
+
+    return Role(
+        partial(_answer_call, limits, tuple(invitations)),
+        sent_by("server", kinds=(*invitations, *limits.aggregation.answers)),
+        invitations=tuple(invitations),
+        multi_party=True,
+        owns_data=True,
+        verifies_signatures_of=("client",) if limits.aggregation.signed else (),
+        saves=ClientState,
+    )
+
+
+def make_algorithm(learner: Learner, **hooks: Any) -> Algorithm:
+    """Return the algorithm of a driver's rounds, which is FedAvg. The driver takes any other server step itself."""
+    return add_local_tensors(Algorithm(fedavg_step, **hooks), learner)
+
+
+async def claim_number(
+    me: Party, server: str, kind: str, number: int, allowed: range, repeats_from: int | None
+) -> bool:
+    """Record that this party answers a wire number. Return False if it must ignore the call as a duplicate or as stale.
+
+    Args:
+        me, server: this party, and the sender of the call.
+        kind: the kind of call, whose numbers must increase.
+        number, allowed: the call's number, and those that the plan allows for this kind.
+        repeats_from: the number with which a new attempt at the run may take up the interrupted call; None if it may
+            not. The node's policy and owner admit each attempt.
+
+    Raises:
+        MessageRefused: the plan does not allow the number.
+    """
+    if number not in allowed:
+        await _refuse(me, server, number, f"the driver makes more {kind} calls than the plan's {len(allowed)}")
+
+    state = _get_state(me)
+    last_number, agreement = state.answered.get(kind, (0, me.agreement))
+    is_taken_up = agreement != me.agreement and number == repeats_from
+    if number <= last_number and not is_taken_up:
+        return False
+
+    await me.save(replace(state, answered={**state.answered, kind: (number, me.agreement)}))
+    return True
+
+
+def get_last_number(me: Party, kind: str) -> int:
+    """Return the wire number of the last call of a kind that this party answered; 0 if there is none."""
+    number, _ = _get_state(me).answered.get(kind, (0, b""))
+    return number
+
+
+async def _answer_call(limits: Limits, invitations: Any, me: Party) -> None:
+    """Answer one call. The runtime starts this program again for each."""
+    server, call = await me.recv(invitations, within=None)
+    if isinstance(call, TrainTask):
+        await _train(limits, me, server, call)
+    elif isinstance(call, EvaluateCall):
+        await _evaluate(limits, me, server, call)
+    elif isinstance(call, SumMetrics):
+        await _sum_metrics(limits, me, server, call)
+    else:
+        await _answer_question(limits, me, server, call)
+
+
+async def _train(limits: Limits, me: Party, server: str, task: TrainTask) -> None:
+    """Train the driver's model, and contribute the update through the plan's aggregation."""
+    # Epsilon counts one release for each round, so under DP not even a new attempt may repeat one.
+    repeats_from = None if limits.is_private else get_last_number(me, "train")
+    if not await claim_number(me, server, "train", task.round, limits.train_numbers, repeats_from):
+        return
+
+    if limits.aggregation.is_secure and me.name not in limits.list_turn(me.roster["client"], task.round):
+        await _refuse(me, server, task.round, f"this party is not in the plan's cohort of round {task.round}")
+
+    encoded = task.shared[SETTINGS].array.tobytes() if SETTINGS in task.shared else b"{}"
+    settings = await _read_settings(limits, me, server, task.round, encoded, is_training=True)
+    metrics = {"examples": 0.0}
+
+    def keep_metrics(local: ClientRound, update: Update) -> tuple[Update, Slots]:
+        metrics.update(update.scalars, examples=update.weight)
+        return update, local.client_state
+
+    async def save(training: PartyState) -> None:
+        await me.save(replace(_get_state(me), training=training))
+
+    learner = settings.configure(limits.learner)
+    algorithm = make_algorithm(learner, work=lambda local: settings.make_work(local.round), report=keep_metrics)
+    role = engine.make_client_role(algorithm, learner, limits.aggregation, limits.allowance)
+    await role.program(NestedParty(me, invitation=(server, task), saved=_get_state(me).training, on_save=save))
+
+    if limits.sums_train_metrics:
+        number = limits.train_metrics_numbers[task.round - 1]
+        await _hold_metrics(me, server, HeldMetrics(number, metrics, bind_to_call(replace(task, counted=0))))
+
+
+async def _evaluate(limits: Limits, me: Party, server: str, call: EvaluateCall) -> None:
+    """Evaluate the driver's model, and send the metrics that the output checker releases, or hold them for a sum."""
+    repeats_from = get_last_number(me, "evaluate")
+    if not await claim_number(me, server, "evaluate", call.round, limits.evaluation_numbers, repeats_from):
+        return
+
+    settings = await _read_settings(limits, me, server, call.round, call.settings, is_training=False)
+    learner = settings.configure(limits.learner)
+    nested = NestedParty(me, saved=_get_state(me).training)
+    try:
+        task = EvaluateTask(call.after_round, call.params)
+        scores = await engine.compute_scores(make_algorithm(learner), learner, None, nested, task)
+    except Exception as error:
+        await me.send(server, Withdraw(call.round, type(error).__name__))
+        raise
+
+    metrics = {**scores.metrics, "examples": float(scores.examples)}
+    if limits.shows_replies:
+        await me.send(server, PartyMetrics(call.round, metrics))
+    else:
+        await _hold_metrics(me, server, HeldMetrics(call.round, metrics, bind_to_call(call)))
+
+
+async def _hold_metrics(me: Party, server: str, held: HeldMetrics) -> None:
+    await me.save(replace(_get_state(me), held=held))
+    await me.send(server, MetricNames(held.round, sorted(held.metrics)))
+
+
+async def _sum_metrics(limits: Limits, me: Party, server: str, request: SumMetrics) -> None:
+    """Contribute the held metrics, once: two sums over different parties would reveal their difference."""
+    state = _get_state(me)
+    if state.held is None or state.held.round != request.round:
+        return
+
+    await me.save(replace(state, held=None))
+    await contribute_metrics(limits, me, server, request, state.held)
+
+
+async def _answer_question(limits: Limits, me: Party, server: str, question: Question) -> None:
+    """Answer one exchange of the declared query to which its wire number belongs."""
+    name = next((name for name, numbers in limits.query_numbers.items() if question.round in numbers), None)
+    if name is None:
+        await _refuse(me, server, question.round, "the driver asks a query that the plan does not declare")
+
+    # A new attempt runs an interrupted query again from its start, with the same parties and so the same sums.
+    numbers = limits.query_numbers[name]
+    if not await claim_number(me, server, f"query {name}", question.round, numbers, repeats_from=question.round):
+        return
+
+    analysis = limits.analyses[name]
+    role = analysis.roles(limits.learner, make_summation(limits.aggregation, analysis.terms()))["client"]
+    await role.program(NestedParty(me, offset=numbers.start - 1, invitation=(server, question)))
+
+
+async def _read_settings(
+    limits: Limits, me: Party, server: str, number: int, encoded: bytes, *, is_training: bool
+) -> LocalSettings:
+    try:
+        return decode_settings(encoded, limits.learner, is_training=is_training)
+    except ConfigError as error:
+        await _refuse(me, server, number, str(error))
+
+
+async def _refuse(me: Party, server: str, number: int, reason: str) -> NoReturn:
+    """Withdraw from a call, so that the coordinator stops waiting, and raise, so that the node records why."""
+    await me.send(server, Withdraw(number, MessageRefused.__name__))
+    raise MessageRefused(reason)
+
+
+def _get_state(me: Party) -> ClientState:
+    return me.saved if isinstance(me.saved, ClientState) else ClientState()

@@ -1,0 +1,111 @@
+"""What a plan allows its driver. The coordinator checks this to explain a mistake, and each party to refuse it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, Literal, TypeAlias, final
+
+from hansa.aggregation.clipping import clip
+from hansa.aggregation.weighted_mean import mean
+from hansa.analytics.analysis import Analysis
+from hansa.core.learner import Learner, uses_dp_sgd
+from hansa.core.pipeline import Pipeline, stages
+from hansa.core.privacy.allowance import Allowance
+from hansa.core.protocol import Aggregation
+from hansa.core.rng import Key
+from hansa.core.terms import Terms
+from hansa.horizontal.engine.sampling import RoundRobin
+
+Visibility: TypeAlias = Literal["replies", "sums", "noised"]
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class Limits:
+    """The parts of a plan that the programs of a driver's run share.
+
+    Each call that the plan allows has a *wire number* of its own, which its messages carry as their ``round``. The rounds
+    of training come first, then the sums of their metrics, the evaluations, and the exchanges of each query. A party
+    answers only those numbers, and each of them once.
+
+    Args:
+        visibility, rounds, evaluations, deadline, allowance: the protocol's settings, after any privacy budget.
+        terms, learner, aggregation: the plan's.
+        analyses: the declared queries, by name.
+        sums_train_metrics: whether a second secure sum after each round averages all training metrics. The first has
+            only the loss.
+    """
+
+    visibility: Visibility
+    rounds: int
+    evaluations: int
+    deadline: float
+    allowance: Allowance | None
+    terms: Terms
+    learner: Learner
+    aggregation: Aggregation[Any, Any]
+    analyses: Mapping[str, Analysis] = field(default_factory=dict)
+    sums_train_metrics: bool = False
+
+    @property
+    def shows_replies(self) -> bool:
+        """Whether the driver may see, and so address, single parties."""
+        return self.visibility == "replies"
+
+    @property
+    def is_private(self) -> bool:
+        """Whether the plan claims differential privacy. No noise covers an evaluation, so the parties then refuse it."""
+        return self.visibility == "noised" or uses_dp_sgd(self.learner)
+
+    @property
+    def train_numbers(self) -> range:
+        """The wire numbers of the rounds."""
+        return range(1, self.rounds + 1)
+
+    @property
+    def train_metrics_numbers(self) -> range:
+        """The wire numbers of the sums of each round's training metrics."""
+        return _make_range_after(self.train_numbers, self.rounds if self.sums_train_metrics else 0)
+
+    @property
+    def evaluation_numbers(self) -> range:
+        """The wire numbers of the evaluations."""
+        return _make_range_after(self.train_metrics_numbers, 0 if self.is_private else self.evaluations)
+
+    @cached_property
+    def query_numbers(self) -> dict[str, range]:
+        """The wire numbers of each query's exchanges, of which each of its rounds has up to two."""
+        numbers = {}
+        previous = self.evaluation_numbers
+        for name in sorted(self.analyses):
+            previous = _make_range_after(previous, 2 * (self.analyses[name].terms().rounds or 0))
+            numbers[name] = previous
+        return numbers
+
+    def list_turn(self, parties: Sequence[str], round: int) -> list[str]:
+        """Return the cohort of a round if the driver sees only aggregates. Every party can derive it from the roster."""
+        size = self.terms.target_contributions(parties)
+        return RoundRobin().draw(Key.root(0), parties, size, round)  # it draws nothing from the key
+
+
+def make_summation(aggregation: Aggregation[Any, Any], terms: Terms) -> Aggregation[Any, Any]:
+    """Return the aggregation for metrics and queries: a plain sum that is secure if the plan's aggregation is.
+
+    The plan's own stages are meant for model updates, and would clip, compress or filter such numbers.
+    """
+    if not aggregation.is_secure:
+        return mean()
+
+    from hansa.aggregation.secure.secagg import SecureSum  # it imports cryptography
+
+    (secure_sum,) = (stage for stage in stages(aggregation) if isinstance(stage, SecureSum))
+    unweighted = replace(secure_sum, weights="uniform", max_weight=None, follows_algorithm=False)
+
+    # An exact sum is encoded to fit the clip norm, so any norm will do.
+    return Pipeline((clip(1.0), unweighted), terms)
+
+
+def _make_range_after(previous: range, count: int) -> range:
+    return range(previous.stop, previous.stop + count)

@@ -1,0 +1,109 @@
+"""A view of a party through which another protocol's program runs as one step of a driver's run."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from hashlib import sha256
+from typing import Any, TypeVar, final
+
+from msgspec.structs import replace
+
+from hansa.core.message import Message
+from hansa.core.party import Party, Senders
+from hansa.core.protocol import OBSERVER
+from hansa.core.rng import Key
+
+R = TypeVar("R")
+
+
+@final
+class NestedParty(Party):
+    """Passes a nested program's effects on to the real party, except for its progress reports and its saved state.
+
+    Args:
+        outer: the real party.
+        offset: added to the ``round`` of each message on the wire. Every protocol counts from 1, so without it a late
+            reply to one call could pass for a reply to another.
+        invitation: a sender and a message that the outer program has already received, and the nested one receives first.
+        saved, on_save: the nested program's state, and what stores a new one; None discards it.
+        on_receive: called with the sender and the message whenever the nested program receives one.
+    """
+
+    def __init__(
+        self,
+        outer: Party,
+        *,
+        offset: int = 0,
+        invitation: tuple[str, Message] | None = None,
+        saved: Message | None = None,
+        on_save: Callable[[Any], Awaitable[None]] | None = None,
+        on_receive: Callable[[str, Message], None] | None = None,
+    ) -> None:
+        self._outer = outer
+        self._offset = offset
+        self._invitation = invitation
+        self._on_save = on_save
+        self._on_receive = on_receive
+
+        self.name = outer.name
+        self.data = outer.data
+        self.roster = outer.roster
+        self.inputs = outer.inputs
+        self.saved = saved
+
+        # Secure aggregation signs the agreement and the round, and a signature must not be valid in another call.
+        self.agreement = outer.agreement
+        if offset:
+            self.agreement = sha256(outer.agreement + f"/offset/{offset}".encode()).digest()
+
+    @property
+    def max_message_bytes(self) -> int:
+        return self._outer.max_message_bytes
+
+    async def send(self, to: str, message: Message) -> None:
+        if to != OBSERVER:
+            await self._outer.send(to, _shift_round(message, self._offset))
+
+    async def recv(self, kind: Any, *, within: float | None, sender: Senders = None, until: int | None = None) -> Any:
+        incoming = self._invitation
+        self._invitation = None
+        if incoming is None:
+            latest = None if until is None else until + self._offset
+            incoming = await self._outer.recv(kind, within=within, sender=sender, until=latest)
+
+        source, message = incoming
+        message = _shift_round(message, -self._offset)
+        if self._on_receive is not None:
+            self._on_receive(source, message)
+        return source, message
+
+    async def save(self, state: Message) -> None:
+        self.saved = state
+        if self._on_save is not None:
+            await self._on_save(state)
+
+    def compute(self, function: Callable[..., R], *arguments: object) -> Awaitable[R]:
+        return self._outer.compute(function, *arguments)
+
+    def now(self) -> float:
+        return self._outer.now()
+
+    def sleep(self, seconds: float) -> Awaitable[None]:
+        return self._outer.sleep(seconds)
+
+    def rng(self, label: str, *indices: int) -> Key:
+        return self._outer.rng(label, *indices)
+
+    def secret(self, label: str, *indices: int) -> bytes:
+        return self._outer.secret(label, self._offset, *indices)
+
+    def sign(self, label: str, data: bytes) -> Awaitable[bytes]:
+        return self._outer.sign(label, data)
+
+    def verify(self, party: str, label: str, data: bytes, signature: bytes) -> None:
+        self._outer.verify(party, label, data, signature)
+
+
+def _shift_round(message: Any, offset: int) -> Message:
+    shifted: Message = replace(message, round=message.round + offset) if offset else message
+    return shifted
