@@ -45,9 +45,9 @@ AGGREGATIONS = {
 
 @pytest.mark.parametrize("name", AGGREGATIONS)
 def test_loop_of_train_equals_fedavg(name):
-    cohort = 4 if name == "secure sum" else 3
+    cohort, weights = (4, "uniform") if name == "secure sum" else (3, "examples")
     expected = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=cohort), LEARNER, AGGREGATIONS[name]), iris())
-    run = drive(average, AGGREGATIONS[name], cohort=cohort).raise_if_failed()
+    run = drive(average, AGGREGATIONS[name], cohort=cohort, weights=weights).raise_if_failed()
 
     np.testing.assert_allclose(run.params.flat, expected.params.flat, atol=1e-6)
     assert [record.round for record in run.history] == [0, 1, 2, 3]

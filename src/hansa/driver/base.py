@@ -40,7 +40,6 @@ THREAT_MODEL: Final = ThreatModel(
 
 _DEFAULT_CLIP_NORM: Final = 1000.0
 """A secure sum needs a bound. Ordinary updates stay far below this one, and 64 bits still resolve them finely."""
-_DEFAULT_MAX_WEIGHT: Final = 2.0**24
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,6 +53,7 @@ class DriverProtocol(Protocol):
             secure aggregation or client-level DP gets the matching value by itself.
         cohort: the number of parties in a round; None for all. A driver that sees replies can choose others. Otherwise
             the parties take turns.
+        weights: whether the mean weights the parties by their ``"examples"``, or is ``"uniform"``, as under DP.
         quorum: the minimum fraction of a call's parties that must answer, in (0, 1].
         missed_quorum: ``"stop"`` ends the run; ``"skip"`` gives the driver a result without contributors.
         deadline: the timeout of a call, in seconds.
@@ -64,6 +64,7 @@ class DriverProtocol(Protocol):
     rounds: int = 0
     visibility: Visibility = "replies"
     cohort: int | None = None
+    weights: Literal["examples", "uniform"] = "examples"
     quorum: float = 1.0
     missed_quorum: Literal["stop", "skip"] = "stop"
     deadline: float = 600.0
@@ -75,6 +76,7 @@ class DriverProtocol(Protocol):
         name = type(self).__name__
         validation.count(f"{name}.rounds", self.rounds, least=0)
         validation.choice(f"{name}.visibility", self.visibility, get_args(Visibility))
+        validation.choice(f"{name}.weights", self.weights, ("examples", "uniform"))
         validation.in_unit(f"{name}.quorum", self.quorum, zero=False)
         validation.choice(f"{name}.missed_quorum", self.missed_quorum, ("stop", "skip"))
         validation.positive(f"{name}.deadline", self.deadline)
@@ -111,9 +113,9 @@ class DriverProtocol(Protocol):
         )
 
     def requirements(self) -> Requirements:
-        return Requirements(
-            data_options=(*TRAINING_OPTIONS, "test"), allows_local_tensors=True, weights=ClientWeights("examples")
-        )
+        # A secure sum gives all parties equal weight unless the algorithm insists, and it should not change the model.
+        weights = ClientWeights(self.weights, "chosen" if self.visibility == "sums" else "default")
+        return Requirements(data_options=(*TRAINING_OPTIONS, "test"), allows_local_tensors=True, weights=weights)
 
     def within(self, allowance: Allowance | None) -> Self:
         return replace(self, allowance=allowance)
@@ -132,7 +134,7 @@ class DriverProtocol(Protocol):
         if aggregation != mean():
             raise ConfigError('visibility = "sums" needs an aggregation that ends with secure_sum, or none')
 
-        secure_sum = registry.find("stages", "secure_sum")(bits=64, weights="examples", max_weight=_DEFAULT_MAX_WEIGHT)
+        secure_sum = registry.find("stages", "secure_sum")()
         return {"aggregation": clip(_DEFAULT_CLIP_NORM) | secure_sum}
 
     def _make_limits(self, learner: Learner, aggregation: Aggregation[Any, Any], **further: Any) -> Limits:
@@ -158,6 +160,7 @@ class DriverProtocol(Protocol):
         return Limits(
             visibility=self.visibility,
             rounds=self._allowed_rounds,
+            weights=self.weights,
             deadline=self.deadline,
             allowance=self.allowance,
             terms=self.terms(),

@@ -123,15 +123,17 @@ async def _train(limits: Limits, me: Party, server: str, task: TrainTask) -> Non
     settings = await _read_settings(limits, me, server, task.round, encoded, is_training=True)
     metrics = {"examples": 0.0}
 
-    def keep_metrics(local: ClientRound, update: Update) -> tuple[Update, Slots]:
+    def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
         metrics.update(update.scalars, examples=update.weight)
+        if limits.weights == "uniform":
+            update = replace(update, weight=1.0)
         return update, local.client_state
 
     async def save(training: PartyState) -> None:
         await me.save(replace(_get_state(me), training=training))
 
     learner = settings.configure(limits.learner)
-    algorithm = make_algorithm(learner, work=lambda local: settings.make_work(local.round), report=keep_metrics)
+    algorithm = make_algorithm(learner, work=lambda local: settings.make_work(local.round), report=report)
     role = engine.make_client_role(algorithm, learner, limits.aggregation, limits.allowance)
     await role.program(NestedParty(me, invitation=(server, task), saved=_get_state(me).training, on_save=save))
 

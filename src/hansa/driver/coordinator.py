@@ -139,7 +139,10 @@ async def run_driver(me: Party, limits: Limits, spec: DriverSpec) -> Params | No
     finally:
         driver.close()
 
-    journal.delete()
+    # On a node the last state may not be durable yet. The journal goes with the site there, once the run has completed.
+    if site.run.is_simulated:
+        journal.delete()
+
     model = coordinator.state.params
     return model if model.size else None
 

@@ -31,7 +31,7 @@ class Limits:
     answers only those numbers, and each of them once.
 
     Args:
-        visibility, rounds, evaluations, deadline, allowance: the protocol's settings, after any privacy budget.
+        visibility, rounds, evaluations, weights, deadline, allowance: the protocol's settings, after any privacy budget.
         terms, learner, aggregation: the plan's.
         analyses: the declared queries, by name.
         sums_train_metrics: whether a second secure sum after each round averages all training metrics. The first has
@@ -41,6 +41,7 @@ class Limits:
     visibility: Visibility
     rounds: int
     evaluations: int
+    weights: str
     deadline: float
     allowance: Allowance | None
     terms: Terms

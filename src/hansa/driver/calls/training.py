@@ -29,6 +29,7 @@ from hansa.horizontal.engine.early_stopping import Best
 from hansa.horizontal.engine.local_tensors import expand_aggregate, expand_vector
 from hansa.horizontal.engine.round import RoundState, apply_step
 from hansa.horizontal.engine.sampling import Uniform
+from hansa.learners.metrics import values
 from hansa.privacy import spent
 
 
@@ -124,7 +125,7 @@ async def _run_round(
 
     failures = list_failures(parties, collected.contributors, list_departed(parties, settings) | collected.refused)
     contributors = [name for name in parties if name not in failures]
-    metrics = {name: float(value) for name, value in sorted(unwrap_mean(collected).scalars.items())}
+    metrics = {name: float(value) for name, value in sorted(values(unwrap_mean(collected).scalars).items())}
     if limits.sums_train_metrics:
         number = limits.train_metrics_numbers[task.round - 1]
         metrics, _ = await collect_metrics(limits, me, contributors, number, bind_to_call(replace(task, counted=0)))

@@ -1,0 +1,63 @@
+"""The main function of a ``ServerApp``'s process."""
+
+from __future__ import annotations
+
+import pkgutil
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from hansa.client.driver.channel import Channel, serve_in_process
+from hansa.client.driver.generators import seed_generators
+from hansa.client.flower import derive_node_id, derive_run_id
+
+_SERVER_NODE_ID: Final = 1
+"""The node ID that Flower gives its SuperLink."""
+
+
+def serve(reference: str) -> None:
+    """Run the ``ServerApp`` ``"package.module:name"`` in this launched process."""
+    serve_in_process(partial(_run_app, reference))
+
+
+def _run_app(reference: str, channel: Channel, start: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Run the app to its end, and return the arrays of its final model, if it has one."""
+    # These import flwr. If that is missing, the error reaches the user as the run's cause.
+    from flwr.app import Context, RecordDict
+
+    from hansa.client.driver.flower.aggregates import AggregateExchange
+    from hansa.client.driver.flower.grid import HansaGrid
+    from hansa.client.driver.flower.legacy import adapt_legacy_server
+    from hansa.client.driver.flower.relay import RelayExchange
+    from hansa.client.driver.flower.results import ResultWatcher
+
+    run_id = derive_run_id(start["run"])
+    _set_task_identity(run_id)
+    context = Context(run_id, _SERVER_NODE_ID, {}, RecordDict(), dict(start["run_config"]))
+    parties = {derive_node_id(name): name for name in start["parties"]}
+
+    watcher = ResultWatcher(channel)
+    is_relayed = start["visibility"] == "replies"
+    exchange = RelayExchange(channel, parties) if is_relayed else AggregateExchange(channel, parties, start)
+    grid = HansaGrid(run_id, list(parties), exchange, watcher)
+    adapt_legacy_server(grid)
+
+    seed_generators(start["seed"])
+    pkgutil.resolve_name(reference)(grid, context)
+
+    grid.flush()
+    watcher.report()
+    if isinstance(exchange, RelayExchange):
+        exchange.require_any_success()
+    return watcher.find_model(context)
+
+
+def _set_task_identity(run_id: int) -> None:
+    """Set the IDs that flwr puts into each new message. Its earlier versions have no such setting."""
+    with suppress(ImportError):
+        from flwr.supercore.task_identity import TaskIdentity
+
+        TaskIdentity.run_id = run_id
+        TaskIdentity.node_id = _SERVER_NODE_ID
+        TaskIdentity.task_id = 1

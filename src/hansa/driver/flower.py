@@ -1,0 +1,206 @@
+"""The protocol whose server side is an unchanged Flower ``ServerApp``.
+
+The app runs in a process of its own, behind the grid of :mod:`hansa.client.driver.flower`. If it may see each reply, its
+messages are relayed whole. Otherwise each of its rounds becomes a driver's call of ``train`` or ``evaluate``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, fields
+from functools import partial
+from typing import Any, Final, Literal, final
+
+from msgspec.structs import replace
+
+from hansa.aggregation.weighted_mean import mean
+from hansa.client.driver.flower import server as server_process
+from hansa.config import validation
+from hansa.core.learner import Learner
+from hansa.core.model.roles import TensorRole
+from hansa.core.params import Params
+from hansa.core.party import Party
+from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.protocol import Aggregation, Role
+from hansa.core.tensor import Array
+from hansa.core.terms import Terms
+from hansa.driver import coordinator
+from hansa.driver.base import DriverProtocol, check_reference, make_roles
+from hansa.driver.calls import evaluation, training
+from hansa.driver.coordinator import Coordinator
+from hansa.driver.flower_relay import make_relay_roles, relay
+from hansa.driver.limits import Limits
+from hansa.driver.runners import ProcessRunner
+from hansa.errors import ConfigError
+from hansa.learners.flower.learner import Flower
+from hansa.learners.flower.signature import pack_arrays, unpack_arrays
+from hansa.learners.metrics import values
+
+THREAT_MODEL: Final = ThreatModel(
+    'With ``visibility = "replies"``, a ``ClientApp`` replies whatever its code says, and no output checker can read that.'
+    " Its owner must trust that code, and Hansa claims no privacy, even if the app uses Flower's own SecAgg+ or DP.",
+    extends="hansa.driver.base",
+)
+
+_AGGREGATE_SETTINGS: Final = ("cohort", "weights", "quorum", "missed_quorum", "assume_averaging")
+"""The settings that act only if Hansa aggregates the replies."""
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class FlowerServer(DriverProtocol):
+    """A whole Flower app: its ``ServerApp`` drives the run, and the learner ``Flower`` runs its ``ClientApp``.
+
+    ``hansa flower run`` writes such a plan for a project. Both apps get the learner's ``run_config``.
+
+    Args:
+        app: the ``ServerApp``, as ``"package.module:name"``.
+        rounds: the maximum number of times that the app may send messages. If it sees only aggregates, this counts the
+            rounds of training, each of which may be evaluated.
+        deadline: the timeout of a message in seconds, unless the app sets a shorter one.
+        assume_averaging: whether to give the app the mean of its replies without testing that it only averages them.
+
+    The other arguments are those of :class:`~hansa.driver.base.DriverProtocol`.
+    """
+
+    app: str
+    rounds: int = 1000
+    deadline: float = 3600.0
+    assume_averaging: bool = False
+
+    def __post_init__(self) -> None:
+        DriverProtocol.__post_init__(self)
+        check_reference("FlowerServer.app", self.app)
+        validation.count("FlowerServer.rounds", self.rounds)
+
+    @property
+    def driver(self) -> str:
+        return self.app
+
+    @property
+    def builds_model(self) -> bool:
+        return True
+
+    @property
+    def uses(self) -> frozenset[Literal["learner", "aggregation"]]:
+        if self.visibility == "replies":
+            return frozenset(("learner",))
+        return frozenset(("learner", "aggregation"))
+
+    @property
+    def exposes(self) -> str:
+        if self.visibility == "replies":
+            return "The submitter's ServerApp sees whatever each party's ClientApp replies, and nothing checks that"
+        return ""
+
+    def terms(self) -> Terms:
+        terms = DriverProtocol.terms(self)
+        if self.visibility == "replies":  # the app decides whom it asks, and how many replies it needs
+            return replace(terms, sampling="any", skips=True)
+        return terms
+
+    def check_inputs(self, names: Collection[str]) -> None:
+        if {"model", "layers"} & set(names):
+            raise ConfigError("a ServerApp builds its own initial model; remove [inputs], and load the file in the app")
+
+    def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        if not isinstance(learner, Flower):
+            raise ConfigError(f"a ServerApp needs the learner flower, not {type(learner).__name__}")
+
+        if self.visibility == "replies":
+            self._reject_aggregate_settings()
+            limits = self._make_limits(learner, aggregation, evaluations=0)
+            return make_relay_roles(limits, learner, partial(self._serve, limits, learner, {"relay": relay}))
+
+        limits = self._make_limits(
+            learner.with_raw_metrics(),
+            aggregation,
+            evaluations=self.rounds + 1,
+            sums_train_metrics=self.visibility == "sums",
+        )
+        handlers = {"train": partial(_train, learner), "evaluate": partial(_evaluate, learner)}
+        return make_roles(limits, partial(self._serve, limits, learner, handlers))
+
+    def _reject_aggregate_settings(self) -> None:
+        for setting in fields(self):
+            if setting.name in _AGGREGATE_SETTINGS and getattr(self, setting.name) != setting.default:
+                raise ConfigError(
+                    f"FlowerServer.{setting.name} has no effect while the app sees each reply, because its strategy"
+                    ' decides; remove it, or set visibility = "sums"'
+                )
+
+    async def _serve(
+        self, limits: Limits, learner: Flower, handlers: Mapping[str, coordinator.Handler], me: Party
+    ) -> Params | None:
+        site = coordinator.get_site(me)
+        start = {
+            "run": site.run.id,
+            "run_config": learner.run_config,
+            "visibility": self.visibility,
+            "assume_averaging": self.assume_averaging,
+            "is_weighted": not limits.aggregation.uniform and self.weights == "examples",
+            "keys": {name: getattr(learner, name) for name in ("arrays_key", "config_key", "weight_key")},
+        }
+        spec = coordinator.DriverSpec(
+            launch=partial(ProcessRunner, site, server_process.__name__, self.app),
+            handlers={
+                **handlers,
+                "log": coordinator.log,
+                "finish": partial(_finish, learner),
+                "fail": coordinator.fail,
+            },
+            start=start,
+            seed=me.secret("driver"),  # Flower's DP wrappers draw their noise from the global generators
+            max_journal_size=self.max_journal_size,
+            notes={},
+        )
+        return await coordinator.run_driver(me, limits, spec)
+
+
+async def _train(
+    learner: Flower, server: Coordinator, arrays: Mapping[str, Array], config: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the mean of the replies to a train message."""
+    model = _pack_model(learner, arrays)
+    result = await training.train(server, model, None, {"config": config}, per_party={}, return_updates=False)
+
+    # Under DP, the parties' numbers of examples stay secret, and each counts as one.
+    metrics = values(result["metrics"])
+    examples = metrics.pop("examples", len(result["contributors"]))
+    return {
+        "arrays": unpack_arrays(result["model"]),
+        "metrics": metrics,
+        "examples": examples,
+        "invited": [*result["contributors"], *result["failures"]],
+    }
+
+
+async def _evaluate(
+    learner: Flower, server: Coordinator, arrays: Mapping[str, Array], config: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the mean of the replies to an evaluate message."""
+    parties = list(server.me.roster["client"])
+    scores, _ = await evaluation.collect_scores(server, _pack_model(learner, arrays), parties, {"config": config}, {})
+
+    metrics = values(scores.get("", {}))
+    examples = metrics.pop("examples", 0)
+    return {"arrays": {}, "metrics": metrics, "examples": examples, "invited": parties}
+
+
+async def _finish(learner: Flower, server: Coordinator, model: Mapping[str, Array] | None) -> None:
+    """Keep a copy of the app's final model as the run's. The app has already saved whatever it saves."""
+    params = None
+    if model is not None:
+        try:
+            params = _pack_model(learner, model)
+        except ConfigError as error:
+            server.add_note(f"the run keeps no copy of the final model: {error}")
+    await coordinator.finish(server, params)
+
+
+def _pack_model(learner: Flower, arrays: Mapping[str, Array]) -> Params:
+    """Return an app's arrays as parameters. A message has only names, so BatchNorm's statistics are known by theirs."""
+    statistics: dict[str, TensorRole] = {
+        name: "statistic" for name in arrays if name.endswith(("running_mean", "running_var"))
+    }
+    return pack_arrays(arrays, statistics, learner.roles)
