@@ -47,6 +47,7 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         "demo": Entry("demo.command.demo", "Run a horizontal or vertical demo federation on this machine."),
         "init": Entry("local.init.init", "Create a commented starter plan."),
         "import": Entry("local.import_project.group", "Translate a Flower project into a plan."),
+        "flower": Entry("local.flower.group", "Run a whole Flower project, with its server code."),
         "list": Entry("local.listing.list_entries", "List the protocols, learners and other components of plans."),
         "explain": Entry("local.explain.explain", "Show a plan's data flows, threat model and privacy guarantee."),
         "simulate": Entry("local.simulate.simulate", "Run a plan with simulated parties."),

@@ -8,7 +8,8 @@ from typing import Any, Final, TypeAlias, final
 
 from msgspec.structs import replace
 
-from hansa.client.driver.encoding import decode_value, encode_value
+from hansa.client.driver.channel import decode_call
+from hansa.client.driver.encoding import encode_value
 from hansa.core.message import check_scalar_count
 from hansa.core.params import Params
 from hansa.core.party import Party
@@ -171,7 +172,7 @@ async def _serve_call(coordinator: Coordinator, spec: DriverSpec, driver: Replay
     coordinator.update(calls=number)
 
     call = await me.compute(driver.wait_for_call, number)
-    method, arguments = decode_value(call, EXTENSIONS)
+    method, arguments = decode_call(call, EXTENSIONS)
     result = await spec.handlers[method](coordinator, **arguments)
 
     could_replay = number == before.checkpoint_call + 1 or journal.has(before.checkpoint_call + 1)

@@ -13,7 +13,6 @@ from typing import Any, Final, Literal, final
 
 from msgspec.structs import replace
 
-from hansa.aggregation.weighted_mean import mean
 from hansa.client.driver.flower import server as server_process
 from hansa.config import validation
 from hansa.core.learner import Learner

@@ -7,11 +7,11 @@ from functools import partial
 from typing import Any, Final
 
 from hansa.core.examples import Examples
-from hansa.core.rng import Key
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.protocol import GONE, Role, Withdraw, sent_by
+from hansa.core.rng import Key
 from hansa.driver.client import claim_number, get_last_number
 from hansa.driver.coordinator import Coordinator
 from hansa.driver.limits import Limits
@@ -97,9 +97,7 @@ async def _answer_message(limits: Limits, learner: Flower, me: Party) -> None:
         return
 
     try:
-        reply = await me.compute(
-            partial(_deliver, learner), me.data.train, message, me.rng("flower", number)
-        )
+        reply = await me.compute(partial(_deliver, learner), me.data.train, message, me.rng("flower", number))
     except Exception as error:
         # An exception's text may quote the party's data, so it leaves only a simulated party.
         site = me.data.train.site

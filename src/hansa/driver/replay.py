@@ -46,7 +46,7 @@ class CallJournal:
 
     def write(self, number: int, call: bytes, result: bytes) -> None:
         """Record a call's result."""
-        entry = sha256(call).digest() + result
+        entry = _identify(call) + result
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with self._get_path(number).open("wb") as file:
             file.write(sha256(entry).digest())
@@ -78,7 +78,7 @@ class CallJournal:
         entry = content[_DIGEST_BYTES:]
         if sha256(entry).digest() != content[:_DIGEST_BYTES]:
             raise RunError(f"the driver cannot be replayed, because {path} is damaged", remedy="start the run again")
-        if sha256(call).digest() != entry[:_DIGEST_BYTES]:
+        if _identify(call) != entry[:_DIGEST_BYTES]:
             raise RunError(
                 f"the driver diverged in its replay: call {number} differs from the one that it had made",
                 remedy="its calls must not depend on the time, on an unseeded generator, or on code or files that changed",
@@ -101,6 +101,11 @@ class CallJournal:
 
     def _get_path(self, number: int) -> Path:
         return self._folder / f"{number}.call"
+
+
+def _identify(call: bytes) -> bytes:
+    """Return the digest by which a replay recognizes a call. Logged numbers, such as timings, may differ in it."""
+    return sha256(b"log" if call.startswith(b"log\n") else call).digest()
 
 
 @final

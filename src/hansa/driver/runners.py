@@ -17,8 +17,8 @@ from typing import Any, Final, Protocol, final
 
 import numpy as np
 
-from hansa.client.driver.channel import FRAME, Channel, Main, RunEnded, run_to_end
-from hansa.client.driver.encoding import decode_value, encode_value
+from hansa.client.driver.channel import FRAME, Channel, Main, RunEnded, encode_call, run_to_end
+from hansa.client.driver.encoding import decode_value
 from hansa.client.driver.generators import get_generator_states, set_generator_states
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.programs import Program
@@ -81,7 +81,7 @@ class ThreadRunner:
         try:
             run_to_end(self._main, Channel(self._send, EXTENSIONS), decode_value(self._receive()))
         except BaseException as error:  # otherwise the simulator would wait for ever
-            self._calls.put(encode_value(("fail", {"error": type(error).__name__})))
+            self._calls.put(encode_call("fail", {"error": type(error).__name__}))
 
     def _send(self, call: bytes) -> bytes:
         self._calls.put(call)

@@ -80,6 +80,14 @@ class Intercepted(Protocol):
     def question(self) -> object | None:
         return self.protocol.question
 
+    @property
+    def driver(self) -> str:
+        return self.protocol.driver
+
+    @property
+    def builds_model(self) -> bool:
+        return self.protocol.builds_model
+
     def list_analyses(self, aggregation: Aggregation[Any, Any]) -> Sequence[tuple[Protocol, Aggregation[Any, Any]]]:
         return self.protocol.list_analyses(aggregation)
 
@@ -89,7 +97,10 @@ class Intercepted(Protocol):
         return self.protocol.allowance
 
     def fill_defaults(self, aggregation: Aggregation[Any, Any], privacy: Any) -> Mapping[str, Any]:
-        return self.protocol.fill_defaults(aggregation, privacy)
+        defaults = dict(self.protocol.fill_defaults(aggregation, privacy))
+        if "protocol" in defaults:
+            defaults["protocol"] = replace(self, protocol=defaults["protocol"])
+        return defaults
 
     def within(self, allowance: Allowance | None) -> Intercepted:
         """Return a copy that enforces this privacy budget."""

@@ -103,7 +103,15 @@ def run(
             from hansa.cli.federation.submit import submit as submit_plan
 
             submit_plan(
-                plan_file, data, parties, server=server, overrides=overrides, home=home, json=json, code=Path(), fetch=True
+                plan_file,
+                data,
+                parties,
+                server=server,
+                overrides=overrides,
+                home=home,
+                json=json,
+                code=Path(),
+                fetch=True,
             )
         else:
             from hansa.cli.local.simulate import simulate
@@ -173,7 +181,9 @@ def _describe_nodes(project: Pyproject, parties: str | None, node_configs: list[
     if len(configs) == 1:
         configs *= count
     if len(configs) != count:
-        raise ConfigError(f"--node-config is given {len(configs)} times for {count} nodes; give it once, or once for each")
+        raise ConfigError(
+            f"--node-config is given {len(configs)} times for {count} nodes; give it once, or once for each"
+        )
     return {"source": "site:", "sites": {f"client-{index}": config for index, config in enumerate(configs)}}
 
 

@@ -39,8 +39,19 @@ class Channel:
 
     def call(self, method: str, **arguments: Any) -> Any:
         """Have the server role carry out a call, and return its result."""
-        request = encode_value((method, arguments), self._extensions)
+        request = encode_call(method, arguments, self._extensions)
         return decode_value(self._transport(request), self._extensions)
+
+
+def encode_call(method: str, arguments: Mapping[str, Any], extensions: Mapping[str, Extension] | None = None) -> bytes:
+    """Encode a call as the name of its method, a line break, and its arguments."""
+    return method.encode() + b"\n" + encode_value(arguments, extensions)
+
+
+def decode_call(call: bytes, extensions: Mapping[str, Extension]) -> tuple[str, dict[str, Any]]:
+    """Invert :func:`encode_call`."""
+    method, _, arguments = call.partition(b"\n")
+    return method.decode(), decode_value(arguments, extensions)
 
 
 def run_to_end(main: Main, channel: Channel, start: Mapping[str, Any]) -> None:

@@ -93,7 +93,9 @@ def require_averaging(
     def aggregate(counts: Sequence[int], scatter: float) -> list[Any]:
         models = _scatter_models(sent, counts, scatter)
         replies = []
-        for message, model, count, factor in zip(messages, models, counts, _scatter_factors(counts, scatter), strict=True):
+        for message, model, count, factor in zip(
+            messages, models, counts, _scatter_factors(counts, scatter), strict=True
+        ):
             own_metrics = {name: (np.array(value) * factor).tolist() for name, value in metrics.items()}
             replies.append(make_reply(message, model, own_metrics, count))
         return _aggregate(strategy, replies)

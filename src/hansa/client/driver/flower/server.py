@@ -6,14 +6,11 @@ import pkgutil
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from hansa.client.driver.channel import Channel, serve_in_process
 from hansa.client.driver.generators import seed_generators
-from hansa.client.flower import derive_node_id, derive_run_id
-
-_SERVER_NODE_ID: Final = 1
-"""The node ID that Flower gives its SuperLink."""
+from hansa.client.flower import SERVER_NODE_ID, derive_node_id, derive_run_id
 
 
 def serve(reference: str) -> None:
@@ -34,7 +31,7 @@ def _run_app(reference: str, channel: Channel, start: Mapping[str, Any]) -> dict
 
     run_id = derive_run_id(start["run"])
     _set_task_identity(run_id)
-    context = Context(run_id, _SERVER_NODE_ID, {}, RecordDict(), dict(start["run_config"]))
+    context = Context(run_id, SERVER_NODE_ID, {}, RecordDict(), dict(start["run_config"]))
     parties = {derive_node_id(name): name for name in start["parties"]}
 
     watcher = ResultWatcher(channel)
@@ -59,5 +56,5 @@ def _set_task_identity(run_id: int) -> None:
         from flwr.supercore.task_identity import TaskIdentity
 
         TaskIdentity.run_id = run_id
-        TaskIdentity.node_id = _SERVER_NODE_ID
+        TaskIdentity.node_id = SERVER_NODE_ID
         TaskIdentity.task_id = 1
