@@ -48,7 +48,7 @@ async def relay(
     coordinator: Coordinator,
     envelopes: Mapping[str, Mapping[str, Any]],
     contents: Sequence[bytes],
-    timeout: float,
+    seconds: float,
     begins_training: bool,
 ) -> dict[str, bytes | tuple[int, str]]:
     """Send one message to each of some parties, and return each reply's content, or its error's code and reason.
@@ -57,7 +57,7 @@ async def relay(
         coordinator: the server role.
         envelopes: by party, its message's type, group and ID, and the index of its content.
         contents: the distinct encoded records.
-        timeout: the app's timeout. A party that misses it, or the plan's deadline, has no entry in the result.
+        seconds: the app's timeout. A party that misses it, or the plan's deadline, has no entry in the result.
         begins_training: whether the messages open a new round of the run's record.
     """
     me = coordinator.me
@@ -75,7 +75,7 @@ async def relay(
     def take(sender: str, reply: FlowerReply) -> None:
         outcomes[sender] = reply.error or reply.content.array.tobytes()
 
-    until = me.now() + min(timeout, coordinator.limits.deadline)
+    until = me.now() + min(seconds, coordinator.limits.deadline)
     arrived = await gather(me, FlowerReply, present, round=number, until=until, take=take, has_quorum=at_least(1))
 
     absent = {name: GONE for name in envelopes if name not in me.roster["client"]} | dict(arrived.refused)

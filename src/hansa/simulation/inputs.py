@@ -199,6 +199,9 @@ def resolve_initial_params(plan: Plan, inputs: Mapping[str, Earlier], fresh: Par
     Raises:
         ConfigError: an input holds no model that matches this plan.
     """
+    if plan.protocol.builds_model:
+        return fresh
+
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     servers = [name for name, role in roles.items() if role.starts and not role.multi_party and role.result is Params]
     server = servers[0] if servers else ""

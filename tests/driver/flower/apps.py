@@ -3,6 +3,7 @@
 import json
 import random
 import time
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -94,17 +95,9 @@ class Unweighted(Projected):
         return np.mean(models, axis=0)
 
 
-def Clipping():
-    return strategies.DifferentialPrivacyServerSideFixedClipping(strategies.FedAvg(), 0.0, 0.3, 4)
-
-
-def Sampling():
-    return strategies.FedAvg(fraction_train=0.5)
-
-
-def Waiting():
-    return strategies.FedAvg(min_available_nodes=9)
-
+Clipping = partial(strategies.DifferentialPrivacyServerSideFixedClipping, strategies.FedAvg(), 0.0, 0.3, 4)
+Sampling = partial(strategies.FedAvg, fraction_train=0.5)
+Waiting = partial(strategies.FedAvg, min_available_nodes=9)
 
 phases = ServerApp()
 

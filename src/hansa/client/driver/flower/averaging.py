@@ -26,7 +26,7 @@ import numpy as np
 from flwr.common import parameters_to_ndarrays
 
 from hansa.client.driver.encoding import decode_value, encode_value
-from hansa.client.flower import import_compat
+from hansa.client.flower import _import_compat as import_compat
 
 _SCATTER: Final = 10.0
 """The standard deviation of the scattered models. Their mean lies 1 from the model that was sent."""
@@ -111,7 +111,7 @@ def require_averaging(
 
 def _scatter_models(sent: Mapping[str, Any], counts: Sequence[int], scatter: float) -> list[dict[str, Any]]:
     """Return one model for each count, such that their weighted mean is ``sent`` plus 1."""
-    generator = np.random.default_rng(0)
+    generator = np.random.default_rng(0)  # noqa: TID251 - this process has no plan to derive a key from
     models = [dict(sent) for _ in counts]
     for name, array in sent.items():
         if array.dtype.kind == "f":
@@ -192,7 +192,7 @@ def _run_isolated(trial: Callable[[], list[Any]]) -> bytes:
     torch: Any = sys.modules.get("torch")
     if torch is not None:
         torch.set_num_threads(1)  # the parent's threads do not exist here
-        torch.save = lambda *arguments, **keywords: None  # it opens its file outside Python
+        torch.save = lambda *_, **__: None  # it opens its file outside Python
 
     try:
         return encode_value(trial())

@@ -69,7 +69,7 @@ class RelayExchange:
             "relay",
             envelopes=envelopes,
             contents=list(contents),
-            timeout=lifetime if timeout is None else min(timeout, lifetime),
+            seconds=lifetime if timeout is None else min(timeout, lifetime),
             begins_training=self._begins_training(wave[0].metadata),
         )
         return outcomes
