@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final
 
 # The names of the arrays that tasks and answers hold beside the model's tensors.
@@ -14,6 +14,24 @@ _LOGIT_OFFSETS: Final = "hansa.logit_offsets"
 
 class UnsupportedTraining(RuntimeError):
     """The user's training code cannot do what the round needs. The message gives the cause and the remedy."""
+
+
+@dataclass(frozen=True)
+class PrivateSpec:
+    """One round of DP-SGD, as the accountant has counted it.
+
+    Args:
+        noise_multiplier, max_grad_norm, sample_rate, steps: as in :class:`hansa.learners.OpacusConfig`.
+        examples: the party's public number of examples; 0 if that is the length of the user's dataset.
+        key: the secret from which the batches and the noise derive, in hexadecimal.
+    """
+
+    noise_multiplier: float
+    max_grad_norm: float
+    sample_rate: float
+    steps: int
+    examples: int
+    key: str = field(repr=False)
 
 
 @dataclass(frozen=True)
@@ -29,6 +47,7 @@ class RoundSpec:
         traces_sgd: whether to verify that the optimizer is SGD, and to report its step sizes.
         reports_gradient: whether to report the mean gradient of the steps.
         logit_offsets: added to the output layer's result during training, shape (outputs,).
+        dp_sgd: the private steps of which the training must consist.
     """
 
     epochs: int | None = None
@@ -40,6 +59,7 @@ class RoundSpec:
     traces_sgd: bool = False
     reports_gradient: bool = False
     logit_offsets: Any = None
+    dp_sgd: PrivateSpec | None = None
 
     def list_requests(self) -> list[str]:
         """Return the names of the fields that ask for something.
@@ -69,6 +89,8 @@ class RoundSpec:
         if self.logit_offsets is not None:
             requests["logit_offsets"] = True
             arrays[_LOGIT_OFFSETS] = self.logit_offsets
+        if self.dp_sgd is not None:
+            requests["dp_sgd"] = asdict(self.dp_sgd)
 
         # The client of release 0.3.0 knows only the proximal term, and reads it from the top level.
         proximal_mu = requests.pop("proximal_mu", 0.0)
@@ -90,6 +112,8 @@ class RoundSpec:
             requests["gradient_correction"] = {name: read_array(_CORRECTION_PREFIX + name) for name in names}
         if "logit_offsets" in requests:
             requests["logit_offsets"] = read_array(_LOGIT_OFFSETS)
+        if "dp_sgd" in requests:
+            requests["dp_sgd"] = PrivateSpec(**requests["dp_sgd"])
 
         return cls(proximal_mu=float(header.get("proximal_mu", 0.0)), **requests)
 
@@ -101,7 +125,8 @@ class Receipt:
     Args:
         applied: the names of the requests that were carried out.
         stepped: the names of the tensors whose steps were corrected. It is empty if only a proximal term was asked for.
-        scalars: the number of steps, and their sizes if ``traces_sgd`` was asked for.
+        scalars: the number of steps, and their sizes if ``traces_sgd`` was asked for. Under DP-SGD, also the
+            number of examples.
         mean_gradients: arrays by tensor name, if ``reports_gradient`` was asked for.
     """
 

@@ -34,6 +34,7 @@ from hansa.privacy.accountant import account
 from hansa.privacy.calibration import noise_multiplier
 from hansa.privacy.dp_ftrl import BLT
 from hansa.privacy.dp_sgd import DPSGDConfig, ExampleBudget
+from hansa.privacy.opacus_config import TrainsWithOpacus
 
 _DEFAULT_CLIP_NORM: Final = 1.0
 """The clip norm for a plan that sets none."""
@@ -165,13 +166,16 @@ def _enable_dp_sgd(budget: PrivacyBudget, plan: Plan) -> Learner:
     learner = plan.learner
     if not isinstance(learner, SupportsDP):
         raise ConfigError(
-            f"privacy: {type(learner).__name__} does not support example-level DP (DP-SGD); use Softmax, MLP, Linear or Torch, or unit = 'client'"
+            f"privacy: {type(learner).__name__} does not support example-level DP (DP-SGD); use Softmax, MLP, Linear, Torch, TorchLoop or Script, or unit = 'client'"
         )
     if _list_noise_events(plan.aggregation):
         raise ConfigError("privacy: with unit 'example' the learner adds the noise; remove the noise stage")
 
-    config = learner.private if isinstance(learner.private, DPSGDConfig) else DPSGDConfig()
     example_budget = ExampleBudget(budget.epsilon, budget.delta, plan.protocol.terms().rounds or 1)
+    if isinstance(learner, TrainsWithOpacus):
+        return learner.with_example_budget(example_budget)
+
+    config = learner.private if isinstance(learner.private, DPSGDConfig) else DPSGDConfig()
     return replace(learner, private=replace(config, budget=example_budget))  # type: ignore[type-var]
 
 

@@ -136,7 +136,7 @@ class PrivateSteps:
         probability = min(1.0, self.batch_size / max(self.examples, 1))
         multiplier = self.privacy.noise_multiplier
         if self.privacy.budget is not None:
-            multiplier = _calibrate(self.privacy.budget, _round_up(probability), max(self.steps, 1))
+            multiplier = calibrate_noise(self.privacy.budget, _round_up(probability), max(self.steps, 1))
 
         require_noise(self.privacy)
         return DPSGDEvent(multiplier or 0.0, probability, self.steps)
@@ -176,7 +176,7 @@ class PrivateSteps:
 
 
 @lru_cache(maxsize=4096)
-def _calibrate(budget: ExampleBudget, probability: float, steps: int) -> float:
+def calibrate_noise(budget: ExampleBudget, probability: float, steps: int) -> float:
     """Return the smallest noise multiplier that keeps ``budget.trainings`` trainings within the budget."""
 
     def make_event(multiplier: float) -> DPSGDEvent:

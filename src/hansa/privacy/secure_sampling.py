@@ -10,17 +10,14 @@ Reference: Box and Muller, "A Note on the Generation of Random Normal Deviates",
 from __future__ import annotations
 
 import math
-from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
+from hansa.client.noise import GRID, GRID_BITS, count_normal_bytes, to_normal
+from hansa.client.noise import add_noise_on_grid as add_noise_on_grid  # noqa: PLC0414 - the mechanisms import it from here
 from hansa.core.tensor import Array
 from hansa.crypto.primitives.prg import keystream, subkey
-
-_GRID_BITS: Final = 30
-_GRID: Final = 2.0**-_GRID_BITS
-"""The output grid spacing relative to the noise scale. Without it, floating-point low bits would leak the input."""
 
 
 def add_gaussian_noise(values: Array, stddev: float, key: bytes) -> Array:
@@ -32,20 +29,6 @@ def add_gaussian_noise(values: Array, stddev: float, key: bytes) -> Array:
         key: 32 secret bytes, not used for any other noise.
     """
     return add_noise_on_grid(values, stddev, normal(key, values.size))
-
-
-def add_noise_on_grid(values: Array, scale: float, noise: npt.NDArray[np.float64]) -> Array:
-    """Return ``values`` plus the scaled ``noise``, each rounded to a grid that depends only on the noise scale.
-
-    Args:
-        values: floats of shape (size,).
-        scale: the scale of the noise; positive.
-        noise: unit-scale noise, shape (size,).
-    """
-    grid = 2.0 ** math.floor(math.log2(scale)) * _GRID
-    value_steps = np.rint(values.astype(np.float64) / grid)
-    noise_steps = np.rint(noise * (scale / grid))
-    return ((value_steps + noise_steps) * grid).astype(values.dtype)
 
 
 def add_laplace_noise(values: Array, scale: float, key: bytes) -> Array:
@@ -60,9 +43,9 @@ def add_laplace_noise(values: Array, scale: float, key: bytes) -> Array:
         scale: the scale of the noise; positive.
         key: 32 secret bytes, not used for any other noise.
     """
-    step = scale * _GRID
+    step = scale * GRID
     value_steps = np.trunc(values.astype(np.float64) / step)
-    noise_steps = laplace(key, values.size) / _GRID
+    noise_steps = laplace(key, values.size) / GRID
     return ((value_steps + noise_steps) * step).astype(values.dtype)
 
 
@@ -79,8 +62,8 @@ def laplace(key: bytes, size: int) -> npt.NDArray[np.float64]:
         key: 32 secret bytes, not used for any other noise.
         size: the number of samples.
     """
-    magnitudes = np.full(size, _GRID / 2)
-    for digit in range(1, _GRID_BITS + 1):
+    magnitudes = np.full(size, GRID / 2)
+    for digit in range(1, GRID_BITS + 1):
         place_value = 2.0**-digit
         is_set = _flip_coins(subkey(key, "digit", digit), size, 1 / (1 + math.exp(place_value)))
         magnitudes += place_value * is_set
@@ -109,9 +92,4 @@ def normal(key: bytes, size: int) -> npt.NDArray[np.float64]:
         key: 32 secret bytes, not used for any other noise.
         size: the number of samples.
     """
-    n_pairs = (size + 1) // 2
-    words = np.frombuffer(keystream(key, 16 * n_pairs), "<u8").reshape(2, -1)
-    uniform = (words >> np.uint64(11)) * 2.0**-53  # The top 53 bits of a word give a float in [0, 1).
-    radius = np.sqrt(-2.0 * np.log(1.0 - uniform[0]))
-    angle = (2.0 * np.pi) * uniform[1]
-    return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:size]
+    return to_normal(keystream(key, count_normal_bytes(size)), size)

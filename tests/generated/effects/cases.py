@@ -15,7 +15,8 @@ from hansa.config import registry
 from hansa.config.settings import settings
 from hansa.config.spellings import renames_of
 from hansa.core.pipeline import stages
-from tests.generated.effects.changes import CHANGES, PARTS, Change
+from hansa.privacy.opacus_config import TrainsWithOpacus
+from tests.generated.effects.changes import CHANGES, OPACUS, PARTS, Change
 from tests.generated.effects.scenario import Scenario
 from tests.generated.pairwise_components import build, build_pipeline
 from tests.generated.protocols import recipes
@@ -39,7 +40,7 @@ def list_settings(kind):
     """Return the paths of a class's settings. A setting in :data:`PARTS` is replaced by those of its parts."""
     paths = []
     for setting in settings(kind):
-        parts = _list_parts(setting.name, setting.default)
+        parts = _list_parts(kind, setting.name, setting.default)
         if not parts or setting.default is None:
             paths.append(setting.name)
         paths += [f"{setting.name}.{path}" for part in parts for path in list_settings(type(part))]
@@ -47,7 +48,9 @@ def list_settings(kind):
     return list(dict.fromkeys(paths))
 
 
-def _list_parts(name, default):
+def _list_parts(kind, name, default=None):
+    if name == "dp_sgd" and isinstance(kind, type) and issubclass(kind, TrainsWithOpacus):
+        return [OPACUS]
     return [part for part in PARTS.get(name, ()) if default is None or dataclasses.is_dataclass(default)]
 
 
@@ -62,6 +65,9 @@ def list_cases():
         protocols = [name for name in list_horizontal_protocols() if name not in (*unsuitable, "fedavg")]
         learner_settings = list_settings(registry.find("learners", learner))
         cases += [(learner, protocol, setting) for protocol in protocols for setting in learner_settings]
+
+    # The script of these scenarios has no PyTorch; tests/learners/script/test_dp_sgd.py has one that does.
+    cases = [case for case in cases if not matches("learners:script:dp_sgd*", case)]
 
     # These cannot be set at all; the case of `evaluation.compare` itself shows that.
     return [case for case in cases if not matches("protocols:boosting:evaluation.compare.*", case)]
@@ -153,6 +159,9 @@ def prepare(case, folder):
     path = f"{OWNERS[group]}.{setting}"
 
     scenario = _insert_parts(build_scenario(group, name, folder), path)
+    if matches("learners:torch_loop:dp_sgd*", case):
+        scenario = scenario.change({"learner.train": _train_privately})
+
     given = change.given(scenario, folder) if callable(change.given) else change.given
     owner_path = path.rpartition(".")[0]
     scenario = scenario.change(
@@ -168,13 +177,24 @@ def prepare(case, folder):
     return scenario, path, value, change.aspect
 
 
+def _train_privately(model, batches, context):
+    import torch
+
+    optimizer, batches = context.make_private(model, torch.optim.SGD(model.parameters(), 0.1), batches)
+    for x, y in batches:
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(x), y).backward()
+        optimizer.step()
+
+
 def _insert_parts(scenario, path):
     """Return the scenario with a part that has the setting, where it has none or one of another class."""
     names = path.split(".")
     for depth in range(2, len(names)):
         prefix = ".".join(names[:depth])
         if not hasattr(scenario.get(prefix), names[depth]):
-            part = next(part for part in PARTS[names[depth - 1]] if hasattr(part, names[depth]))
+            owner = scenario.get(prefix.rpartition(".")[0])
+            part = next(part for part in _list_parts(type(owner), names[depth - 1]) if hasattr(part, names[depth]))
             scenario = scenario.change({prefix: part})
     return scenario
 

@@ -48,6 +48,7 @@ class Change:
 
 
 DP_SGD = hs.learners.DPSGDConfig(noise_multiplier=0.5, max_grad_norm=0.5)
+OPACUS = hs.learners.OpacusConfig(sample_rate=0.5, steps=2, noise_multiplier=0.5, max_grad_norm=0.5)
 PARTS = {
     "optimizer": (hs.SGD(0.1), hs.Adam(0.01)),
     "dp_sgd": (DP_SGD,),
@@ -219,6 +220,7 @@ MANAGED_LEARNERS = {
     "learners:linear:metrics": Change(("r2",), "records"),
 }
 OTHER_LEARNERS = {
+    "learners:torch_loop:dp_sgd": Change(OPACUS),
     "learners:torch_loop:model": Change(make_batch_norm_network),
     "learners:torch_loop:train": Change(partial(small_learners.train, learning_rate=0.05)),
     "learners:torch_loop:test": Change(lambda model, batches: {"loss": 1.0}, "records"),

@@ -12,6 +12,7 @@ from hansa.client.round_spec import Receipt, RoundSpec, UnsupportedTraining
 from hansa.client.tensors import ModelView, to_array
 from hansa.client.torch.gradient_hook import GradientHook
 from hansa.client.torch.logit_offsets import LogitOffsets
+from hansa.client.torch.private_round import PrivateRound
 
 
 @final
@@ -29,6 +30,9 @@ class ScriptHooks:
         is_patched: whether the script has asked Hansa to add the proximal term in an optimizer's steps.
         has_own_proximal: whether the script has read the proximal coefficient, in order to add the term to its loss.
         sets_length: whether a patched trainer trains for the epochs or steps of ``spec``.
+
+    Attributes:
+        private_round: the progress of DP-SGD, if the task asks for it.
     """
 
     def __init__(
@@ -40,13 +44,14 @@ class ScriptHooks:
         has_own_proximal: Callable[[], bool],
         sets_length: bool,
     ) -> None:
+        self.private_round = None if spec.dp_sgd is None else PrivateRound(spec.dp_sgd)
         self._sets_length = sets_length
         self._spec = spec
         self._tensors = tensors
         self._model = model
         self._is_patched = is_patched
         self._has_own_proximal = has_own_proximal
-        self._needs_names = spec.list_requests() != ["proximal_mu"]
+        self._needs_names = bool(set(spec.list_requests()) - {"proximal_mu", "dp_sgd"})
         self._seen: dict[int, torch.Tensor] = {}
         self._guessed: list[str] = []
 
@@ -72,8 +77,14 @@ class ScriptHooks:
         """Return what took effect in the training whose result is ``sent``.
 
         Raises:
-            UnsupportedTraining: the hooks acted on the wrong tensors, or the steps have no common size.
+            UnsupportedTraining: the hooks acted on the wrong tensors, the steps have no common size, or the script did not
+                keep to DP-SGD.
         """
+        scalars = {}
+        if self.private_round is not None:
+            self.private_round.check_result(self._tensors, sent, is_delta=is_delta)
+            scalars["examples"] = float(self.private_round.examples)
+
         hook = self._hook
         if not hook.steps:
             return Receipt()
@@ -88,12 +99,12 @@ class ScriptHooks:
             self._offsets.check_applied()
 
         if not self._needs_names:
-            return Receipt(applied=sorted(applied))
+            return Receipt(applied=sorted(applied), scalars=scalars)
 
         return Receipt(
             applied=sorted(applied),
             stepped=hook.list_stepped(),
-            scalars={"steps": float(hook.steps_taken), **hook.summarize_steps()},
+            scalars={**scalars, "steps": float(hook.steps_taken), **hook.summarize_steps()},
             mean_gradients={name: to_array(mean)[0] for name, mean in hook.compute_mean_gradients().items()},
         )
 

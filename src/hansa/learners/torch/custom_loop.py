@@ -13,6 +13,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
+from hansa.client.round_spec import RoundSpec
+from hansa.client.torch.private_round import PrivateRound
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
@@ -28,6 +30,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
+from hansa.learners.round_spec import add_dp_sgd
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.lazy.evaluation import evaluate_batches, predict_batches
 from hansa.learners.torch.lazy.forward import ModelCaller
@@ -35,6 +38,7 @@ from hansa.learners.torch.learner import Torch
 from hansa.learners.torch.loop.batches import choose_batch_size, open_batches
 from hansa.learners.torch.loop.context import open_context, read_context
 from hansa.learners.torch.loop.counted_batches import BatchCounter
+from hansa.learners.torch.loop.dp_sgd import make_private
 from hansa.learners.torch.loop.local_module import (
     build_module,
     list_norm_layers,
@@ -57,6 +61,8 @@ from hansa.learners.torch.model.exchange import compute_delta, read_params
 from hansa.learners.torch.model.loading import ModelSpec, with_roles
 from hansa.learners.torch.model.lora import LoRA
 from hansa.learners.torch.model.module import LRUCache, get_frozen_seed
+from hansa.privacy.dp_sgd import require_noise
+from hansa.privacy.opacus_config import OpacusConfig, TrainsWithOpacus
 
 Batches: TypeAlias = DataLoader[tuple[torch.Tensor, ...]]
 _RUNNING_STATISTICS = LRUCache()
@@ -65,7 +71,7 @@ _RUNNING_STATISTICS = LRUCache()
 @final
 @keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
-class TorchLoop:
+class TorchLoop(TrainsWithOpacus):
     """Train a ``torch.nn.Module`` with your own training loop.
 
     >>> def train(model, batches):  # the loop that you have
@@ -82,7 +88,7 @@ class TorchLoop:
     Hansa does not call the model, except to predict or to evaluate without ``test``. Algorithms act through a hook on
     every ``torch.optim`` optimizer; a loop that updates parameters itself calls :meth:`ClientContext.correct`. Where an
     algorithm sets the local epochs, each is one call of ``train``; where it sets the steps, ``train`` is repeated or
-    stopped early. DP-SGD and algorithms that need raw gradients, such as FedSGD and MOON, need :class:`Torch`.
+    stopped early. Algorithms that need raw gradients, such as FedSGD and MOON, need :class:`Torch`.
 
     *Guarantees*: results depend only on the arguments and the party's ``context.state``, provided that the loop draws
     randomness only from torch, NumPy and Python. Each call gets a fresh module, of which only trainable parameters and
@@ -103,6 +109,8 @@ class TorchLoop:
         buffers: ``"average"`` or ``"local"`` as for :class:`Torch`. ``"frozen"`` keeps normalization layers in
             evaluation mode, with their pretrained statistics. Client-level DP needs one of the last two for BatchNorm.
         roles: as for :class:`Torch`.
+        dp_sgd: the settings of example-level DP-SGD, for a loop that calls :meth:`ClientContext.make_private`. Its sampling
+            rate replaces ``batch_size`` in training, and the numbers that ``train`` returns stay with the party.
 
     Raises:
         ConfigError: a setting is invalid.
@@ -117,10 +125,11 @@ class TorchLoop:
     device: str = "cpu"
     buffers: Literal["average", "local", "frozen"] = "average"
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
+    dp_sgd: OpacusConfig | None = None
     plain: Torch = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "batch_size", "device")
+        coerce_fields(self, "batch_size", "device", "dp_sgd")
         validation.count("TorchLoop.batch_size", self.batch_size)
         validation.choice("TorchLoop.buffers", self.buffers, ("average", "local", "frozen"))
 
@@ -162,16 +171,18 @@ class TorchLoop:
 
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
-        return Capabilities(
+        capabilities = Capabilities(
             features=HOOKED_FEATURES | {Feature.BATCH_SIZE, Feature.TRAINING_LOSS},
             settings=read_settings(self, "batch_size", "buffers"),
             data_options=("missing", "event"),
             lazy_data="preferred",
             has_local_tensors=has_local_tensors(self),
         )
+        return self.restrict_to_dp_sgd(capabilities)
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return fresh parameters from ``rng``, or an instance's own values."""
+        require_noise(self.private)
         calls_model = self.test is None and not isinstance(example, LocalData)  # Hansa evaluates, so it tries the model
         if calls_model or isinstance(self.model, LoRA):
             return self._on_cpu().init(rng, example)
@@ -231,6 +242,9 @@ class TorchLoop:
             return Update(Tensor(make_idle_delta(params, work)), 0.0, {"steps": 0.0})
 
         params, work = apply_start_value(params, work)
+        private_spec = add_dp_sgd(RoundSpec(), self, params, data, work, rng).dp_sgd
+        private_round = None if private_spec is None else PrivateRound(private_spec)
+
         seed = seed_from(rng.child("torch"))
         batch_size = choose_batch_size(data, work, self.batch_size)
         with (
@@ -244,8 +258,13 @@ class TorchLoop:
             with apply_work(module, params, data, work) as hook:
                 context.device = counter.device
                 context._hook = hook
+                if private_round is not None:
+                    context._make_private = partial(make_private, private_round, counter)
+
                 train = partial(call_loop, "train", self.train, module, batches, context)
                 scalars = run_training(train, work, hook, counter)
+                if private_round is not None:
+                    private_round.check_result(params.tensors(), module.state_dict(), is_delta=False)
 
             module.zero_grad()  # frees the gradients before the delta is allocated
             delta = compute_delta(module, params, "TorchLoop.train", returns_model=work.returns_model)
@@ -261,6 +280,10 @@ class TorchLoop:
 
             weight = _count_examples("train", data, scalars, counter, has_run=bool(is_written))
             scalars |= {"steps": float(counter.batches or hook.steps_taken), **summarize_steps(hook)}
+
+        if private_round is not None:  # the loop computed its own numbers without noise
+            weight = float(private_round.examples)
+            scalars = {"steps": float(private_round.steps)}
 
         if self.keeps_statistics and not work.statistics:
             delta[trained:] = 0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, final
@@ -40,6 +40,7 @@ class ClientContext:
     _kept: dict[str, Any] = field(default_factory=dict, repr=False)
     _hook: GradientHook | None = field(default=None, repr=False)
     device: torch.device = field(default=torch.device("cpu"), kw_only=True)
+    _make_private: Callable[..., tuple[Any, Any]] | None = field(default=None, init=False, repr=False)
 
     def correct(self, parameters: Iterable[torch.Tensor] | None = None, *, learning_rate: float | None = None) -> None:
         """Add the algorithm's proximal and linear terms to the gradients; call it after ``backward()``.
@@ -52,6 +53,17 @@ class ClientContext:
         """
         if self._hook is not None:
             self._hook.correct(parameters, learning_rate)
+
+    def make_private(
+        self, model: torch.nn.Module, optimizer: Any, batches: Any, *, loss_reduction: str = "mean"
+    ) -> tuple[Any, Any]:
+        """Return an optimizer and batches that train with ``TorchLoop.dp_sgd``, as :func:`hansa.client.make_private` does.
+
+        Without ``dp_sgd``, they are returned unchanged.
+        """
+        if self._make_private is None:
+            return optimizer, batches
+        return self._make_private(model, optimizer, batches, loss_reduction)
 
     def keep(self, **objects: Any) -> None:
         """Restore optimizers, schedulers or other objects with a ``state_dict``, and save them when the round ends."""
