@@ -1,4 +1,4 @@
-"""``hansa init``: commented plans to start from."""
+"""``hansa init``: commented plans and small projects to start from."""
 
 from __future__ import annotations
 
@@ -9,6 +9,10 @@ import typer
 
 from hansa.cli.output import Json, emit, show, write
 from hansa.errors import ConfigError
+
+PROJECTS = Path(__file__).with_name("templates")
+"""Each folder in it is a template. Its files end in ``.tmpl``, so that no tool takes a script for a module of Hansa."""
+_PLAN_NAME = "plan.toml"
 
 TEMPLATE = """\
 # A plan: the run configuration that all parties agree on. Run it with: hansa simulate {name}
@@ -85,17 +89,64 @@ test = 0.2                        # fraction of each party's rows held out for t
 """
 
 
+def list_templates() -> list[str]:
+    """Return the names of the project templates."""
+    return sorted(plan.parent.name for plan in PROJECTS.glob(f"*/{_PLAN_NAME}.tmpl"))
+
+
 def init(
-    file: Annotated[Path, typer.Argument(metavar="PLAN", help="The plan file to create.")] = Path("plan.toml"),
+    file: Annotated[
+        Path, typer.Argument(metavar="PLAN", help="The plan file to create. With --template, it may be a folder.")
+    ] = Path(_PLAN_NAME),
     private: Annotated[bool, typer.Option("--private", help="Write a plan with differential privacy.")] = False,
     json: Json = False,
+    *,
+    template: Annotated[
+        str | None,
+        typer.Option("--template", metavar="NAME", help=f"Write a plan with its code: {', '.join(list_templates())}."),
+    ] = None,
 ) -> None:
     """Create a commented starter plan."""
-    if file.exists():
-        raise ConfigError(f"{file} already exists; choose another file name")
-
-    write(file, (PRIVATE_TEMPLATE if private else TEMPLATE).format(name=file))
-    if json:
-        emit({"plan": str(file)})
+    if template is None:
+        files = {file: (PRIVATE_TEMPLATE if private else TEMPLATE).format(name=file)}
+    elif private:
+        raise ConfigError("--private and --template each choose a plan; pass only one of them")
     else:
-        show(f"wrote {file}; next: hansa explain {file}, hansa simulate {file}")
+        if file.suffix != ".toml":
+            file = file / _PLAN_NAME
+        files = _read_project(template, file)
+
+    # All files are checked first, so that a conflict leaves no half-written project.
+    for path in files:
+        if path.exists():
+            raise ConfigError(f"{path} already exists; choose another {'folder' if template else 'file name'}")
+
+    if template is not None:
+        _create_folder(file.parent)
+    for path, text in files.items():
+        write(path, text)
+
+    names = [str(path) for path in files]
+    if json:
+        emit({"plan": str(file), "files": names})
+    else:
+        show(f"wrote {', '.join(names)}; next: hansa explain {file}, hansa simulate {file}")
+
+
+def _read_project(template: str, plan: Path) -> dict[Path, str]:
+    """Return the text of each file of a template, by the path that it gets beside ``plan``."""
+    if template not in list_templates():
+        raise ConfigError(f"--template must be one of {', '.join(list_templates())}, not {template!r}")
+
+    files = {}
+    for source in sorted((PROJECTS / template).glob("*.tmpl")):
+        target = plan if source.stem == _PLAN_NAME else plan.with_name(source.stem)
+        files[target] = source.read_text(encoding="utf-8")
+    return files
+
+
+def _create_folder(folder: Path) -> None:
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"cannot create the folder {folder}: {error.strerror}; choose another") from None
