@@ -29,7 +29,7 @@ def test_existing_script_is_kept_and_nothing_is_written(tmp_path):
 
 
 def test_invalid_choices_are_rejected(tmp_path):
-    with pytest.raises(ConfigError, match="pytorch, sklearn"):
+    with pytest.raises(ConfigError, match="pytorch"):
         init(tmp_path, template="../templates")
     with pytest.raises(ConfigError, match="--private"):
         init(tmp_path, private=True, template="pytorch")

@@ -27,6 +27,7 @@ from hansa.privacy.accountant import account, account_replacement, reduce_to_gau
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.dp_sgd import DPSGDConfig
 from hansa.privacy.event_conversion import remove_sampling
+from hansa.privacy.opacus_config import TrainsWithOpacus
 
 _DEFAULT_DELTA: Final = 1e-5
 _REAL_PEERS: Final = (
@@ -46,6 +47,16 @@ _FLEET_ASSUMPTIONS: Final = (
 _PUBLIC_SIZES: Final = (
     "each party's number of training examples is public; it sets the sampling rate and the steps, so removing an example"
     " means zeroing its gradient (zero-out adjacency)"
+)
+_OWN_LOOP_ASSUMPTIONS: Final = (
+    (
+        "the training code uses its examples only through the loader and the optimizer of make_private, and no example's loss"
+        " depends on another; Hansa cannot enforce that, so this claim relies on the approved code"
+    ),
+    (
+        "each party's number of training examples is public; it sets the divisor of a step, so removing an example means"
+        " zeroing its gradient (zero-out adjacency)"
+    ),
 )
 _EXPERIMENTER_METRICS: Final = (
     f"{phrases.TEST_METRICS}, and the best round or early stop that they select: a simulation computes them exactly from the"
@@ -286,8 +297,14 @@ def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> li
         multiplier = None if learner.private.budget else learner.private.noise_multiplier
         claim = structs.replace(claim, noise_multiplier=multiplier, clip_norm=learner.private.max_grad_norm)
 
+    # With Opacus, the plan fixes the sampling rate and the steps, so a party's size does not affect its epsilon.
+    has_fixed_rate = isinstance(learner, TrainsWithOpacus)
+    if has_fixed_rate:
+        claim = structs.replace(claim, assumptions=_OWN_LOOP_ASSUMPTIONS)
+        sizes = [1] * max(len(sizes), 1)
+
     if allowance is not None and allowance.release is None:
-        note = "each party calibrates its noise to its number of examples"
+        note = "" if has_fixed_rate else "each party calibrates its noise to its number of examples"
         epsilon = allowance.epsilon
         return [structs.replace(claim, epsilon=epsilon, delta=allowance.delta, budget=epsilon, note=note)]
 
@@ -302,6 +319,8 @@ def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> li
         return [structs.replace(claim, note=missing.reason)]
 
     note = f"for the least protected party, which has {worst_size} examples, if it trains in every round"
+    if has_fixed_rate:
+        note = "for a party that trains in every round"
     return [structs.replace(claim, epsilon=epsilon, note=note)]
 
 

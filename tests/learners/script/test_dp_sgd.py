@@ -12,6 +12,7 @@ from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
 from hansa.learners import OpacusConfig
+from hansa.privacy.claims import list_claims
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -164,3 +165,31 @@ def test_mistakes_that_would_void_the_guarantee_are_errors():
 
     with pytest.raises(ConfigError, match="BatchNorm"):
         fit(NOISY, model=lambda: nn.Sequential(nn.BatchNorm1d(3), nn.Linear(3, 2)))
+
+
+def account_with_opacus(multiplier, rate, steps):
+    from opacus.accountants import PRVAccountant
+
+    accountant = PRVAccountant()
+    for _ in range(steps):
+        accountant.step(noise_multiplier=multiplier, sample_rate=rate)
+    return accountant.get_epsilon(1e-5)
+
+
+def test_claim_equals_opacus_accountant_and_names_its_reliance():
+    learner = hs.learners.TorchLoop(model=make_net, train=train, dp_sgd=NOISY)
+    for sizes in ((), (10, 500, 70)):
+        (claim,) = list_claims(hs.Plan(hs.FedAvg(rounds=5, cohort=2), learner), sizes=sizes)
+        assert claim.epsilon == pytest.approx(account_with_opacus(2.0, 0.25, 20), abs=0.02)
+        assert "relies on the approved code" in claim.assumptions[0]
+
+
+def test_budget_calibrates_the_noise():
+    learner = hs.learners.TorchLoop(model=make_net, train=train, dp_sgd=OpacusConfig(sample_rate=0.1, steps=6))
+    budget = hs.privacy.PrivacyBudget(epsilon=2.0, delta=1e-5, unit="example")
+    plan = hs.Plan(hs.FedAvg(rounds=5, cohort=2), learner, privacy=budget)
+    multiplier = plan.learner.privacy_event(1).multiplier
+    assert account_with_opacus(multiplier, 0.1, 30) == pytest.approx(2.0, abs=0.03)
+
+    with pytest.raises(ConfigError, match="sample_rate"):
+        hs.Plan(hs.FedAvg(rounds=5, cohort=2), hs.learners.TorchLoop(model=make_net, train=train), privacy=budget)
