@@ -107,7 +107,7 @@ def test_unchanged_app_equals_flower(server, config, tmp_path):
 
     if server != "actions":
         run = hs.read_run(tmp_path / "runs/app-1")
-        assert [record.round for record in run.history] == [0, 1, 2, 3]
+        assert [record.round for record in run.records] == [0, 1, 2, 3]
         np.testing.assert_allclose(run.params.flat, expected[:2], atol=tolerance)
 
 
@@ -115,7 +115,7 @@ def test_app_in_its_own_environment_reports_its_own_metrics(tmp_path):
     run_on_hansa(tmp_path, "phases", "--python", sys.executable, "--node-config", "path='rows.csv'")
 
     *model, first_error, _, loss, _ = run_on_flower(tmp_path, "phases")
-    metrics = hs.read_run(tmp_path / "runs/app-1").history[-1].metrics
+    metrics = hs.read_run(tmp_path / "runs/app-1").records[-1].metrics
     assert metrics["party_errors_0"] == pytest.approx(first_error)
     assert metrics["train_loss"] == pytest.approx(loss)
     assert metrics["test_norm"] == pytest.approx(np.linalg.norm(model))
@@ -158,7 +158,7 @@ def test_app_that_needs_single_replies_is_rejected_under_sums(server, strategy, 
 def test_epsilon_adds_noise_and_withholds_the_clients_metrics(tmp_path):
     output = run_on_hansa(tmp_path, "phases", "--epsilon", "4", "--rounds", "3")
 
-    metrics = hs.read_run(tmp_path / "runs/app-1").history[-1].metrics
+    metrics = hs.read_run(tmp_path / "runs/app-1").records[-1].metrics
     assert 3.9 < metrics["epsilon"] <= 4
     assert not [name for name in metrics if name.startswith(("party_", "train_"))]
     assert "no noise covers them" in output
