@@ -60,6 +60,8 @@ nav:
       - Installation: installation.md
       - Quickstart: guide.md
       - Bring your own script: script.md
+      - Write your own server loop: server-loop.md
+      - Run a Flower app: flower.md
       - Add federated learning to a web app: web-app.md
       - Submit code with a plan: bundles.md
       - Concepts: concepts.md
@@ -72,6 +74,7 @@ nav:
       - Python SDK, virtual devices and native apps: device-sdk.md
       - Choosing an algorithm: choose.md
       - Algorithms, personalization and fairness: algorithms.md
+      - Drivers for custom workflows: driver.md
       - Knowledge distillation: transfer.md
       - Vertical FL: vertical.md
       - Decentralized and hierarchical FL: decentralized.md

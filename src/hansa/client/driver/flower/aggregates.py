@@ -72,12 +72,15 @@ class AggregateExchange:
                 " chooses the members of a sum can single one out"
             )
         if not result["examples"]:
+            self._note(f"a round of {method} messages had no replies with examples, and the app got none")
             return []
 
         metrics = _restore_lists(result["metrics"])
         make_reply = partial(self._make_reply, instruction)
         if instruction.is_training:
             self._check_strategy(messages, instruction, metrics)
+            if any(array.dtype.kind != "f" for array in instruction.arrays.values()):
+                self._note("the model's integer arrays, such as BatchNorm's counters, stay with each party")
 
         # The counts add up to the true total, since an app may report that.
         share, remainder = divmod(max(round(result["examples"]), len(messages)), len(messages))
