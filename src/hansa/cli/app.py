@@ -89,7 +89,7 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         "watch": Entry("federation.watch.watch", "Follow a run's progress until it ends."),
         "logs": Entry("federation.watch.logs", "Print a run's event log."),
         "stop": Entry("federation.runs.stop", "Stop a run; it can be resumed later."),
-        "resume": Entry("federation.runs.resume", "Resume a stopped or failed run from its last checkpoint."),
+        "resume": Entry("federation.resume.resume", "Resume a stopped or failed run from its last checkpoint."),
         "delete": Entry("federation.runs.delete", "Delete a finished run from the hub."),
         "fetch": Entry("federation.runs.fetch", "Download a run's model, metrics and report."),
         "fleet": Entry("fleet.command.fleet", "Get keys and tokens for devices, or run virtual devices."),

@@ -196,7 +196,7 @@ def explanation(plan: Plan) -> Explanation:
         datasets.append(measured.data)
 
     remarks = [*measured.remarks, *_check_device_export(plan, measured.data)]
-    if not plan.code:
+    if not plan.bundles_learner:
         for program in list_programs(plan.learner):
             remarks.append(
                 f"each party runs its own program {program!r}: determinism is up to that script, and the guarantees"

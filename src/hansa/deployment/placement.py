@@ -35,7 +35,8 @@ class Deployment:
         data: the dataset name that the nodes bind; defaults to the plan's name, or to a fleet's population.
         parties: the nodes to invite; all nodes if empty.
         min_parties: the minimum number that must accept; 0 requires all invited parties.
-        server: the machine for the role without data: ``"hub"`` or a node's name.
+        server: the machine for the role without data: ``"hub"`` or a node's name. A driver never runs on the hub, and
+            defaults to the submitter's machine.
         join_timeout: seconds that the nodes have to answer; 0 uses the hub's limit.
         roles: placements of individual roles. A single-party role that owns data has no default and must be listed.
 

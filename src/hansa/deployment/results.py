@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from hansa.deployment import client
+from hansa.deployment.identity.coordinator_names import get_coordinator_home, is_coordinator_name
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.wire.events import join_names
@@ -19,13 +22,21 @@ def locate_results(credentials: Credentials, run: str) -> tuple[RoleResult, ...]
         HansaError: as for :func:`hansa.deployment.client.ask`.
     """
     try:
-        return client.ask(credentials, ListResults(run), ResultList).roles
+        results = client.ask(credentials, ListResults(run), ResultList).roles
     except MessageError:  # a hub of 0.2.0 does not know the request
         return ()
 
+    return tuple(replace(result, fetchable=True) if _is_in_home(credentials, result) else result for result in results)
+
+
+def _is_in_home(credentials: Credentials, result: RoleResult) -> bool:
+    """Return whether a result is that of a driver which ran on this member's own machine."""
+    coordinators = filter(is_coordinator_name, result.hosts)
+    return bool(result.holds) and any(get_coordinator_home(credentials.home, name).is_dir() for name in coordinators)
+
 
 def describe_download(results: Sequence[RoleResult]) -> str:
-    """Return what ``hansa fetch`` downloads from the hub for the caller, such as ``"the model and the report"``."""
+    """Return what ``hansa fetch`` writes for the caller, such as ``"the model and the report"``."""
     if not results:
         return "the run's files"
 
@@ -50,11 +61,11 @@ def describe_remainder(results: Sequence[RoleResult], run: str, here: str = "") 
     sentences = list[str]()
     nodes_by_kind = dict[str, list[str]]()
     for result in results:
-        if not result.holds:  # This role keeps no result.
+        if not result.holds or result.fetchable:
             continue
         if HUB not in result.hosts:
             nodes_by_kind.setdefault(result.holds, []).extend(result.hosts)
-        elif not result.fetchable:
+        else:
             sentences.append(f"the {result.holds} stays on the hub: you are not authorized to fetch it")
 
     for kind, nodes in nodes_by_kind.items():

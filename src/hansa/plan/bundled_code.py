@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import importlib
+import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from hansa.config.bundles.folder import collect_bundle
 from hansa.config.bundles.format import DIGEST, Bundle, Code
 from hansa.core.learner import Learner
+
+_USER_CODE: Final = re.compile(r"(?!(hansa|sklearn|torch|hf|sha256)[.:])[A-Za-z_][\w.]*:[A-Za-z_][\w.]*|.+\.py")
+"""Matches a script's file, or an import path outside the libraries that learners name in their ordinary settings."""
 
 
 def resolve_code(code: str | Path, bundle: Bundle | None) -> Code | None:
@@ -31,6 +35,23 @@ def resolve_code(code: str | Path, bundle: Bundle | None) -> Code | None:
 
     has_files = bundle is not None and bundle.digest == code
     return Code(code, bundle if has_files else None)
+
+
+def names_user_code(setting: Any) -> bool:
+    """Return whether a learner's table, or a value in it, names code that a bundle would hold.
+
+    Beside a driver, this decides whether the learner runs from the bundle. A hub knows only the bundle's digest when it
+    reads a plan, so the answer must not depend on the files.
+
+    >>> names_user_code({"name": "torch", "model": "model:Net"}), names_user_code({"name": "script", "program": "train"})
+    (True, False)
+    """
+    if isinstance(setting, Mapping):
+        finds_its_app = setting.get("name") == "flower"  # it may take the name from the bundle's project file
+        return finds_its_app or any(map(names_user_code, setting.values()))
+    if isinstance(setting, list):
+        return any(map(names_user_code, setting))
+    return isinstance(setting, str) and _USER_CODE.fullmatch(setting) is not None
 
 
 def bind_learner(learner: Any, code: Code | None) -> Any:

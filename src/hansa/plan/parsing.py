@@ -22,7 +22,7 @@ from hansa.core.learner import Learner
 from hansa.core.pipeline_typing import compose
 from hansa.core.protocol import Protocol
 from hansa.errors import ConfigError, PlanError
-from hansa.plan.bundled_code import wrap_learner
+from hansa.plan.bundled_code import names_user_code, wrap_learner
 from hansa.plan.data_spec import DataSpec
 
 BESIDE: Final = frozenset({"simulation", "deployment", "search"})
@@ -108,7 +108,8 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
     else:
         note("protocol", "a plan needs a [protocol] table")
 
-    values |= _parse_learner(document, folder, note)
+    has_driver = bool(getattr(values.get("protocol"), "driver", ""))
+    values |= _parse_learner(document, folder, note, has_driver=has_driver)
     if "inputs" in document:
         values |= _parse_inputs(document["inputs"], folder, note)
     if "codebook" in document:
@@ -122,7 +123,9 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
     return values
 
 
-def _parse_learner(document: Mapping[str, Any], folder: Path | None, note: schema.Note) -> dict[str, Any]:
+def _parse_learner(
+    document: Mapping[str, Any], folder: Path | None, note: schema.Note, *, has_driver: bool
+) -> dict[str, Any]:
     """Return the plan's ``code`` and ``learner``. With a bundle, a learner that would import it is not built."""
     code = schema.read(str, document.get("code", ""), "code", note)
     if code is schema.MISSING:
@@ -140,7 +143,8 @@ def _parse_learner(document: Mapping[str, Any], folder: Path | None, note: schem
     name_or_table = document["learner"]
     table = {"name": name_or_table} if isinstance(name_or_table, str) else name_or_table
     would_import_bundle = code and isinstance(table, Mapping) and table.get("name") not in ("script", "flower")
-    if not would_import_bundle:
+    bundles_driver_only = has_driver and not names_user_code(table)
+    if bundles_driver_only or not would_import_bundle:
         return {"code": code, "learner": schema.read(Learner, name_or_table, "learner", note)}
 
     try:

@@ -34,7 +34,7 @@ from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError
 from hansa.plan import checks, digests
-from hansa.plan.bundled_code import bind_learner, resolve_code
+from hansa.plan.bundled_code import bind_learner, names_user_code, resolve_code
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults import NoLearner, make_plain_mean
 from hansa.plan.parsing import parse_file
@@ -77,7 +77,7 @@ class Plan:
         files: the local paths of the model files, by input name. They are not part of the agreed configuration.
         published_constructions_only: change default settings to select published constructions, and reject the plan
             if it can still use one of Hansa's own.
-        code: a folder with the learner's source files, which are sent with the plan as a bundle. It is read at once,
+        code: a folder with the learner's or the driver's source files, which are sent with the plan as a bundle. It is read at once,
             and replaced by the bundle's digest, ``"sha256:..."``.
         bundle: the files behind ``code``; None in a plan that was received from someone else.
 
@@ -157,6 +157,10 @@ class Plan:
         """Resolve ``code`` to its digest, and bind the learner to the bundle. Return the errors."""
         try:
             code = resolve_code(self.code, self.bundle)
+            if code is not None and self.protocol.driver and not self._names_learner_code():
+                self._set(code=code.digest, bundle=code.bundle)
+                return []
+
             if code is not None and ("learner" not in self.protocol.uses or "layers" in self.inputs):
                 return ["code needs a protocol that trains a [learner], and no [inputs] layers"]
             if code is not None and self.protocol.terms().has_devices:
@@ -173,6 +177,12 @@ class Plan:
         else:
             self._set(code=code.digest, bundle=code.bundle, learner=learner)
         return []
+
+    def _names_learner_code(self) -> bool:
+        """Return whether the plan has a learner whose settings name the user's own code."""
+        if "learner" not in self.protocol.uses:
+            return False
+        return names_user_code(schema.write(getattr(self.learner, "table", self.learner)))
 
     def _adapt_parts(self) -> None:
         """Change the protocol and the aggregation as the privacy budget, the constructions and the weights require."""
@@ -222,6 +232,11 @@ class Plan:
         if isinstance(self.aggregation, Pipeline):
             self._set(aggregation=replace(self.aggregation, terms=terms))
         return errors
+
+    @property
+    def bundles_learner(self) -> bool:
+        """Whether the data owners run the plan's code bundle. They do not if it holds only a driver."""
+        return bool(self.code) and (not self.protocol.driver or self._names_learner_code())
 
     @property
     def constructions(self) -> tuple[Construction, ...]:

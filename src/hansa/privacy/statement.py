@@ -344,7 +344,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
 
     guarantee = describe_guarantee(plan, terms, pipeline, claims, population, sizes)
     sentences = [guarantee, *qualify_claims(claims)]
-    if plan.code and not guarantee.startswith(phrases.NO_GUARANTEE):
+    if plan.bundles_learner and not guarantee.startswith(phrases.NO_GUARANTEE):
         sentences.append(_BUNDLE_ASSUMPTION)
 
     # The threat models of clipping and noise assume a trusted server. That of a fleet's aggregation covers both instead.
@@ -421,7 +421,7 @@ def _list_protections(
 def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[str, ...]:
     """Return what a user should read before running the plan, whose aggregation stages are ``pipeline``."""
     warnings = []
-    if plan.code:
+    if plan.bundles_learner:
         warnings.append(_BUNDLED_CODE.format(plan.code))
     for component in (plan.protocol, *_list_query_components(plan), *pipeline):
         warnings.extend(getattr(component, "privacy_warnings", ()))

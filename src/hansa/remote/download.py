@@ -23,8 +23,11 @@ from hansa.deployment import client, fetching
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.node import local_models
 from hansa.deployment.wire.catalogue import NodeEntry
+from hansa.deployment.wire.plan_summary import DRIVER_ROLE
+from hansa.deployment.wire.worker_messages import Result
 from hansa.errors import HansaError, Unreachable
 from hansa.plan.exported_learner import find_original_learner
+from hansa.remote.coordinator.home import find_home, read_result
 
 
 @final
@@ -70,6 +73,12 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
         except Unreachable as error:
             notify(f"fetching from the hub only: {error}")
 
+    # Neither does the model of a driver that ran on this machine.
+    result = None if is_node else _read_driver_result(credentials, run)
+    if result is not None and result.params is not None:
+        local_params = {DRIVER_ROLE: result.params}
+        unshared = {DRIVER_ROLE: result.get_unshared()}
+
     files = fetching.fetch(credentials, run, folder, local_params, tables, unshared=unshared)
     recorded = _read_recorded_signature(folder)
     if recorded is not None:
@@ -80,6 +89,12 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
         files += _complete_signature(credentials, folder)
 
     return Download(files, tables, here)
+
+
+def _read_driver_result(credentials: Credentials, run: str) -> Result | None:
+    """Return the result of a run's driver, if this member's machine was its coordinator."""
+    coordinator_home = find_home(credentials, client.find_run(credentials, run))
+    return None if coordinator_home is None else read_result(coordinator_home, run)
 
 
 def _read_recorded_signature(folder: Path) -> Signature | None:

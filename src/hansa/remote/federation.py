@@ -168,7 +168,8 @@ class Federation:
             data: the name under which the nodes bind their dataset; by default the plan's name.
             parties: the nodes to invite; by default all.
             min_parties: the minimum number that must accept; by default all that are invited.
-            server: where the server role runs: "hub", or a node's name.
+            server: where the server role runs: "hub", or a node's name. A driver runs on this machine by default, for
+                as long as this process lives.
             roles: the nodes of individual roles: ``{"guest": "bank", "host": {"nodes": ["shop"], "data": "sales"}}``.
             join_timeout: the seconds that nodes have to accept.
             inputs: earlier runs of this federation, or an initial model as a file or a simulated run: ``{"model": run}``.

@@ -26,6 +26,7 @@ from hansa.errors import ConfigError, NotAuthorized
 from hansa.monitoring.display import progress_trackers
 from hansa.monitoring.run_folder import numbered
 from hansa.plan import Plan
+from hansa.remote.coordinator import runs as coordinated_runs
 from hansa.remote.download import download
 from hansa.remote.plan_source import list_names
 from hansa.remote.run import RemoteRun, build_error
@@ -46,6 +47,8 @@ def notify(message: str) -> None:
 @final
 class Job:
     """A run at the hub. It continues whatever happens to this object or process; :meth:`Federation.job` reopens it.
+
+    Only a run whose driver is on this machine pauses when this process ends. :meth:`resume` and :meth:`wait` continue it.
 
     Attributes:
         id: the run ID.
@@ -87,13 +90,14 @@ class Job:
     def stop(self) -> None:
         """Stop the run; it can be resumed later."""
         client.ask(self._credentials, api.StopRun(self.id), api.Done)
-        self.refresh()
+        coordinated_runs.leave(self._credentials, self.refresh())
 
     def resume(self, *, parties: str | Sequence[str] | None = None, min_parties: int | None = None) -> Job:
         """Resume a stopped or failed run from its last checkpoint, and return this job.
 
         The nodes are asked again. If a machine was restored from a backup, or if the parties of a query change, the run
-        restarts under a new :attr:`id`.
+        restarts under a new :attr:`id`. A run that is only paused, because its driver on this machine has ended, simply
+        continues.
 
         Args:
             parties: the nodes to invite; by default those invited last, without the revoked ones.
@@ -106,7 +110,9 @@ class Job:
         if parties is not None and not names:
             raise ConfigError("parties names no node; omit it to invite the run's nodes again")
 
-        self.id = client.resume(self._credentials, self.id, parties=names, min_parties=min_parties)
+        self.id = coordinated_runs.resume(
+            self._credentials, self.refresh(), notify, parties=names, min_parties=min_parties
+        )
         self.refresh()
         return self
 
@@ -136,6 +142,7 @@ class Job:
         try:
             # The events of a run that has ended are replayed only if somebody listens to them.
             if not self._is_over() or trackers or on_event:
+                coordinated_runs.continue_if_paused(self._credentials, self.view, notify)
                 self._follow(timeout, trackers, on_event, progress)
         except KeyboardInterrupt:
             notify(self._explain_reattaching())
@@ -143,6 +150,8 @@ class Job:
         except TimeoutError:
             state = self.waiting_for or f"the run is {self.view.status}"
             raise TimeoutError(f"timed out after {timeout or 0:g} s, {state}; {self._explain_reattaching()}") from None
+
+        coordinated_runs.leave(self._credentials, self.view)
         return self.view.status
 
     def _is_over(self) -> bool:

@@ -134,6 +134,8 @@ def _group_faults(faults: Sequence[_Fault], is_tolerated: bool) -> Findings:
 def _list_data_owners(plan: Plan | None, request: Submit, nodes: Mapping[str, NodeEntry]) -> list[_DataOwner]:
     """Return the data owners, as :func:`hansa.deployment.hub.placement.place` will choose them."""
     named = {name for role in request.roles.values() for name in role.nodes}
+    if plan is not None and plan.protocol.driver and not request.parties:
+        named.add(request.server)
     unassigned = [name for name in dict.fromkeys(request.parties or nodes) if name not in named]
 
     # Without the plan, nothing says which roles own data. Only a run without named roles can then be checked.

@@ -18,7 +18,9 @@ from hansa.config.plan_files import replace_files_by_digest
 from hansa.config.respell import to_canonical
 from hansa.config.settings import shown
 from hansa.config.toml import tables_of
+from hansa.deployment.identity.names import HUB
 from hansa.deployment.placement import Deployment, Placement
+from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.errors import ConfigError, MissingExtra, PlanError
 from hansa.plan import Plan
 from hansa.simulation.initial_model import save_bundle_model, save_initial_model
@@ -30,6 +32,7 @@ Roles: TypeAlias = Mapping[str, str | Sequence[str] | Mapping[str, Any]]
 """Each role's node, its nodes, or its table in ``[deployment.roles]``."""
 
 _FLEET_PROTOCOLS: Final = ("fleet", "fleet_statistics")
+_DRIVER_PROTOCOLS: Final = ("driver", "flower")
 
 
 @final
@@ -63,6 +66,17 @@ class PlanSource:
         """The name under which the devices of a fleet's plan check in; empty for any other plan."""
         return _find_population(self.table)
 
+    @property
+    def has_driver(self) -> bool:
+        """Whether the plan's server runs the submitter's own code."""
+        return self.plan is not None and bool(self.plan.protocol.driver)
+
+    @property
+    def is_coordinated_here(self) -> bool:
+        """Whether the plan has a driver, and names no node for it, so that it runs on this machine."""
+        has_placed_server = bool(self.deployment.roles.get(DRIVER_ROLE, Placement()).nodes)
+        return self.has_driver and self.deployment.server == HUB and not has_placed_server
+
     def place(
         self,
         *,
@@ -80,6 +94,13 @@ class PlanSource:
         """
         if not isinstance(data, str | None):
             raise ConfigError(f"data must be the name under which the nodes bind their dataset, not {shown(data)}")
+
+        named_server = server or self.table.get("deployment", {}).get("server")
+        if self.has_driver and named_server == HUB:
+            raise ConfigError(
+                "server: the hub executes no submitted code, so it cannot run the plan's driver; name no server to run it"
+                " on this machine, or name a node"
+            )
 
         arguments = {
             "data": data,
@@ -206,13 +227,15 @@ def _find_missing_extra(label: str, table: Mapping[str, Any]) -> MissingExtra | 
     """Return the error for a library that the plan needs and this machine lacks; None if it has them all.
 
     Raises:
-        MissingExtra: the plan also has ``code`` or is a fleet's, whose files can be packed only from a parsed plan.
+        MissingExtra: the plan also has ``code`` or a driver, or is a fleet's, and so cannot be submitted unparsed.
     """
     submitted_tables = {key: table[key] for key in table.keys() - {"data", "simulation"}}
     try:
         require(label, plan_needs(submitted_tables))
     except MissingExtra as error:
-        if table.get("code") or _find_population(table):
+        protocol = table.get("protocol")
+        has_driver = isinstance(protocol, Mapping) and protocol.get("name") in _DRIVER_PROTOCOLS
+        if has_driver or table.get("code") or _find_population(table):
             raise
         return error
     return None
@@ -228,6 +251,11 @@ def _to_tables(plan: Plan) -> dict[str, Any]:
     imported = ("protocol", "aggregation") if _is_exported(plan) else ("protocol", "learner", "aggregation")
     components = [table.get(key) for key in imported]
     local = next(_find_main_references(components), "")
+    if plan.protocol.driver.startswith("__main__:"):
+        raise ConfigError(
+            f"the driver {plan.protocol.driver!r} is defined in this notebook or script, so a coordinator could not start it"
+            " again after a crash; move it into a module"
+        )
     if local:
         raise ConfigError(
             f"the plan uses {local!r} from this notebook or script, which no node can import; move it into a module, and"
@@ -277,6 +305,8 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
         initial_model = None
         if plan.code:
             bundle_upload = {UPLOAD: _write_bundle(plan, scratch, notify)}
+
+        if plan.bundles_learner:
             if _needs_bundle_model(plan):
                 initial_model = scratch / "initial.safetensors"
                 notify("building the initial model")
@@ -298,6 +328,8 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
 
 def _builds_model_here(plan: Plan, build_model: bool) -> bool:
     """Return whether the submitter builds the initial model: on request, or because the server may not."""
+    if plan.protocol.builds_model:
+        return False
     return build_model or not getattr(plan.learner, "server_builds", True)
 
 
@@ -331,6 +363,9 @@ def _write_bundle(plan: Plan, scratch: Path, notify: Notify) -> Path:
 
 def _needs_bundle_model(plan: Plan) -> bool:
     """Return whether a plan's bundle must build its initial model, or convert the model file that it names."""
+    if plan.protocol.builds_model:
+        return False
+
     # Only a wrapped learner converts a model file; a script or a Flower app takes it as it is.
     needs_conversion = "model" in plan.files and hasattr(plan.learner, "table")
     return "model" not in plan.inputs or needs_conversion

@@ -14,6 +14,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import ConfigError, NotAuthorized, PlanError, VersionMismatch, join_names
+from hansa.remote.coordinator import runs as coordinated_runs
 from hansa.remote.download import download
 from hansa.remote.plan_check import check_plan
 from hansa.remote.plan_source import Notify, PlanSource, pack
@@ -58,12 +59,22 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
             client.require_hub_of_0_4(credentials, "a fleet of devices")
             source = _fetch_input_models(credentials, source, Path(scratch), notify)
 
+        if source.has_driver:
+            client.require_hub_of_0_4(credentials, "a driver")
+        if source.is_coordinated_here:
+            source = _fetch_input_models(credentials, source, Path(scratch), notify)
+
         text, files = pack(source, Path(scratch), build_model, notify)
-        return client.submit(credentials, _build_request(source, text, nodes=[]), files)
+        request = _build_request(source, text, nodes=[])
+        if source.is_coordinated_here:
+            return coordinated_runs.submit(credentials, request, files, notify)
+        return client.submit(credentials, request, files)
 
 
 def _fetch_input_models(credentials: Credentials, source: PlanSource, scratch: Path, notify: Notify) -> PlanSource:
-    """Return the plan with the model file of each run that it starts from, since the export for devices needs the model.
+    """Return the plan with the model file of each run that it starts from.
+
+    The export for devices needs the model, and a new coordinator has no state of earlier runs.
 
     Raises:
         ConfigError: the member has no such completed run, or the hub does not give out its model.
@@ -88,6 +99,8 @@ def _fetch_input_models(credentials: Credentials, source: PlanSource, scratch: P
                 " is not released yet; get the model's file, and write file:PATH"
             )
         plan = replace(plan, inputs={**plan.inputs, name: content_of(path)}, files={**plan.files, name: path})
+        inputs = {**source.table["inputs"], name: f"file:{path}"}
+        source = replace(source, table={**source.table, "inputs": inputs})
 
     return replace(source, plan=plan)
 

@@ -117,6 +117,8 @@ def run(
     kinds = [role.result for role in roles.values() if role.result is not None and issubclass(role.result, Message)]
 
     machines = _name_nodes(roles, role_data)
+    if plan.protocol.driver and server == "hub":  # a hub runs no driver
+        server = next(iter(machines))
     placements = _place_roles(roles, role_data, machines, server)
     exchanges = asked or {}
 

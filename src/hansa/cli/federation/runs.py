@@ -1,4 +1,4 @@
-"""``hansa runs``, ``stop``, ``resume``, ``delete``, ``fetch``: a federation's runs."""
+"""``hansa runs``, ``stop``, ``delete``, ``fetch``: a federation's runs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import typer
 from hansa.cli.home import Home, date, hint, home_of, same_home, table, terminal
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable
-from hansa.errors import ConfigError
 
 if TYPE_CHECKING:
     from hansa.artifacts.saved_run import SavedRun
@@ -108,78 +107,20 @@ def stop(run: Run, home: Home = None, json: Json = False) -> None:
         show(f"stopped {run_id}; resume it with: hansa resume {run_id[:6]}{same_home(home)}")
 
 
-def resume(
-    run: Run,
-    home: Home = None,
-    json: Json = False,
-    *,
-    parties: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAMES", help="The nodes to invite, separated by commas. Default: as before, unless revoked."
-        ),
-    ] = None,
-    min_parties: Annotated[
-        int | None, typer.Option(metavar="N", help="The minimum number of nodes that must accept; 0 for all invited.")
-    ] = None,
-) -> None:
-    """Resume a stopped or failed run from its last checkpoint.
-
-    The nodes are asked to accept the run again. Sites may leave or join, unless the plan is tied to its parties.
-    """
-    home_dir = home_of(home, "hansa resume")
-    from hansa.deployment import client
-
-    names = [name.strip() for name in (parties or "").split(",") if name.strip()]
-    if parties is not None and not names:
-        raise ConfigError("--parties names no node; omit it to invite the run's nodes again")
-
-    credentials = client.credentials_at(home_dir)
-    before = client.find_run(credentials, run)
-    resumed_id = client.resume(credentials, before.run, parties=names, min_parties=min_parties)
-    if json:
-        emit({"resumed": before.run, "run": resumed_id})
-        return
-
-    changes = _describe_changes(before, client.find_run(credentials, resumed_id))
-    if resumed_id != before.run:
-        cause = "a machine was restored from a backup"
-        if changes:
-            cause = f"it is a query whose parties have changed, or {cause}"
-        show(f"{before.run} cannot be resumed because {cause}; restarting it as run {resumed_id}")
-
-    for change in changes:
-        show(printable(change, 1000))
-    show(f"resumed {resumed_id}; watch it: hansa watch {resumed_id[:6]}{same_home(home)}")
-
-
-def _describe_changes(before: RunView, after: RunView) -> list[str]:
-    """Return a line for the parties that a resumed run no longer invites, and one for those that are new."""
-    from hansa.deployment.wire.events import join_names
-
-    earlier = {participant.party for participant in before.participants}
-    current = {participant.party for participant in after.participants}
-
-    lines = []
-    if earlier - current:
-        lines.append(f"no longer invited: {join_names(sorted(earlier - current))}")
-    if current - earlier:
-        lines.append(f"newly invited: {join_names(sorted(current - earlier))}")
-    return lines
-
-
 def delete(run: Run, home: Home = None, json: Json = False) -> None:
     """Delete a finished run from the hub.
 
-    Deletes the run's model, metrics and checkpoints. Nodes, fetched folders and backups keep their copies.
+    Deletes the run's model, metrics and checkpoints, also those of a driver on this machine. Nodes, fetched folders and backups keep their copies.
     """
     home_dir = home_of(home, "hansa delete")
     from hansa.deployment import client
     from hansa.deployment.wire import api
+    from hansa.remote.coordinator import runs as coordinated_runs
 
     credentials = client.credentials_at(home_dir)
     view = client.find_run(credentials, run)
     client.ask(credentials, api.ForgetRun(view.run), api.Done)
+    coordinated_runs.delete(credentials, view)
 
     if json:
         emit({"forgotten": view.run})

@@ -26,7 +26,10 @@ def submit(
         int | None, typer.Option(metavar="N", help="The minimum number of nodes that must accept; 0 for all invited.")
     ] = None,
     server: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Where the server role runs: hub, or a node's name.")
+        str | None,
+        typer.Option(
+            metavar="NAME", help="Where the server role runs: hub, or a node's name. A driver defaults to this machine."
+        ),
     ] = None,
     timeout: Annotated[
         float | None, typer.Option(metavar="SECONDS", help="How long nodes have to accept; 0 for the hub's limit.")
@@ -46,19 +49,21 @@ def submit(
 ) -> None:
     """Submit a plan to the federation.
 
-    Prints the run ID. Options default to the plan's [deployment] table.
+    Prints the run ID. Options default to the plan's [deployment] table. If the plan's driver runs on this machine, the
+    command follows the run, which pauses when the command ends.
     """
     home_dir = home_of(home, "hansa submit")
     from hansa.deployment import client
     from hansa.remote import plan_source, submission, tracking
 
-    watch = watch or fetch
-    if tracker and not watch:
-        raise ConfigError("--tracker needs --watch; or track the run later: hansa watch RUN --tracker NAME")
-
     tracking.check_names(tracker or [])
     source = plan_source.read_source(file, override_code(overrides, code), hint)
     source = source.place(data=data, parties=parties, min_parties=min_parties, server=server, join_timeout=timeout)
+
+    watch = watch or fetch or source.is_coordinated_here
+    if tracker and not watch:
+        raise ConfigError("--tracker needs --watch; or track the run later: hansa watch RUN --tracker NAME")
+
     credentials = client.credentials_at(home_dir)
     warnings = submission.check_source(credentials, source) if check else submission.list_plan_warnings(source)
     for warning in warnings:

@@ -39,9 +39,23 @@ def watch(run: Run, home: Home = None, json: Json = False, *, tracker: Trackers 
     """
     home_dir = home_of(home, "hansa watch")
     from hansa.deployment import client
+    from hansa.remote.coordinator.home import find_home
 
     credentials = client.credentials_at(home_dir)
-    follow(credentials, client.find_run(credentials, run), json, home, trackers=tracker or [])
+    view = client.find_run(credentials, run)
+
+    coordinator_home = find_home(credentials, view)
+    offline = {participant.host for participant in view.participants if not participant.connected}
+    if coordinator_home is not None and coordinator_home.name in offline and view.ended is None:
+        _hint_at_resume(view, home)
+
+    follow(credentials, view, json, home, trackers=tracker or [])
+
+
+def _hint_at_resume(view: RunView, home: Path | None) -> None:
+    hint(
+        f"the run is paused without its driver; continue it: hansa resume {view.run[:6]}{same_home(home)}, or stop it: hansa stop"
+    )
 
 
 def follow(
@@ -64,15 +78,28 @@ def follow(
         download: whether to fetch the run once it has completed.
     """
     from hansa.deployment.wire.waiting import describe_holds
+    from hansa.remote.coordinator import runs as coordinated_runs
+    from hansa.remote.coordinator.home import LOG_FILE, find_home
 
     try:
         view, _ = watch_until_end(credentials, view, json, trackers=trackers)
     except KeyboardInterrupt:
-        hint(f"the run continues; watch it: hansa watch {view.run[:6]}{same_home(home)}, or stop it: hansa stop")
+        if coordinated_runs.leave(credentials, view):
+            _hint_at_resume(view, home)
+        else:
+            hint(f"the run continues; watch it: hansa watch {view.run[:6]}{same_home(home)}, or stop it: hansa stop")
         raise typer.Exit(_INTERRUPTED) from None
     except Unreachable:
-        hint(f"this does not end the run; once the hub is back: hansa watch {view.run[:6]}{same_home(home)}")
+        if coordinated_runs.leave(credentials, view):
+            _hint_at_resume(view, home)
+        else:
+            hint(f"this does not end the run; once the hub is back: hansa watch {view.run[:6]}{same_home(home)}")
         raise
+
+    coordinated_runs.leave(credentials, view)
+    coordinator_home = find_home(credentials, view)
+    if coordinator_home is not None and view.status == "failed" and view.party == "server":
+        hint(f"the coordinator's log: {coordinator_home / LOG_FILE}")
 
     if json:
         _emit_end_event(view)

@@ -8,12 +8,12 @@ names code.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from hansa.config import registry, schema
 from hansa.config.bundles.format import Bundle
-from hansa.config.programs import LAUNCHER
+from hansa.config.programs import LAUNCHER, Program
 from hansa.core.initial_model import SCHEME
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.store import BundleTable
@@ -111,11 +111,11 @@ def record_baseline(table: BundleTable, offer: Offer, now: float) -> None:
         table.keep_baseline(offer.submitter, offer.data, offer.bundle, now)
 
 
-def make_entries(settings: BundleSettings, offer: Offer) -> dict[str, Any]:
-    """Return the entries of a worker's binding with which it launches an accepted offer's bundle; none without one."""
+def make_entries(settings: BundleSettings, offer: Offer, programs: Mapping[str, Program]) -> dict[str, Any]:
+    """Return the entries of a worker's binding with which it launches the node's programs, and an accepted offer's bundle."""
     if not isinstance(offer, OfferWithBundle) or not settings.enabled:
-        return {}
-    return {BUNDLE: offer.bundle, PROGRAMS: {LAUNCHER: schema.write(settings.launcher)}}
+        return {PROGRAMS: schema.write(programs)}
+    return {BUNDLE: offer.bundle, PROGRAMS: schema.write({**programs, LAUNCHER: settings.launcher})}
 
 
 def _list_unlisted(plan: Described, code: Collection[str]) -> list[str]:

@@ -26,7 +26,7 @@ def examine_plan(file: Path) -> Iterator[Diagnostic]:
     """
     plan, _ = plans.load(file, {})
     references = summary_of(plan).code
-    if plan.code:
+    if plan.bundles_learner:
         yield Diagnostic(
             "ok", "code", f"the learner's code is the bundle {plan.code}; each node needs [bundles] enabled"
         )

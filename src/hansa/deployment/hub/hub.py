@@ -25,7 +25,7 @@ from typing import Final, final
 from hansa.core.message import Message, decode
 from hansa.deployment.audit_log.writer import AuditLog, detach
 from hansa.deployment.catalogue.directory import Directory
-from hansa.deployment.hub import membership
+from hansa.deployment.hub import coordinators, membership
 from hansa.deployment.hub.cosigning import Cosigning
 from hansa.deployment.hub.grace_period import GracePeriod
 from hansa.deployment.hub.leader_election import open_database, open_spool
@@ -34,6 +34,7 @@ from hansa.deployment.hub.round_records import RoundRecords
 from hansa.deployment.hub.runs import Runs
 from hansa.deployment.identity.authority import Authority
 from hansa.deployment.identity.certificates import Certificate, date, read, read_undated
+from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.csr import read_request, require_renewable
 from hansa.deployment.identity.invitation import make_invitation
@@ -423,6 +424,9 @@ class Hub:
         """
         name = party_name(request.name)
         kind = member_kind(request.kind)
+        if is_coordinator_name(name):
+            raise IdentityError(f"names such as '{name}' are reserved for submitters' coordinators; choose another")
+
         member = self.members.get(name)
         if member is not None and self._is_current(member):
             raise IdentityError(f"'{name}' is already a member; revoke it first, or invite another name")
@@ -481,6 +485,22 @@ class Hub:
         self.members.use_invitation(invited.serial, request.fingerprint, pem)
         return api.Certified(pem)
 
+    def enrol_coordinator(self, submitter: Certificate, asked: api.EnrolCoordinator) -> api.Certified:
+        """Issue a certificate for a submitter's coordinator, and forget the coordinators that no run needs any more.
+
+        Raises:
+            IdentityError: the request is not for a coordinator of this submitter.
+        """
+        name = coordinators.check_enrolment(self.members, submitter, asked.request)
+
+        authority_pem = self.authority.certificate_pem
+        for obsolete in coordinators.list_obsolete(self.members, self.runs.table, authority_pem, self.clock()):
+            self.members.remove(obsolete)
+            self.mailbox.forget_peer(obsolete)
+            self._links.pop(obsolete, None)
+
+        return api.Certified(self._certify(asked.request, "node", name))
+
     def _forget_former_home(self, name: str) -> None:
         """Drop the delivery state of a member that has rejoined with new keys, because its new home has none of it."""
         self.mailbox.forget_peer(name)
@@ -533,6 +553,7 @@ class Hub:
         Raises:
             ConfigError: no member has this name, or it is the only operator.
         """
+        own_coordinators = [member.name for member in coordinators.list_coordinators_of(self.members, name)]
         with self._recording():
             membership.revoke(self.members, self.mailbox, self.audit, name, by, self.clock(), through=through)
 
@@ -540,10 +561,11 @@ class Hub:
         self.runs.remove_revoked_nodes()
         self.log.warning("revoked", peer=name, by=by)
         self.database.commit()
-        for close in list(self._streaming.get(name, ())):
-            close("your certificate was revoked")
 
-        await self._disconnect(name, "your certificate was revoked")
+        for revoked in (name, *own_coordinators):
+            for close in list(self._streaming.get(revoked, ())):
+                close("your certificate was revoked")
+            await self._disconnect(revoked, "your certificate was revoked")
 
     def member_view(self, member: Member) -> api.MemberView:
         """Return the API view of a member. The caller checks authorization."""

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.hub.coordinators import list_coordinators_of
 from hansa.deployment.hub.leader_election import DATABASE, open_database
 from hansa.deployment.identity.certificates import BACKDATE, Certificate, date, read_undated
 from hansa.deployment.identity.credentials import Credentials, find_renewal_time
@@ -90,7 +91,7 @@ def revoke(
     *,
     through: str | None = None,
 ) -> None:
-    """Revoke a member's certificates and invitations, and notify the nodes.
+    """Revoke a member's certificates, invitations and coordinators, and notify the nodes.
 
     Args:
         members, mailbox, audit: the hub's member table, mailbox and audit log.
@@ -111,8 +112,13 @@ def revoke(
         raise ConfigError(f"no member or invitation is named {name!r}; see: hansa members")
 
     audit.append("revoked", name=name, by=by, through=through)
-    recall = packets.Recall([name])
-    for member in members.all():
+
+    coordinators = [member.name for member in list_coordinators_of(members, name)]
+    for coordinator in coordinators:
+        members.revoke(coordinator, now)
+
+    recall = packets.Recall([name, *coordinators])
+    for member in [*members.all(), *members.list_coordinators()]:
         if member.kind == "node" and member.revoked is None:
             mailbox.put_control(member.name, packets.control(recall))
 

@@ -15,6 +15,8 @@ from msgspec.structs import replace
 
 from hansa.config.toml import tables_of
 from hansa.core.initial_model import GRAPHS
+from hansa.deployment.hub.coordinators import require_valid_hosts
+from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.wire.api import RolePlacement, Submit
 from hansa.deployment.wire.reasons import TooFewParties
@@ -49,7 +51,7 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
     Args:
         plan: the submitted plan.
         request: names nodes for roles, or leaves them to the defaults.
-        nodes: the federation's nodes.
+        nodes: the federation's nodes, and the submitter's coordinators.
 
     Raises:
         ConfigError: a role or node is unknown, a data-owning role has no node, two parties would have the same name, or
@@ -76,8 +78,9 @@ def place(plan: Described, request: Submit, nodes: Collection[str]) -> Assignmen
             roles[party] = role
 
     assignment = Assignment(hosts, roles)
-    _require_inputs_at_hub(plan, assignment)
+    _require_inputs_at_server(plan, assignment)
     _require_separation(plan, assignment)
+    require_valid_hosts(plan, hosts)
     return assignment
 
 
@@ -116,7 +119,11 @@ def _require_known_names(plan: Described, request: Submit, nodes: Collection[str
 def _choose_machines(plan: Described, request: Submit, nodes: Collection[str]) -> Iterator[tuple[str, list[str]]]:
     """Yield each role with its machines: those that the request names for it, or else the role's default."""
     named_nodes = set(_list_named_nodes(plan, request))
-    invited_nodes = dict.fromkeys(request.parties or nodes)
+    default_nodes = [node for node in nodes if not is_coordinator_name(node)]
+    if plan.driver:  # a standing coordinator contributes data only if the submitter names it as a party
+        default_nodes = [node for node in default_nodes if node != request.server]
+
+    invited_nodes = dict.fromkeys(request.parties or default_nodes)
     free_nodes = [node for node in invited_nodes if node not in named_nodes]
 
     for name, role in plan.roles.items():
@@ -154,22 +161,23 @@ def _require_valid_machines(plan: Described, role: str, machines: Sequence[str])
         raise ConfigError(f"the hub owns no data; name nodes for the role '{role}'")
 
 
-def _require_inputs_at_hub(plan: Described, assignment: Assignment) -> None:
-    """Check that the self-starting parties can read the plan's model files, which only the hub has."""
+def _require_inputs_at_server(plan: Described, assignment: Assignment) -> None:
+    """Check that the self-starting parties can read the plan's model files, which the hub passes on only to a server."""
     if not plan.files:
         return
 
     for party, host in assignment.hosts.items():
-        is_self_starting = plan.roles[assignment.roles[party]].starts
+        role = plan.roles[assignment.roles[party]]
+        is_self_starting = role.starts
         if is_self_starting and host != HUB and plan.summary.terms.has_devices:
             raise ConfigError(
                 f"a fleet's model is uploaded to the hub, so '{party}' cannot run on {host}; omit --server"
             )
-        if is_self_starting and host != HUB:
+        if is_self_starting and role.owns:
             first_input = next(iter(plan.files))
             message = (
                 f"[inputs] {first_input}: model files are uploaded to the hub, but '{party}' runs on {host}; "
-                "place it on the hub, or use an earlier run as the input"
+                "use a protocol with a server, or an earlier run as the input"
             )
             if plan.bundle:
                 message += ". A plan with a code bundle always uploads its initial model"
@@ -255,3 +263,10 @@ def resolve_dataset(machine: str, plan: Described, request: Submit, hosts: Mappi
             "dataset per run"
         )
     return datasets.pop() if datasets else request.data
+
+
+def list_file_receivers(plan: Described, hosts: Mapping[str, str]) -> set[str]:
+    """Return the nodes to which the hub must send the plan's model files, because a server starts from them there."""
+    if not plan.files:
+        return set()
+    return {host for party, host in hosts.items() if host != HUB and plan.roles[plan.role_of(party)].starts}

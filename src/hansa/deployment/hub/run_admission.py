@@ -35,7 +35,7 @@ from hansa.deployment.hub.lifecycle.slots import (
     needs_person,
 )
 from hansa.deployment.hub.node_history import NodeHistory
-from hansa.deployment.hub.placement import resolve_dataset
+from hansa.deployment.hub.placement import list_file_receivers, resolve_dataset
 from hansa.deployment.hub.result_holds import ResultHolds
 from hansa.deployment.hub.resuming import history
 from hansa.deployment.hub.rosters import MachineRoster, RosterBuilder
@@ -44,13 +44,14 @@ from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.policy import submitter_name
 from hansa.deployment.machine.settings import HubLimits
 from hansa.deployment.process.address import Address
-from hansa.deployment.store import Journal, MemberTable, Record, Seat
+from hansa.deployment.store import Journal, Mailbox, MemberTable, Record, Seat
 from hansa.deployment.store.tables.data_versions import ReportedData
 from hansa.deployment.wire import events, versions
 from hansa.deployment.wire.api import Submit
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.packets import (
     MAX_PACKET,
+    MODEL_FILE,
     Answer,
     End,
     Offer,
@@ -59,6 +60,7 @@ from hansa.deployment.wire.packets import (
     Standby,
     Start,
 )
+from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import CalledUp, DataUnusable, OnStandby, is_occupied
 from hansa.deployment.wire.request_checks import MAX_NAME_LENGTH
 from hansa.deployment.wire.worker_messages import Described
@@ -89,6 +91,7 @@ class Joining:
         peers: each node's version at its last handshake.
         on_wait: called when a run may have begun to wait for a person, and so freed its slot at the hub.
         node_history: records what each run costs its nodes.
+        mailbox: queues the model files for a server on a node.
     """
 
     def __init__(
@@ -106,7 +109,9 @@ class Joining:
         peers: Mapping[str, versions.Peer],
         on_wait: Callable[[], None],
         node_history: NodeHistory,
+        mailbox: Mailbox,
     ) -> None:
+        self._mailbox = mailbox
         self._node_history = node_history
         self._run_events = run_events
         self._table = run_events.table
@@ -224,7 +229,8 @@ class Joining:
                 machine_offer = replace(offer, data=resolve_dataset(machine, plan, request, hosts))
                 peer_certificates = {name: pem for name, pem in certificates.items() if name != machine}
                 machine_offer = _restrict_offer(machine_offer, plan, hosts, rosters.build(machine), peer_certificates)
-                self._run_events.send(machine, self._extend_offer(machine_offer, lineage, bundle, machine))
+                own_bundle = bundle if _runs_bundle(plan, hosts, machine) else b""
+                self._run_events.send(machine, self._extend_offer(machine_offer, lineage, own_bundle, machine))
 
     def _extend_offer(self, offer: Offer, lineage: dict[str, str], bundle: bytes, node: str) -> Offer:
         """Return the offer with the code bundle, if there is one, and with the lineage of the plan's model files.
@@ -251,7 +257,7 @@ class Joining:
         An offline node may reconnect upgraded, so only the reason is noted, and it is checked when it connects.
         """
         peer = self._peers.get(node)
-        reason = "" if peer is None else versions.explain_outdated(record.described, peer, node, "the hub")
+        reason = "" if peer is None else self.explain_outdated(record, peer, node)
         if not reason:
             return False
 
@@ -261,6 +267,16 @@ class Joining:
 
         self._table.set_answer(record.run, node, "", reason)
         return False
+
+    def explain_outdated(self, record: Record, peer: versions.Peer, node: str) -> str:
+        """Return why a node's release is too old for its part in a run, or "" if it is not."""
+        plan = record.described
+        reason = versions.explain_outdated(plan, peer, node, "the hub")
+        if reason or not plan.files or not peer.predates_0_4:
+            return reason
+
+        hosts = {seat.party: seat.host for seat in self._table.seats(record.run)}
+        return versions.explain_no_model_files(peer, node) if node in list_file_receivers(plan, hosts) else ""
 
     def _refuse_for(self, record: Record, node: str, reason: str) -> None:
         """Record a refusal on behalf of a node."""
@@ -626,7 +642,18 @@ class Joining:
             elif machine != HUB:
                 self._send_left_out(record, machine)
 
+        self._send_model_files(record, seats)
         self._begin(self._run_events.get(run))
+
+    def _send_model_files(self, record: Record, seats: list[Seat]) -> None:
+        """Pass the uploaded model files to the node that runs the server, if it is not on the hub."""
+        hosts = {seat.party: seat.host for seat in seats}
+        for node in list_file_receivers(record.described, hosts):
+            for name in record.described.files:
+                stored = self._journal.given(record.run, name)
+                assert stored is not None  # it is kept until the run completes
+                _, file = stored
+                self._mailbox.put(node, record.run, sender=name, receiver="", body=replace(file, tag=MODEL_FILE))
 
     def _record_attempt(self, record: Record, seats: list[Seat]) -> None:
         """Store the parties of an attempt that starts, and add an event if the attempt before had others."""
@@ -677,6 +704,14 @@ class Joining:
         members = [self._members.get(name) for name in dict.fromkeys(hosts.values())]
         certificates = {member.name: member.certificate.decode() for member in members if member is not None}
         return {**certificates, HUB: self._certificate().decode()}
+
+
+def _runs_bundle(plan: Described, hosts: Mapping[str, str], machine: str) -> bool:
+    """Return whether a machine needs the plan's bundle. One that holds only the driver goes to the coordinator alone."""
+    safeguards = plan.summary.safeguards
+    if safeguards is not None and safeguards.bundles_driver_only:
+        return hosts[DRIVER_ROLE] == machine
+    return True
 
 
 def _make_common_offer(

@@ -45,6 +45,7 @@ from hansa.deployment.store import ACTIVE, LEFT, Mailbox, Record, Seat
 from hansa.deployment.store.tables.runs import FAILED, SUCCEEDED
 from hansa.deployment.wire import events, translation
 from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, Report, Trouble
+from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.versions import Peer
 from hansa.deployment.wire.worker_messages import Body, Failed, Ready
@@ -350,7 +351,9 @@ class Running:
 
         # Parties that wait for this one have the plan's timeout, which may be longer.
         seconds = LOST_AFTER
-        if causes.needs_everyone(plan) or not is_self_starting:
+        if plan.driver and DRIVER_ROLE in parties:
+            seconds = self.settings.limits.coordinator_timeout
+        elif causes.needs_everyone(plan) or not is_self_starting:
             seconds = max(LOST_AFTER, plan.summary.terms.timeout or 0.0)
 
         previous_timer = self._reconnect_timers.pop((run, node), None)
@@ -373,6 +376,12 @@ class Running:
             return
 
         cause = f"{node} has been offline for {seconds:g} s"
+        if record.described.driver and self.seat_of(run, DRIVER_ROLE) == node:
+            # Nothing has failed, but a paused run occupies a slot at each of its nodes.
+            remedy = f"continue it with: hansa resume {run}"
+            self._end(run, Ending("stopped", f"its coordinator {cause}", "", remedy))
+            return
+
         self._continue_without(run, node, "away", cause, f"reconnect it, then: hansa resume {run}")
 
     def node_lost_state(self, record: Record, node: str, cause: str) -> None:

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from hansa.core.codes import encode_code
 from hansa.core.message import encode
+from hansa.deployment.hub.coordinators import list_coordinators_of
 from hansa.deployment.hub.lifecycle.slots import awaits_approval
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.node_history import NodeHistory
@@ -40,6 +41,7 @@ from hansa.deployment.hub.round_records import RoundRecords
 from hansa.deployment.hub.run_admission import Joining
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of
 from hansa.deployment.hub.run_supervision import Running
+from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.machine.supervisor import Workers
@@ -98,6 +100,7 @@ class Runs:
         self.joining = Joining(
             run_events=self.run_events,
             journal=journal,
+            mailbox=mailbox,
             members=members,
             limits=settings.limits,
             certificate=certificate,
@@ -156,7 +159,7 @@ class Runs:
             async with self._submit_locks.setdefault(owner, asyncio.Lock()):
                 plan = await self._workers.describe(request.plan, self._policy.allowlist)
                 request = replace(request, data=request.data or plan.population or plan.name)
-                request, plan, selection = await self._meet_requirements(request, plan)
+                request, plan, selection = await self._meet_requirements(owner, request, plan)
 
             if plan.files or plan.bundle:
                 if files is None:
@@ -186,19 +189,19 @@ class Runs:
                 files.release(uploads)
 
     async def _meet_requirements(
-        self, request: Submit, plan: Described
+        self, owner: tuple[str, str], request: Submit, plan: Described
     ) -> tuple[Submit, Described, events.PublishedSelected | None]:
         """Return a submission with published constructions if an invited node requires them, and the event that says so."""
         requiring = {node for node, announced in self.requirements.items() if announced.published_only}
         if not requiring:
             return request, plan, None
 
-        hosts = place(plan, request, self._list_nodes()).hosts
+        hosts = place(plan, request, self._list_nodes(owner)).hosts
         requiring &= set(hosts.values())
         if not requiring:
             return request, plan, None
 
-        data_owners = sum(host != HUB for host in hosts.values())
+        data_owners = sum(host != HUB and not is_coordinator_name(host) for host in hosts.values())
         variant = await find_published_variant(
             request.plan, plan, data_owners, lambda text: self._workers.describe(text, self._policy.allowlist)
         )
@@ -206,9 +209,11 @@ class Runs:
             return request, plan, None
         return replace(request, plan=variant.text), variant.plan, events.PublishedSelected(tuple(sorted(requiring)))
 
-    def _list_nodes(self) -> list[str]:
-        """Return the nodes that a run may invite."""
-        return [member.name for member in self._members.all() if member.kind == "node" and member.revoked is None]
+    def _list_nodes(self, owner: tuple[str, str]) -> list[str]:
+        """Return the nodes that a run of this owner may invite."""
+        _, submitter = owner
+        members = [*self._members.all(), *list_coordinators_of(self._members, submitter)]
+        return [member.name for member in members if member.kind == "node" and member.revoked is None]
 
     def _place(
         self, owner: tuple[str, str], plan: Described, request: Submit, lineage: Mapping[str, str]
@@ -220,7 +225,7 @@ class Runs:
         Raises:
             ConfigError: the plan cannot run as requested.
         """
-        placed = place(plan, request, self._list_nodes())
+        placed = place(plan, request, self._list_nodes(owner))
         plan = replace(plan, cast=placed.roles, inputs=self._resolve_inputs(owner, plan))
 
         parents = {}
@@ -326,7 +331,7 @@ class Runs:
         seats = self.table.seats(run)
         previous = None if record.anew else self._find_last_attempt(record, seats)  # `node_lost_state` sets `anew`
         request, restarts = choose_parties(
-            record, seats, previous, self._list_nodes(), parties=parties, min_parties=min_parties
+            record, seats, previous, self._list_nodes(record.owner), parties=parties, min_parties=min_parties
         )
         if restarts or record.anew:
             return self._restart(record, request, who)
@@ -363,7 +368,7 @@ class Runs:
             ConfigError: the parties cannot be placed. Nothing is changed.
         """
         run = record.run
-        placed = place(record.described, request, self._list_nodes())
+        placed = place(record.described, request, self._list_nodes(record.owner))
         plan = replace(record.described, cast=record.described.cast | placed.roles)  # the report names former parties
         bundle = self.run_events.bundles.read(run)
         self.joining.require_sendable(record.name, record.owner, plan, request, placed.hosts, bundle)
@@ -554,7 +559,7 @@ class Runs:
         # Each record is read afresh, because the end of one run can change the state of the others.
         for run in [record.run for record in self.table.all(ACTIVE)]:
             record = self.run_events.get(run)
-            reason = versions.explain_outdated(record.described, peer, node, "the hub")
+            reason = self.joining.explain_outdated(record, peer, node)
             if not reason:
                 continue
             if not any(seat.host == node and seat.answer != "refused" for seat in self.table.seats(run)):
@@ -572,9 +577,8 @@ class Runs:
 
     def remove_revoked_nodes(self) -> None:
         """Remove revoked nodes from the active runs, which then continue or fail."""
-        revoked = [
-            member.name for member in self._members.all() if member.kind == "node" and member.revoked is not None
-        ]
+        members = [*self._members.all(), *self._members.list_coordinators()]
+        revoked = [member.name for member in members if member.kind == "node" and member.revoked is not None]
         for run in [record.run for record in self.table.all(ACTIVE)]:
             for node in [seat.host for seat in self.table.seats(run) if seat.host in revoked]:
                 record = self.run_events.get(run)

@@ -34,6 +34,7 @@ from hansa.deployment.hub.reports.summaries import Summaries
 from hansa.deployment.hub.result_access import Access, list_results, select_files
 from hansa.deployment.hub.run_folders import RunFolders
 from hansa.deployment.identity.certificates import Certificate
+from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.identity.oidc_users import Actor, describe_actor
 from hansa.deployment.machine.attestation import evidence_from
 from hansa.deployment.process.address import Address
@@ -58,6 +59,8 @@ MAX_ATTESTATIONS_PER_MINUTE: Final = 30
 """Rate limit on attestation requests per node and minute; each spawns a process."""
 MAX_RENEWALS_PER_MINUTE: Final = 10
 """Rate limit on certificate renewals per member and minute. An honest member renews days apart."""
+MAX_COORDINATORS_PER_MINUTE: Final = 60
+"""Rate limit on coordinators' certificates per submitter and minute. Each submission of a driver needs one."""
 MAX_HEALTH_REPORTS_PER_MINUTE: Final = 10
 """Rate limit on health reports per node and minute; each is written to the disk."""
 MAX_DECISIONS_PER_MINUTE: Final = 120
@@ -82,6 +85,7 @@ class Service:
         self._enrolments = Rates(limits.enrolments_per_minute, hub.clock)
         self._streams = Rates(limits.connections_per_minute, hub.clock)
         self._renewals = Rates(MAX_RENEWALS_PER_MINUTE, hub.clock, "member")
+        self._coordinators = Rates(MAX_COORDINATORS_PER_MINUTE, hub.clock, "member")
         self._attestations = Rates(MAX_ATTESTATIONS_PER_MINUTE, hub.clock, "member")
         self._health_reports = Rates(MAX_HEALTH_REPORTS_PER_MINUTE, hub.clock, "member")
         self._decisions = Rates(MAX_DECISIONS_PER_MINUTE, hub.clock, "member")
@@ -265,6 +269,8 @@ class Service:
                 return await self._submit_run(caller, request)
             case api.Greet() | api.Attest() | api.Enrol() | api.Renew():
                 return await self._answer_about_identity(caller, who, request, address)
+            case api.EnrolCoordinator():
+                return self._enrol_coordinator(caller, request)
             case api.ListRuns() | ListResults() | SummarizeRuns():
                 return await self._read_runs(who, request)
             case ReadHistory():
@@ -282,6 +288,15 @@ class Service:
             case ReportHealth() | ListHealth():
                 return self._answer_about_health(who, request)
         raise ConfigError(f"{type(request).__name__} is not a unary request")
+
+    def _enrol_coordinator(self, caller: Certificate, request: api.EnrolCoordinator) -> api.Certified:
+        """Certify a coordinator for a member who may submit runs."""
+        kind = caller.identity.kind
+        name = caller.identity.name
+        allow(kind, name, "submit", Resource("run", (kind, name)))
+
+        self._coordinators.count(name, "coordinators")
+        return self._hub.enrol_coordinator(caller, request)
 
     def _answer_about_holds(self, who: Actor, request: ListHeld | DecideRelease) -> Message:
         """List the results that wait for a node's owner, or apply that owner's decision on one."""
@@ -311,7 +326,8 @@ class Service:
 
         allow(kind, name, "link", Resource("link", (kind, name)))
         self._health_reports.count(name, "health reports")
-        reports.put(name, request, self._hub.clock())
+        if not is_coordinator_name(name):  # no operator looks after a submitter's machine
+            reports.put(name, request, self._hub.clock())
         return api.Done()
 
     async def _answer_about_identity(

@@ -15,7 +15,6 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, final
 
-from hansa.config import schema
 from hansa.core.protocol import Withdraw
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
@@ -24,6 +23,7 @@ from hansa.deployment.machine.data_guard import DATA_CHANGED, has_test_set
 from hansa.deployment.machine.policy import importable
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor
+from hansa.deployment.node import driver_runs
 from hansa.deployment.node.data_review import require_floors
 from hansa.deployment.node.direct_links import DirectLinks
 from hansa.deployment.node.egress import ActiveRun, NodeEgress
@@ -42,10 +42,11 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.store import Journal, NodeRunTable
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import Absences, End, Offer, Start, Trouble
+from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
 from hansa.deployment.worker import output_checks, server_alignment, signatures
-from hansa.deployment.worker.binding import PROGRAMS, SPLIT_SECRET
+from hansa.deployment.worker.binding import SPLIT_SECRET
 from hansa.errors import HansaError, PolicyRefused, StoreError, VersionMismatch
 
 
@@ -110,6 +111,7 @@ class ActiveRuns:
         self._drop = drop
         self._on_slot_freed = on_slot_freed
         self._clock = clock
+        self._is_hub_connected = False
         self._timeouts: dict[str, asyncio.TimerHandle] = {}  # each active run's timer for ``max_run_time``
 
         # The notifier replaces this callback, which is called when an active run ends.
@@ -133,8 +135,7 @@ class ActiveRuns:
             **entries,
             **output_checks.make_entries(policy.output_checker),
             SPLIT_SECRET: secret,
-            PROGRAMS: schema.write(self._settings().programs),
-            **admission.make_entries(self._settings().bundles, offer),
+            **admission.make_entries(self._settings().bundles, offer, self._settings().programs),
         }
 
     def begin(self, run: str) -> None:
@@ -155,8 +156,10 @@ class ActiveRuns:
             return
 
         spec = self._build_spec(offer, start, described)
-        self._active[run] = ActiveRun(spec, start.addresses, described.classes)
+        self._active[run] = ActiveRun(spec, start.addresses, described.classes, has_driver=bool(described.driver))
         self._supervisor.begin(spec)
+        if described.driver:
+            self._supervisor.set_paused(run, not self._is_hub_connected)
 
         revoked = self._runs.recalled(run)
         for party, host in spec.hosts.items():
@@ -203,6 +206,15 @@ class ActiveRuns:
     def _build_spec(self, offer: Offer, start: Start, described: Described) -> RunSpec:
         """Return what the supervisor needs to execute this node's programs in a run."""
         parties = set(chain.from_iterable(start.roles.values()))
+        data = self.serialize_binding(offer, described.codebook) | self._make_data_checks(offer, start, described)
+        if driver_runs.coordinates(offer, described, self._name):
+            data |= admission.make_entries(self._settings().bundles, offer, self._settings().programs)
+            data |= driver_runs.make_entries(self._home, offer.run, self._name)
+
+        inputs = self._find_input_runs(offer)
+        if any(described.roles[role].starts for role in described.roles_at(self._name, offer.hosts)):
+            inputs |= dict.fromkeys(described.files, (offer.run, ""))
+
         return RunSpec(
             run=offer.run,
             attempt=offer.attempt,
@@ -210,10 +222,10 @@ class ActiveRuns:
             roles=start.roles,
             starting=frozenset(name for name, role in described.roles.items() if role.starts),
             hosts={party: host for party, host in offer.hosts.items() if party in parties},
-            data=self.serialize_binding(offer, described.codebook) | self._make_data_checks(offer, start, described),
+            data=data,
             shape=start.shape,
             vouched=described.vouched,
-            inputs=self._find_input_runs(offer),
+            inputs=inputs,
             code=importable(select_policy(self._settings(), offer, described)),
             withdraws=Withdraw.tag in described.classes,
             counted=find_data_owner(offer, described, self._name) if self._budgets.counts(offer.run) else "",
@@ -354,6 +366,13 @@ class ActiveRuns:
         else:
             self._journal.rewind(run)
 
+    def note_hub_link(self, is_connected: bool) -> None:
+        """Pause the timeouts in runs with a driver while the hub is unreachable, since replies may be waiting there."""
+        self._is_hub_connected = is_connected
+        for run, active_run in self._active.items():
+            if active_run.has_driver:
+                self._supervisor.set_paused(run, not is_connected)
+
     def note_absences(self, absences: Absences) -> None:
         """Stop waiting for the parties that the hub reports as offline or gone."""
         run = absences.run
@@ -362,6 +381,10 @@ class ActiveRuns:
             return
 
         remote = {party for party, host in active_run.spec.hosts.items() if host != self._name}
+        if active_run.has_driver and DRIVER_ROLE in remote:
+            self._supervisor.set_paused(run, DRIVER_ROLE in absences.offline)
+            return
+
         for party in remote.intersection(absences.gone):
             self._supervisor.excuse(run, party, round=absences.round)
 

@@ -69,11 +69,13 @@ class ActiveRun:
         spec: the run's specification.
         addresses: the address of each machine that accepts direct streams.
         discloses: what each of the run's message classes discloses, by tag.
+        has_driver: whether its server runs the submitter's code.
     """
 
     spec: RunSpec
     addresses: Mapping[str, str]
     discloses: Mapping[str, str]
+    has_driver: bool = False
 
     def route(self, me: str, host: str) -> str:
         """Return the next hop towards ``host``: that machine itself if there is a direct link, otherwise the hub."""

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from hansa.deployment.machine.policy import importable
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
+from hansa.deployment.node.driver_runs import select_local_code
 from hansa.deployment.node.hub_attestation import AttestedHub
 from hansa.deployment.node.offer_checks import (
     find_data_owner,
@@ -30,6 +31,7 @@ from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import Offer, OfferWithLineage
+from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DatasetNotBound
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, VersionMismatch
@@ -115,6 +117,10 @@ class Examiner:
             await self._budgets.query_history.examine(offer, described.summary, self._have_members_changed)
             self._budgets.require_budget(offer, described.summary)
 
+    def read_coordinator_key(self, offer: Offer) -> str:
+        """Return the key fingerprint of the machine that runs an examined offer's driver; empty if it is this node."""
+        return self._sealed_channel.read_fingerprints(offer.certificates).get(offer.hosts[DRIVER_ROLE], "")
+
     def is_current(self, offer: Offer) -> bool:
         """Return whether an offer is still being examined; the hub may have ended the attempt and offered a new one."""
         return self._runs.attempt(offer.run) == offer.attempt and self._runs.state(offer.run) == "examined"
@@ -128,7 +134,7 @@ class Examiner:
         described = await self._workers.describe(offer.plan, tuple(allowed_code))
 
         role_by_party = {party: role for role, names in offer.roles.items() for party in names}
-        return replace(described, cast=role_by_party)
+        return select_local_code(offer, replace(described, cast=role_by_party), self._name)
 
     def _add_lineage(self, offer: Offer, described: Described) -> Described:
         """Add the run's ancestors to its statement, from this node's own records; only a model file's come from the hub."""

@@ -583,6 +583,7 @@ class Node:
                 reason = await open_stream(channel, rpc.LINK, address, self._instance, self.link, accept)
             finally:
                 self.connected.clear()
+                self.active_runs.note_hub_link(is_connected=False)
                 self.metrics.link_connected.set(0)
             self.log.info("link closed", peer=HUB, reason=reason or None)
 
@@ -608,6 +609,7 @@ class Node:
             self._announce_requirements()
 
         self.connected.set()
+        self.active_runs.note_hub_link(is_connected=True)
         self.publisher.refresh(resend=True)
         self.metrics.link_connected.set(1)
         self.log.info("connected", peer=HUB, software=self._hub.release)
@@ -746,6 +748,12 @@ class Node:
         if active_run is None and peer != HUB and self.runs.state(sending.run) == "accepted":
             raise LinkError(f"run {sending.run} has not started on this node yet; resend the message")
 
+        if sending.kind == packets.MODEL_FILE:
+            is_expected = active_run is not None and active_run.spec.inputs.get(sending.sender) == (sending.run, "")
+            if peer != HUB or not is_expected or sending.sealed or sending.inline is not None:
+                raise MessageRefused("this node expects no such model file")
+            return
+
         hosts = {} if active_run is None else active_run.spec.hosts
         if active_run is None or hosts.get(sending.receiver) != self.name or sending.sender not in hosts:
             raise MessageRefused("this node does not participate in that run, or the run has no such party")
@@ -770,6 +778,9 @@ class Node:
             active_run = self.active.get(parcel.run)
             if active_run is None:
                 raise MessageRefused("this node no longer participates in that run")
+            if parcel.body.tag == packets.MODEL_FILE:
+                self.supervisor.add_upload(parcel.run, parcel.sender, parcel.body)
+                return
             body = self.sealed_channel.open(active_run.spec, parcel) if parcel.sealed else parcel.body
         except (TrustError, MessageError) as error:
             self._record_refusal(peer, parcel, error)

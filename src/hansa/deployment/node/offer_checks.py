@@ -14,9 +14,11 @@ from itertools import chain
 from typing import Final
 
 from hansa.deployment.bundles.admission import require_acceptable
+from hansa.deployment.identity.coordinator_names import to_policy_name
 from hansa.deployment.identity.names import HUB, party_name
 from hansa.deployment.machine.policy import Policy, RunRequest, check, check_peers
 from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.node.driver_runs import require_valid_coordinator
 from hansa.deployment.wire.charges import make_placeholders
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.worker_messages import Described
@@ -91,6 +93,7 @@ def require_consistent(offer: Offer, plan: Described, me: str) -> None:
 
     _require_valid_roles(offer, plan)
     _require_valid_machines(offer, plan, me)
+    require_valid_coordinator(offer, plan)
     _require_known_contacts(offer, plan, me)
 
 
@@ -259,4 +262,5 @@ def require_listed_peers(
     hub_owns_data = any(offer.hosts[party] == HUB for party in _list_data_owners(plan, offer))
     exempt = {me} if hub_owns_data else {me, HUB}
     certificates = {name: pem for name, pem in offer.certificates.items() if name not in exempt}
-    check_peers(policy, fingerprint(certificates))
+    fingerprints = fingerprint(certificates)
+    check_peers(policy, {to_policy_name(name, offer.submitter): keys for name, keys in fingerprints.items()})

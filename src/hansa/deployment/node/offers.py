@@ -34,6 +34,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, NamedTuple, final
 
+from msgspec import structs
+
 from hansa.core.codes import Code
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
@@ -223,6 +225,8 @@ class Offers:
         if described is not None:
             cost = self._budgets.cost(offer, described.summary, described.statement)
             facts = collect_facts(self._name, run, self._runs, self._settings(), self._budgets)
+            if described.driver:
+                facts = structs.replace(facts, coordinator_key=self._examiner.read_coordinator_key(offer))
             related_plan = self._runs.offer(facts.related.run).plan if facts.related else ""
             pending = dataclasses.replace(
                 pending, privacy=cost, before=related_plan, statement=described.statement, facts=facts

@@ -134,6 +134,8 @@ class RunFacts(msgspec.Struct, frozen=True):
         bundle: the digest of the code bundle that comes with the plan; empty for none.
         weaker_settings: the settings of the policy for this run that protect less than the safe defaults.
         population: the name of a fleet's devices; empty for any other run.
+        driver: the submitter's code that the server runs; empty if it runs none.
+        coordinator_key: the key fingerprint of the machine that runs it, unless that is this node.
     """
 
     node: str
@@ -154,6 +156,8 @@ class RunFacts(msgspec.Struct, frozen=True):
     bundle: str = ""
     weaker_settings: tuple[WeakerSetting, ...] = ()
     population: str = ""
+    driver: str = ""
+    coordinator_key: str = ""
 
 
 def collect_facts(
@@ -195,6 +199,7 @@ def collect_facts(
         bundle=plan.bundle,
         weaker_settings=tuple(list_weaker_settings(select_policy(settings, offer, plan))),
         population=plan.population,
+        driver=plan.driver,
     )
 
 

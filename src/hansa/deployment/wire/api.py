@@ -529,6 +529,20 @@ class Renew(Message, frozen=True):
     request: bytes
 
 
+class EnrolCoordinator(Message, frozen=True):
+    """A submitter's request for a certificate for the node on its own machine that runs a driver; from protocol 3 on.
+
+    Args:
+        request: an enrolment request with the submitter's sealing keys, for a name `SUBMITTER--coordinator-` and 8
+            hexadecimal digits.
+    """
+
+    tag = "hansa.api.enrol-coordinator/1"
+    discloses = "public keys"
+
+    request: bytes
+
+
 class Certified(Message, frozen=True):
     """Response with the issued certificate.
 
@@ -674,6 +688,7 @@ REQUESTS: Final[tuple[type[Message], ...]] = (
     ReadHistory,
     ListHeld,
     DecideRelease,
+    EnrolCoordinator,
 )
 DELEGABLE: Final = (
     Greet,

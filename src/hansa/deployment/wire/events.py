@@ -203,6 +203,16 @@ class NodeOffline(EventCode, frozen=True, tag="node-offline"):
 
 
 @final
+class CoordinatorOffline(EventCode, frozen=True, tag="coordinator-offline"):
+    """The node that runs the driver is offline, so the run is paused."""
+
+    node: str
+
+    def __str__(self) -> str:
+        return f"the coordinator {self.node} is offline; the run is paused until it returns"
+
+
+@final
 class NodeSkipped(EventCode, frozen=True, tag="node-skipped"):
     """Rounds no longer wait for a node that is offline."""
 
@@ -367,6 +377,7 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     StartedWithout,
     PartiesChanged,
     NodeOffline,
+    CoordinatorOffline,
     NodeSkipped,
     NodeReconnected,
     DataVersionChanged,

@@ -460,12 +460,17 @@ class Standby(Message, frozen=True):
     waiting: bool
 
 
+MODEL_FILE: Final = "model-file"
+"""The ``kind`` of a parcel in which the hub passes an uploaded model to a server on a node. Its ``sender`` is the input's name."""
+
+
 class Absences(Message, frozen=True):
     """The parties for which a node's aggregator or peer need not wait; from protocol 2 on. It replaces the previous list.
 
     Args:
         run, attempt: as in the offer.
-        offline: parties whose nodes are offline, and may return.
+        offline: parties whose nodes are offline, and may return. A driver's clients are told only of the server, and
+            pause their timeouts while it is listed.
         gone: parties that have left the attempt.
         round: the round in progress, as far as the hub knows.
     """

@@ -199,6 +199,8 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
     if plan.summary.terms.has_devices:
         return "a fleet of devices", "0.4.0"
+    if plan.driver:
+        return "a driver", "0.4.0"
     if required == _PROTOCOL_OF_0_4:
         return _name_feature_of_0_4(plan.summary.protocol), "0.4.0"
 
@@ -253,6 +255,11 @@ def explain_outdated(plan: Described, peer: Peer, old: str, new: str) -> str:
         f"{old} runs Hansa {peer.release} and {new} {SOFTWARE}; {feature} needs protocol {required} (Hansa {release}) "
         f"on every machine of the run: upgrade {old}"
     )
+
+
+def explain_no_model_files(peer: Peer, node: str) -> str:
+    """Return why a node of an earlier release cannot run a server that starts from an uploaded model."""
+    return f"{node} runs Hansa {peer.release}, and a server on a node needs 0.4.0 to start from a model file: upgrade {node}"
 
 
 def require_bundle_support(hub: Peer) -> None:

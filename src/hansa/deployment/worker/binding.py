@@ -41,6 +41,8 @@ PROGRAMS: Final = "@programs"
 """The entry with the node's ``[programs]`` tables."""
 BUNDLE: Final = "@bundle"
 """The entry with the encoding of the run's approved code bundle."""
+DRIVER_FOLDER: Final = "@driver_folder"
+"""The entry with the driver's working directory, on the node that coordinates a run."""
 SCREEN: Final = "@screen"
 """The entry with the DP unit for which invalid rows are skipped; see :mod:`hansa.data.readers.row_screening`."""
 DECLARED_ONLY: Final = "@declared_only"
@@ -313,6 +315,11 @@ def _list_patterns(binding: Binding) -> list[str]:
 def _expand_pattern(pattern: str) -> list[str]:
     """Return the files that a pattern matches. An existing path is taken literally, even if it looks like a pattern."""
     return [pattern] if os.path.exists(pattern) else glob.glob(pattern)
+
+
+def binds_data(table: Mapping[str, Any]) -> bool:
+    """Return whether a serialized binding names a dataset, and does not hold only the entries that a machine adds."""
+    return any(not key.startswith("@") for key in table)
 
 
 def read_serialized(table: Mapping[str, Any]) -> Binding:

@@ -78,6 +78,7 @@ class InlineWorker:
         self._receive: Receiver | None = receive  # None once the worker has been stopped
         self._party: DeployedParty | None = None
         self._learner: object = None
+        self._is_paused = False
         self._backlog: list[Delivery] = []  # the messages that arrive before the party is prepared
         self._task = asyncio.get_running_loop().create_task(self._run(setup, load), name=f"worker {setup.party}")
 
@@ -94,6 +95,12 @@ class InlineWorker:
         """Deliver the signature that the program requested."""
         if self._party is not None:
             self._party.signed(signature)
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Stop the party's clock, or let it continue."""
+        self._is_paused = is_paused
+        if self._party is not None:
+            self._party.set_paused(is_paused)
 
     async def stop(self, grace: float = 0.0) -> None:
         """Stop the worker; it reports nothing after this call."""
@@ -115,6 +122,7 @@ class InlineWorker:
             self._report(unusable(setup, error))
             return
 
+        self._party.set_paused(self._is_paused)
         for delivery in self._backlog:
             self._party.deliver(delivery)
 

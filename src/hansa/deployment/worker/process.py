@@ -33,6 +33,7 @@ from hansa.deployment.wire.worker_messages import (
     Lost,
     Measure,
     Measured,
+    Pause,
     Receiver,
     Setup,
     Signed,
@@ -382,6 +383,11 @@ class Worker:
         """Deliver the signature that the program requested."""
         if not self._child.writer.is_closing():
             pipe.write(self._child.writer, Signed(signature))
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Stop the party's clock, or let it continue."""
+        if not self._child.writer.is_closing():
+            pipe.write(self._child.writer, Pause(is_paused))
 
     async def stop(self, grace: float = 0.0) -> None:
         """Stop the worker. Nothing is reported after this call, not even :class:`Lost`.

@@ -34,10 +34,10 @@ from hansa.core.threads import limit_threads
 from hansa.deployment.process.limits import limit_memory, raise_file_limit
 from hansa.deployment.process.malloc_tuning import release
 from hansa.deployment.process.signals import die_with
-from hansa.deployment.wire.worker_messages import TO_WORKER, Delivery, Describe, Measure, Setup, Signed
+from hansa.deployment.wire.worker_messages import TO_WORKER, Delivery, Describe, Measure, Pause, Setup, Signed
 from hansa.deployment.worker import pipe
 from hansa.deployment.worker.connections import CONNECTIONS
-from hansa.deployment.worker.party import Runtime
+from hansa.deployment.worker.party import DeployedParty, Runtime
 from hansa.deployment.worker.setup import EMPTY, Load, describe, measure_binding, prepare, unusable
 from hansa.errors import ConfigError, MessageError
 
@@ -109,19 +109,19 @@ async def _serve(link: socket.socket, load: Load) -> None:
             task = asyncio.get_running_loop().create_task(party.run())
         task.add_done_callback(_exit_on_failure)
 
-        await _forward_messages(reader, party.signed, party.deliver)
+        await _forward_messages(reader, party)
 
 
-async def _forward_messages(
-    reader: asyncio.StreamReader, on_signature: Callable[[bytes], None], on_delivery: Callable[[Delivery], None]
-) -> NoReturn:
+async def _forward_messages(reader: asyncio.StreamReader, party: DeployedParty) -> NoReturn:
     """Pass the owner's messages to the running party. At the end of the pipe, :func:`_read_message` exits."""
     while True:
         message = await _read_message(reader)
         if isinstance(message, Signed):
-            on_signature(message.signature)
+            party.signed(message.signature)
         elif isinstance(message, Delivery):
-            on_delivery(message)
+            party.deliver(message)
+        elif isinstance(message, Pause):
+            party.set_paused(message.is_paused)
         else:
             raise MessageError("a second setup arrived")
 

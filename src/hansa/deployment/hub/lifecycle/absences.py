@@ -23,6 +23,7 @@ from hansa.deployment.store import Seat
 from hansa.deployment.store.tables.runs import FAILED, LEFT
 from hansa.deployment.wire import events
 from hansa.deployment.wire.packets import Absences
+from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.versions import Peer
 from hansa.deployment.wire.worker_messages import Described
 
@@ -100,6 +101,7 @@ class Absentees:
             if node in self._reported:
                 self._run_events.record(run, events.NodeReconnected(node), party=node)
             self.announce(run, also_to=node)
+            self._announce_pause(run, node)
 
         self._reported.discard(node)
 
@@ -111,6 +113,29 @@ class Absentees:
             loop.call_later(REPORT_OFFLINE_AFTER, self._report, node),
             loop.call_later(0.0 if shut_down else self._grace, self._mark_offline, node),
         ]
+        for run in self._list_runs(node):
+            self._announce_pause(run, node)
+
+    def _announce_pause(self, run: str, changed_node: str) -> None:
+        """Tell a driver's clients whether its coordinator is offline, after a node has connected or disconnected.
+
+        A client that waits for the next step of a secure sum must not give up while the run is paused.
+        """
+        coordinator = self._find_coordinator(run)
+        if not coordinator:
+            return
+
+        record = self._run_events.get(run)
+        offline = [] if self._connected(coordinator) else [DRIVER_ROLE]
+        receivers = self._hosts[run] - {coordinator} if changed_node == coordinator else {changed_node}
+        for node in filter(self._connected, receivers):
+            self._run_events.send(node, Absences(run, record.attempt, offline, [], (record.round or 0) + 1))
+
+    def _find_coordinator(self, run: str) -> str:
+        """Return the node that runs a run's driver; empty if it has none."""
+        if not self._run_events.get(run).described.driver:
+            return ""
+        return next(seat.host for seat in self._list_seats(run) if seat.party == DRIVER_ROLE)
 
     def announce(self, run: str, *, also_to: str = "") -> None:
         """Tell a run's programs who is absent if that has changed, and the node ``also_to`` in any case."""
@@ -170,6 +195,10 @@ class Absentees:
 
         self._reported.add(node)
         for run in self._list_runs(node):
+            if node == self._find_coordinator(run):
+                self._run_events.record(run, events.CoordinatorOffline(node), party=node)
+                continue
+
             wait = self._run_events.get(run).described.summary.terms.timeout
             self._run_events.record(run, events.NodeOffline(node, wait), party=node)
 
@@ -189,6 +218,9 @@ class Absentees:
 
 def _find_waiting_nodes(plan: Described, seats: list[Seat]) -> set[str]:
     """Return the nodes whose programs wait for other parties: those that run a server, an edge or a peer."""
+    if plan.driver:  # the other nodes' lists say whether the run is paused
+        return {seat.host for seat in seats if seat.party == DRIVER_ROLE}
+
     nodes = set()
     for seat in seats:
         role = plan.roles[plan.role_of(seat.party)]

@@ -19,6 +19,7 @@ from hansa.config.respell import find_component_renames
 from hansa.core.disclosure.outline import find_violations
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.terms import UNCOUNTED
+from hansa.deployment.identity.coordinator_names import POLICY_PREFIX, is_coordinator_of, to_policy_name
 from hansa.deployment.machine.policy import floors
 from hansa.deployment.machine.policy.budget_checks import check_privacy
 from hansa.deployment.machine.policy.noise_checks import check_delta, check_noise, replaces_output_checker
@@ -185,12 +186,22 @@ def _check_allowlists(policy: Policy, plan: PlanSummary, request: RunRequest, pr
             _require_listed(policy, setting, getattr(policy, setting), code)
 
     has_server = plan.served
-    if has_server:
+    if is_coordinator_of(request.server, request.submitter):
+        _check_submitter_as_aggregator(policy, request)
+    elif has_server:
         _require_listed(policy, "aggregators", policy.aggregators, request.server)
     elif request.server:
         raise PolicyRefused(
             f"{protocol} has no server, but the request names {abbreviate(request.server)}; submit it again"
         )
+
+
+def _check_submitter_as_aggregator(policy: Policy, request: RunRequest) -> None:
+    """Check that the policy lets the submitter's own machine run the server."""
+    name = to_policy_name(request.server, request.submitter)
+    if not {ANY, POLICY_PREFIX + ANY, name} & set(policy.aggregators):
+        remedy = f'ask the node\'s owner to add "{name}", or name a node that it allows with --server'
+        refuse(policy, "aggregators", f"does not allow a driver on the submitter's machine; {remedy}")
 
 
 def _check_population(policy: Policy, plan: PlanSummary) -> None:

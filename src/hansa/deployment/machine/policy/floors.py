@@ -16,6 +16,7 @@ from typing import Protocol
 from hansa.config import registry
 from hansa.config.maturity import describe_unpublished
 from hansa.core.privacy.construction import KEY_LEVELS, KeyLevel
+from hansa.deployment.identity.coordinator_names import POLICY_PREFIX
 from hansa.deployment.identity.names import party_name
 from hansa.deployment.wire.plan_summary import PlanSummary, Safeguards
 from hansa.errors import IdentityError
@@ -53,7 +54,7 @@ def validate_floors(floors: Floors) -> Iterator[str]:
 
     for name, fingerprint in floors.peers.items():
         try:
-            party_name(name)
+            party_name(name.removeprefix(POLICY_PREFIX))
         except IdentityError:
             yield f"peers contains {name!a}, which is not a valid node name"
         if not re.fullmatch(r"[0-9a-f]{32}", _normalize(fingerprint)):
@@ -219,6 +220,8 @@ def find_unlisted_peer(floors: Floors, fingerprints: Mapping[str, str]) -> str:
         return ""
 
     for name, fingerprint in sorted(fingerprints.items()):
+        if name not in floors.peers and name.startswith(POLICY_PREFIX):
+            return f'does not list "{name}"; give the node\'s owner your key fingerprint, or name a listed node with --server'
         if name not in floors.peers:
             return f"does not list {name}; run the plan without it"
         if _normalize(floors.peers[name]) != _normalize(fingerprint):

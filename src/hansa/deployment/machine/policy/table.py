@@ -28,6 +28,7 @@ from hansa.core.privacy.construction import KeyLevel
 from hansa.core.privacy.relation import Relation
 from hansa.crypto.primitives.ssh_signature import read_key
 from hansa.deployment.audit_log.witness_quorum import RequiredWitnesses
+from hansa.deployment.identity.coordinator_names import POLICY_PREFIX
 from hansa.deployment.machine.attestation import RequiredEvidence
 from hansa.deployment.machine.policy import floors
 from hansa.deployment.machine.policy.rules import PolicyRule, Required, is_listed
@@ -66,7 +67,8 @@ class Policy:
             or ``"package.module:*"``. scikit-learn estimators need no entry, as their learner checks them.
         allowed_models: the pretrained models that a plan may load (``"hf:distilbert/distilbert-base-uncased"``), and
             the uploaded initial models that it may start from (``"sha256:..."`` or ``"sha256:*"``).
-        aggregators: the machines that may run the server role: ``"hub"``, or party names.
+        aggregators: the machines that may run the server role: ``"hub"``, node names, and for a driver on its
+            submitter's machine ``"coordinator/ada"`` or ``"coordinator/*"``.
         require_stages: stages that the aggregation must contain. A stage that the protocol never uses does not count.
         forbid_stages: stages that the aggregation must not contain.
         plan_digests: if not empty, only plans with these digests are allowed.
@@ -175,7 +177,8 @@ class Policy:
             if name != ANY and not PARTY.fullmatch(name.removeprefix("operator/")):
                 yield f"submitters contains {name!r}, which is not a valid name; {remedy}"
         for name in self.aggregators:
-            if name != ANY and not PARTY.fullmatch(name):
+            member = name.removeprefix(POLICY_PREFIX)
+            if member != ANY and not PARTY.fullmatch(member):
                 yield f"aggregators contains {name!r}, which is not a valid name; {remedy}"
 
     def _validate_limits(self) -> Iterator[str]:
@@ -373,6 +376,11 @@ def _validate_code(code: Collection[str]) -> list[str]:
         for name in code
         if name != ANY and not re.fullmatch(f"{import_pattern}|{model_pattern}", name, re.ASCII)
     ]
+
+
+def is_allowlist_entry(reference: str) -> bool:
+    """Return whether ``allowed_imports`` can list a string. Not every string with a colon in a plan names code."""
+    return not _validate_code([reference])
 
 
 def _validate_models(models: Collection[str]) -> list[str]:

@@ -22,6 +22,14 @@ def require_holdable(policy: Policy, offer: Offer, plan: Described, hub_protocol
     if hub_protocol < RELEASE_PROTOCOL:
         refuse(policy, "release", '= "manual" needs a hub of Hansa 0.4.0 or later to hold the result; upgrade the hub')
 
+    if plan.driver:
+        refuse(
+            policy,
+            "release",
+            '= "manual" cannot hold back what a driver receives during the run; use a protocol without a driver, or ask'
+            " the node's owner to release this submitter's results automatically",
+        )
+
     for name, role in plan.roles.items():
         # A personalized model is the party's own, and never reaches the submitter.
         keeps_result = role.starts or (role.holds and role.holds != PERSONALIZED_MODEL)

@@ -15,12 +15,14 @@ from typing import Final
 from hansa.config.toml import respell_text
 from hansa.core.escaping import unmistakable
 from hansa.core.initial_model import SCHEME
+from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import findings, flows, guarantee
 from hansa.deployment.node.review.data_version import describe_version
 from hansa.deployment.node.review.history import describe_history
 from hansa.deployment.node.review.model import Item, Section, as_sentence
 from hansa.deployment.node.run_facts import RunFacts
+from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.privacy.query_text import format_driver_queries, format_query
 from hansa.privacy.statement import Statement
 
@@ -88,6 +90,8 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
         items += _describe_method(statement)
     if facts is not None:
         items += _describe_participation(facts)
+        if facts.driver:
+            items.append(_describe_coordinator(facts, unmistakable(request.submitter)))
 
     for approval in request.approvals:
         items.append(
@@ -98,6 +102,23 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
 
     lead = f"{unmistakable(request.submitter)} asks this site to take part in the run '{unmistakable(request.name)}'."
     return Section("who", "Who asks", lead, tuple(items))
+
+
+def _describe_coordinator(facts: RunFacts, submitter: str) -> Item:
+    """Say whose machine runs the submitter's server code."""
+    server = facts.roles[DRIVER_ROLE]
+    code = f"{submitter}'s server code {_escape(facts.driver)}"
+    if server.here:
+        return Item("Coordinator", f"This node runs {code}.", tone="open")
+
+    (machine,) = server.machines
+    place = f"{submitter}'s own machine ({machine})" if is_coordinator_name(machine) else f"The node {machine}"
+    return Item(
+        "Coordinator",
+        f"{place}, with the key {facts.coordinator_key}, runs {code}. That code can read all that the server receives,"
+        " before any noise that the server adds.",
+        tone="open",
+    )
 
 
 def _describe_method(statement: Statement) -> Iterator[Item]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import final
 
+from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.store.database import Database
 from hansa.errors import IdentityError
 
@@ -42,7 +43,19 @@ class MemberTable:
         return Member(*rows[0]) if rows else None
 
     def all(self) -> list[Member]:
-        """Return all members by name."""
+        """Return all members by name, without the coordinators that submitters have enrolled for single runs."""
+        return [member for member in self._read_all() if not is_coordinator_name(member.name)]
+
+    def list_coordinators(self) -> list[Member]:
+        """Return the submitters' coordinators by name."""
+        return [member for member in self._read_all() if is_coordinator_name(member.name)]
+
+    def remove(self, name: str) -> None:
+        """Delete a member whose certificates have all expired."""
+        self._db.write("DELETE FROM certificates WHERE name = ?", name)
+        self._db.write("DELETE FROM members WHERE name = ?", name)
+
+    def _read_all(self) -> list[Member]:
         rows = self._db.read("SELECT name, kind, serial, certificate, since, seen, revoked FROM members ORDER BY name")
         return [Member(*row) for row in rows]
 

@@ -209,6 +209,13 @@ class RunTable:
         self._db.write("INSERT INTO seats (run, party, host) VALUES (?, ?, ?)", run, party, host)
         self._seats.pop(run, None)
 
+    def list_hosts_of_incomplete_runs(self) -> set[str]:
+        """Return the machines that are invited to a run which is under way or could be resumed."""
+        rows = self._db.read(
+            "SELECT DISTINCT host FROM seats JOIN runs ON runs.run = seats.run WHERE runs.status != 'completed'"
+        )
+        return {host for (host,) in rows}
+
     def remove_seats(self, run: str) -> None:
         """Remove all parties of a run, before its next attempt invites others."""
         self._db.write("DELETE FROM seats WHERE run = ?", run)
