@@ -104,6 +104,35 @@ def test_uploaded_model_survives_hub_restart(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
+def test_server_on_a_node_starts_from_the_uploaded_model_and_verifies_it(tmp_path: Path) -> None:
+    file = write_model(tmp_path)
+    other = write_model(tmp_path, "other", bias=np.zeros(3, np.float32))
+    policy = dataclasses.replace(ANYTHING, code=(content_of(file),))
+    simulated = hansa.simulate(plans.parse(FEDAVG, {})[0], TWO, inputs={"model": file}).raise_if_failed()
+
+    async def scenario() -> None:
+        async with federation(tmp_path / "fed", TWO, policy=policy) as fed:
+            request = make_request(file, server="node-1")
+            run = (await fed.caller.submit(request, {"model": file})).run
+            view = await fed.end(run)
+            assert view.status == "completed", view.cause
+            np.testing.assert_allclose(fed.model(run).flat, simulated.params.flat, atol=1e-5)  # type: ignore[union-attr]
+
+            # While the next run waits for a node, the hub confuses its file with that of another run.
+            await fed.cut("node-0")
+            run = (await fed.caller.submit(request, {"model": file})).run
+            other_run = (await fed.caller.submit(make_request(other), {"model": other})).run
+            _, other_file = fed.hub.journal.given(other_run, "model")  # type: ignore[misc]
+            fed.hub.journal.give(run, "model", other_file)
+            await fed.dial("node-0")
+
+            view = await fed.end(run)
+            assert view.status == "failed" and "digest" in view.cause
+
+    drive(scenario())
+
+
 def test_invalid_upload_is_rejected_and_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = write_model(tmp_path)
     content, request = file.read_bytes(), make_request(file)
@@ -119,7 +148,6 @@ def test_invalid_upload_is_rejected_and_leaves_no_file(tmp_path: Path, monkeypat
         ((request, part(content, "../../hub.db")), LinkError, "expected a chunk of 'model'"),
         ((request, part(b"", last=False), part(content)), LinkError, "expected a chunk of 'model'"),
         ((request, part(content + bytes(2000))), ConfigError, "the hub's limit for a model"),
-        ((replace(request, server="node-1"), part(content)), ConfigError, "'server' runs on node-1"),
         ((replace(request, server="nobody"), part(content)), ConfigError, "unknown node"),
         ((), HansaError, "shorter than its header"),
     ]

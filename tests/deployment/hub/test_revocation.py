@@ -109,7 +109,7 @@ def test_uncommitted_revocation_is_redelivered(tmp_path: Path) -> None:
                 > 1
             )
             await fed.caller.ask(api.Revoke(REVOKED), api.Done)
-            assert fed.hub.mailbox.sent("node-0", "") == before + 1
+            assert fed.hub.mailbox.sent("node-0", "") > before  # a node that has reconnected also gets the absences
             await fed.until(lambda: node.runs.recalled(run), "the revocation notice arrives")
             assert_cut_off(node, run, credentials)
 

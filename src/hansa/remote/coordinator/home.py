@@ -36,6 +36,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.worker_messages import Described, Result, Unusable
 from hansa.deployment.worker.setup import describe
+from hansa.driver.runners import PYTHON_VARIABLE
 from hansa.errors import ConfigError
 
 READY_FILE: Final = "ready"
@@ -55,6 +56,7 @@ class _Submission(msgspec.Struct, frozen=True):
         plan_digests: the digests that the submitted plan can have.
         code: the import paths and models that a worker needs to read the plan.
         bundle: the digest of its code bundle; empty if it has none.
+        python: the driver's interpreter; empty for Hansa's own.
     """
 
     folder: str
@@ -62,6 +64,7 @@ class _Submission(msgspec.Struct, frozen=True):
     plan_digests: list[str]
     code: list[str]
     bundle: str
+    python: str
 
 
 def create_home(submitter: Credentials, plan_text: str) -> Path:
@@ -76,6 +79,7 @@ def create_home(submitter: Credentials, plan_text: str) -> Path:
         plan_digests=digests,
         code=list(plan.summary.code),
         bundle=plan.bundle,
+        python=os.environ.get(PYTHON_VARIABLE, ""),
     )
 
     home = get_coordinator_home(submitter.home, make_coordinator_name(submitter.identity.name))
@@ -179,7 +183,7 @@ def _make_policy(submitter: Credentials, submission: _Submission) -> dict[str, A
 
 
 def make_environment(home: Path) -> dict[str, str]:
-    """Return this process's environment, with the import paths and the driver's working directory of the submission.
+    """Return this process's environment, with the driver's directory, interpreter and import paths as at the submission.
 
     Raises:
         ConfigError: that directory no longer exists.
@@ -188,8 +192,12 @@ def make_environment(home: Path) -> dict[str, str]:
     if not Path(submission.folder).is_dir():
         raise ConfigError(f"the run was submitted in {submission.folder}, which its driver needs; restore that folder")
 
+    environment = {**os.environ, FOLDER_VARIABLE: submission.folder, PYTHON_VARIABLE: submission.python}
+    if submission.python:  # another interpreter must not inherit this one's libraries
+        return environment
+
     import_paths = dict.fromkeys([*_list_import_paths(), *submission.import_paths])
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(import_paths), FOLDER_VARIABLE: submission.folder}
+    return {**environment, "PYTHONPATH": os.pathsep.join(import_paths)}
 
 
 def read_result(home: Path, run: str) -> Result | None:

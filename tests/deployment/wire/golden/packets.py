@@ -137,6 +137,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.report-health/1", {"time": 1.75e9, "free_bytes": 10**9, "backed_up": None, "warnings": ["disk"], "problems": []}),
         ("hansa.api.enrol/1", {"request": b"\x30\x00"}),
         ("hansa.api.renew/1", {"request": b"\x30\x00"}),
+        ("hansa.api.enrol-coordinator/1", {"request": b"\x30\x00"}),
         ("hansa.api.greet/1", {"software": "0.1.0", "protocol": 1}),
         ("hansa.api.list-results/1", {"run": RUN}),
         ("hansa.api.attest/1", {"nonce": bytes(32), "run": RUN}),
