@@ -64,6 +64,7 @@ class Request:
         seed: the seed of the global generators; None leaves them alone.
         is_whole: whether the message and its reply are a ``ServerApp``'s own records, which pass unread as :data:`CONTENT`.
         skips_secagg: whether to bypass the app's SecAgg mod, because the plan aggregates securely itself.
+        raw_metrics: whether to name a list's elements ``name[0]`` and so on, from which the list can be rebuilt.
     """
 
     kind: str
@@ -82,6 +83,7 @@ class Request:
     seed: int | None
     is_whole: bool = False
     skips_secagg: bool = False
+    raw_metrics: bool = False
 
 
 @final
@@ -336,7 +338,7 @@ def _unpack_records(request: Request, content: Any, sent: Arrays) -> Reply:
             " MetricRecords; it needs one MetricRecord and, in training, one ArrayRecord"
         )
 
-    metrics, discarded = _flatten_metrics(metric_records[0])
+    metrics, discarded = _flatten_metrics(metric_records[0], raw=request.raw_metrics)
     if request.weight_key not in metrics:
         raise ClientAppError(
             f"the ClientApp's {request.kind} reply has no metric {request.weight_key!r}; report it, or set the"
@@ -353,7 +355,7 @@ def _unpack_records(request: Request, content: Any, sent: Arrays) -> Reply:
     return Reply(arrays, weight, metrics, discarded)
 
 
-def _import_compat() -> Any:
+def import_compat() -> Any:
     """Return flwr's conversions between records and the ``Client`` API. They are private, and have moved once."""
     try:
         return importlib.import_module("flwr.compat.common.recorddict_compat")
@@ -367,14 +369,14 @@ def _pack_instructions(request: Request, arrays: Arrays) -> Any:
     parameters = ndarrays_to_parameters(list(arrays.values()))
     config = dict(request.config)
     if request.kind == "train":
-        return _import_compat().fitins_to_recorddict(FitIns(parameters, config), keep_input=False)
-    return _import_compat().evaluateins_to_recorddict(EvaluateIns(parameters, config), keep_input=False)
+        return import_compat().fitins_to_recorddict(FitIns(parameters, config), keep_input=False)
+    return import_compat().evaluateins_to_recorddict(EvaluateIns(parameters, config), keep_input=False)
 
 
 def _unpack_result(request: Request, content: Any, names: list[str]) -> Reply:
     from flwr.common import Code, parameters_to_ndarrays
 
-    compat = _import_compat()
+    compat = import_compat()
     training = request.kind == "train"
     if training:
         result = compat.recorddict_to_fitres(content, False)
@@ -396,17 +398,20 @@ def _unpack_result(request: Request, content: Any, names: list[str]) -> Reply:
     return Reply(dict(zip(names, arrays, strict=True)), float(result.num_examples), metrics, discarded)
 
 
-def _flatten_metrics(reported: Mapping[str, Any]) -> tuple[dict[str, float], list[str]]:
+def _flatten_metrics(reported: Mapping[str, Any], *, raw: bool = False) -> tuple[dict[str, float], list[str]]:
     """Return the metrics as single numbers, and descriptions of those that cannot be.
 
     >>> _flatten_metrics({"recall": [0.5, 1], "device": "cpu"})
     ({'recall_0': 0.5, 'recall_1': 1.0}, ["the non-numeric metric 'device'"])
     """
+    element_name = "{}[{}]" if raw else "{}_{}"
     metrics: dict[str, float] = {}
     discarded = []
     for name, value in reported.items():
         is_list = isinstance(value, list)
-        elements = {f"{name}_{index}": item for index, item in enumerate(value)} if is_list else {name: value}
+        elements = (
+            {element_name.format(name, index): item for index, item in enumerate(value)} if is_list else {name: value}
+        )
 
         if not all(isinstance(item, int | float) for item in elements.values()):
             discarded.append(f"the non-numeric metric {name!r}")

@@ -35,6 +35,7 @@ def count(context):
 def work(message, context):
     metrics = {"num-examples": 1, "calls": count(context), "recall": [0.25, 0.5], "noise": np.random.random()}
     arrays = ArrayRecord([array + 1 for array in message.content["arrays"].to_numpy_ndarrays()])
+    metrics |= {"train_loss": 2.0, "eval_loss": 3.0}
     metrics["round"] = message.content["config"]["server-round"]
     return Message(RecordDict({"a": arrays, "m": MetricRecord(metrics), "extra": ConfigRecord()}), reply_to=message)
 
@@ -147,3 +148,13 @@ def test_simulated_run_id_is_new_for_each_run_and_survives_resume(tmp_path):
     ids = [read_id(None), read_id(None), read_id(tmp_path), read_id(tmp_path)]
     assert len(set(ids)) == 4
     assert read_id(tmp_path, resume=True) == ids[-1]
+
+
+def test_raw_metrics_keep_the_apps_names(learner, tmp_path):
+    data = make_data(tmp_path)
+    raw = learner.with_raw_metrics().with_config({})
+    params = raw.init(Key.root(0), data)
+
+    trained = raw.fit(params, data, LocalWork(round=1), Key.root(0)).scalars
+    assert [trained[name] for name in ("loss", "train_loss", "recall[1]")] == [2.0, 2.0, 0.5]
+    assert raw.evaluate(params, data.after_round(1))["eval_loss"] == 3.0

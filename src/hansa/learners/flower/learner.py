@@ -108,6 +108,7 @@ class Flower:
     loss_key: str = "train_loss"
     code: Code | None = field(default=None, init=False, repr=False, compare=False)
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _raw_metrics: bool = field(default=False, init=False, repr=False, compare=False)
     _warnings: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -213,8 +214,18 @@ class Flower:
             config_key=config_key or self.config_key,
             weight_key=weight_key or self.weight_key,
         )
-        for name in ("code", "_processes", "_warnings"):
+        for name in ("code", "_processes", "_raw_metrics", "_warnings"):
             object.__setattr__(learner, name, getattr(self, name))
+        return learner
+
+    def with_raw_metrics(self) -> Flower:
+        """Return a learner whose metrics can be turned back into the app's ``MetricRecord``; see :meth:`with_config`.
+
+        Names keep their prefixes, and a list becomes ``name[0]``, ``name[1]`` and so on. The metric ``loss_key`` is also
+        reported as ``loss``, unless the app has a metric of that name.
+        """
+        learner = self.with_config({})
+        object.__setattr__(learner, "_raw_metrics", True)
         return learner
 
     @property
@@ -326,6 +337,11 @@ class Flower:
         if self.keeps_statistics and not work.statistics:
             delta[params.layout.trained :] = 0
 
+        if self._raw_metrics:
+            if self.loss_key in reply.metrics:
+                reply.metrics.setdefault("loss", reply.metrics[self.loss_key])
+            return Update(Tensor(delta), reply.weight, reply.metrics)
+
         # The loss is taken out first, so that it is not also reported under its own name.
         loss = {}
         if self.loss_key in reply.metrics:
@@ -351,7 +367,9 @@ class Flower:
             self._warn(
                 "the ClientApp changed context.state in an evaluation outside the rounds; that change is discarded"
             )
-        return _strip_prefix("eval_", reply.metrics) | {"examples": reply.weight}
+
+        metrics = reply.metrics if self._raw_metrics else _strip_prefix("eval_", reply.metrics)
+        return metrics | {"examples": reply.weight}
 
     def deliver(
         self, data: Examples, number: int, message_type: str, group_id: str, message_id: str, content: bytes, rng: Key
@@ -420,6 +438,7 @@ class Flower:
             config=self._build_config(kind, round),
             run_config=dict(self.run_config),
             node_config=node_config,
+            raw_metrics=self._raw_metrics,
             arrays_key=self.arrays_key,
             config_key=self.config_key,
             weight_key=self.weight_key,
