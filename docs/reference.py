@@ -19,7 +19,7 @@ SECTIONS = {
     "For users": (
         "plan", "errors", "client", "data", "learners", "learners.numpy", "learners.torch", "learners.jax",
         "learners.keras", "learners.boosting", "learners.script", "learners.flower",
-        "horizontal", "vertical", "decentralized", "distillation", "analytics", "aggregation", "aggregation.robust",
+        "horizontal", "vertical", "decentralized", "distillation", "analytics", "driver", "aggregation", "aggregation.robust",
         "privacy", "auditing", "attacks", "attacks.poisoning", "incentives", "simulation", "search", "unlearning",
         "monitoring", "export", "export.protection", "deployment", "remote", "device",
     ),

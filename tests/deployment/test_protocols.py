@@ -49,12 +49,14 @@ TESTED_ELSEWHERE = {
     "hetlora",
     "fleet",
     "fleet_statistics",
+    "driver",
+    "flower",
 }
 """Protocols that need their own setup and are deployed in their own tests.
 
 FedBN needs a model that the policy lists, analytics trains none, cross-site evaluation has many, boosting grows trees,
-GoSGD depends on arrival order, the distillation protocols learn from predictions, the LoRA variants need adapters, and a fleet
-needs devices.
+GoSGD depends on arrival order, the distillation protocols learn from predictions, the LoRA variants need adapters, a fleet
+needs devices, and a driver or a Flower app needs a coordinator.
 """
 PROTOCOLS = sorted(
     name

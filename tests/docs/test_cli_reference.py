@@ -13,6 +13,7 @@ from hansa.cli.audit.command import audit
 from hansa.cli.federation.budget import budget
 from hansa.cli.federation.quarantine import quarantine
 from hansa.cli.fleet.command import fleet
+from hansa.cli.local.flower import flower
 from hansa.cli.local.import_project import group as importers
 from hansa.cli.model.command import model
 from hansa.cli.privacy_audit.command import privacy_audit
@@ -27,7 +28,7 @@ def sections():
 
 def test_every_command_and_subcommand_has_a_section(sections):
     commands = {name for panel in PANELS.values() for name in panel}
-    groups = (audit, budget, fleet, importers, model, privacy_audit, quarantine, watermark)
+    groups = (audit, budget, fleet, flower, importers, model, privacy_audit, quarantine, watermark)
     subcommands = {f"{group.info.name} {info.name}" for group in groups for info in group.registered_commands}
     assert set(sections) == commands | subcommands and len(subcommands) >= 26
 

@@ -32,7 +32,7 @@ def test_no_stale_golden_files() -> None:
     assert {file.stem for file in GOLDEN.iterdir()} == set(names())
 
 
-@pytest.mark.parametrize("name", names())
+@pytest.mark.parametrize("name", [name for name in names() if name != "flower"])  # its page has no run
 def test_diagram_shows_every_message_and_report(name: str, shown: dict[str, Shown]) -> None:
     root = ET.fromstring(picture(shown[name]))
     arrows = [line for line in root.iter() if line.tag.endswith("line") and line.get("marker-end")]
@@ -70,6 +70,8 @@ def test_page_documents_disclosures_and_settings(name: str, shown: dict[str, Sho
     protocol = shown[name].plan.protocol
     if protocol.terms().has_devices:  # a fleet has secure aggregation by default
         assert "The stage `helper_sum`: The server and the gateways may be malicious" in text
+    elif protocol.driver:
+        assert "## Threat model\n\nThe driver and its coordinator may be malicious" in text
     else:
         assert "## Threat model\n\nSemi-honest " in text
         assert ("no secure aggregation, so" in text) == ("learner" in protocol.uses)

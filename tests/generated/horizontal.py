@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 
 import hansa as hs
+from tests.generated import small_driver
 from tests.generated.file_forms import FORMS
 from tests.generated.subject import Subject
 
@@ -138,6 +139,21 @@ for _name in LEARNERS:
         1e-4,
         _GRADIENT_DESCENT | _RAW_TARGET,
     )
+
+
+def _plan_driver(parties):
+    """With one full batch in each round, the driver's FedAvg is gradient descent on the pooled table."""
+    return hs.Plan(hs.Driven(main=small_driver.REFERENCE, rounds=STEPS), LEARNERS["softmax"]())
+
+
+SUBJECTS["driver"] = Subject(
+    ("protocols:driver", "learners:softmax"),
+    (*FEATURES, "event"),
+    partial(_run, _plan_driver, "event"),
+    partial(_descend, "event"),
+    1e-4,
+    _GRADIENT_DESCENT | _RAW_TARGET,
+)
 
 
 def _run_sklearn(table, folder):

@@ -15,6 +15,7 @@ from hansa.config import registry
 from hansa.core.pipeline_typing import compose
 from hansa.core.protocol import Aggregation
 from hansa.errors import ConfigError
+from tests.generated import small_driver
 
 PARTIES, ROUNDS, ROWS = 7, 8, 280
 """Bulyan needs 4 f + 3 parties."""
@@ -74,6 +75,7 @@ SETTINGS = {
     "fedrep": {"head_epochs": 1},
     "fedbabu": {"tuning_epochs": 1},
     "boosting": {"shown": True, "rounds": 3},
+    "driver": {"main": small_driver.REFERENCE, "rounds": ROUNDS},
     "fedmd": {"rounds": 2},
     "feddf": {"rounds": 2},
     "fedgkt": {"rounds": 6},

@@ -20,6 +20,7 @@ from hansa.config import registry
 from hansa.core.examples import Examples, Shard
 from hansa.errors import ConfigError, DataError, PlanError
 from hansa.horizontal import Evaluation, PersonalizationBaselines
+from tests.generated import small_driver
 
 X = np.random.default_rng(0).normal(size=(36, 3)).astype(np.float32)
 Y = np.arange(36) % 2
@@ -115,7 +116,7 @@ SETTINGS = {
     "lightgbm": {"params": {"objective": "binary"}},
     "mlp": {"hidden": (4,)},
 }
-PROTOCOL_SETTINGS = {"rounds": 2, "cohort": 3, "mu": 0.1, "concurrency": 3, "buffer": 2, "edges": 1}
+PROTOCOL_SETTINGS = {"rounds": 2, "cohort": 3, "mu": 0.1, "concurrency": 3, "buffer": 2, "edges": 1, "main": small_driver.REFERENCE}
 SHORT = {"head_epochs": 2, "tuning_epochs": 2, "local_steps": 2, "inner_steps": 1}
 NEEDS_OTHER_INPUTS = {
     "fedbn", "rolora", "fedex_lora", "flora", "hetlora", "fedmd", "feddf", "fedgkt", "one_shot", "split_network",
@@ -175,6 +176,7 @@ def test_pair_completes_or_is_rejected_before_round_one(name, is_lazy, tmp_path,
             problems[protocol_name] = f"reports {counts}"
         completed.add(protocol_name)
     assert not problems, "\n".join(f"{protocol}: {cause}" for protocol, cause in problems.items())
+    assert ("driver" in completed) == ("fedavg" in completed)
     if is_lazy and getattr(learner, "reads_local_data", False):
         assert completed >= {"fedavg", "cyclic", "fedbuff", "hierarchical", "cross_site"}
     if name == "torch_loop":

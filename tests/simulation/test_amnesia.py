@@ -16,6 +16,7 @@ from hansa.core.protocol import OBSERVER, Progress, Protocol, Role
 from hansa.core.terms import Terms
 from hansa.simulation import FaultPlan
 from hansa.testing import laws
+from tests.generated import small_driver
 from tests.simulation.cases import FLEET, federation
 
 SETTINGS = {
@@ -43,6 +44,9 @@ LEARNERS: Mapping[str, Any] = {
 
 
 def build_minimal_protocol(name: str) -> Protocol:
+    if name == "driver":
+        return hs.Driven(main=small_driver.REFERENCE, rounds=3, quorum=0.5)
+
     kind = registry.find("protocols", name)
     required = [field.name for field in fields(kind) if field.default is MISSING and field.default_factory is MISSING]
     assert not set(required) - set(SETTINGS), f"{name}: give its settings a value in SETTINGS"
@@ -65,6 +69,7 @@ def build_minimal_protocol(name: str) -> Protocol:
         for name, target in registry.names("protocols").items()
         if not target.startswith(("hansa.vertical", "hansa.analytics", "hansa.horizontal.gbdt.server"))
         and name != "fleet_statistics"  # it has one round, and no learner
+        and name != "flower"  # it needs a whole app, and saves its state as a driver does
     ),
 )
 def test_restart_at_every_save_sends_same_messages(name: str) -> None:

@@ -107,6 +107,7 @@ class Driver:
         parties: the names of the parties with data.
         config: the plan's ``config``.
         rounds: the number of times that the plan lets the driver call :meth:`train`.
+        evaluations: the same for :meth:`evaluate`; 0 under differential privacy.
     """
 
     def __init__(self, channel: Channel, start: Mapping[str, Any]) -> None:
@@ -117,6 +118,7 @@ class Driver:
         self.parties: list[str] = start["parties"]
         self.config: dict[str, Any] = start["config"]
         self.rounds: int = start["rounds"]
+        self.evaluations: int = start["evaluations"]
 
     def initial_model(self) -> Params:
         """Return the plan's ``[inputs] model``, or else a model that the learner initializes from the plan's seed."""

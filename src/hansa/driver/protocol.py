@@ -124,7 +124,7 @@ class Driven(DriverProtocol):
         spec = coordinator.DriverSpec(
             launch=partial(self._launch, coordinator.get_site(me)),
             handlers=_HANDLERS,
-            start={"config": self.config},
+            start={"config": self.config, "evaluations": len(limits.evaluation_numbers)},
             seed=me.rng("driver").generator().bytes(32),  # public, so that a deployment draws as its simulation did
             max_journal_size=self.max_journal_size,
             notes=list_run_notes(self, limits.learner, stages(limits.aggregation)),

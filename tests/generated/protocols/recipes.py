@@ -13,6 +13,7 @@ from hansa.cli.local.simulate import TABLES
 from hansa.config import registry
 from hansa.core.protocol import PredictionRequest
 from hansa.simulation.plan_data import load_role_data
+from tests.generated import small_driver
 from tests.generated.pairwise_components import write_table
 
 NODES = ("north", "south", "west")
@@ -76,6 +77,7 @@ SPECIAL = {
     **{name: _set(name, {"local_steps": 2}) for name in ("perfedavg", "pfedme")},
     "fleet": _set("fleet", {"population": "phones"}),
     "fleet_statistics": _set("fleet_statistics", {"population": "phones", "means": {"target": [0.0, 2.0]}}),
+    "driver": _set("driver", {"main": small_driver.REFERENCE}),
     "fedbn": _set("fedbn", learner=BATCH_NORM),
     "gosgd": _set("gosgd", tolerance=None),  # a peer mixes whatever has arrived
     "boosting": _set("boosting", {"shown": True}, learner={"name": "boosted_trees", "depth": 2, "bins": 8}),
@@ -155,12 +157,14 @@ OPTIONS = {
             {"name": "kmeans", "columns": ["a", "b"], "clusters": 2, "low": [-3.0, -3.0], "high": [3.0, 3.0]},
         )
     },
+    "driver_sums": _set("driver", {"main": small_driver.REFERENCE, "visibility": "sums"}, nodes=3),
     "unbalanced_query": _set("psi", model="unbalanced_psi"),
 }
 """Settings with computations of their own, which only the replay test runs."""
-NAMES = [*registry.names("protocols"), *VARIANTS]
-FLEETS = ("fleet", "fleet_statistics")
-"""Their data is on devices and not on nodes, so ``tests/fleet`` runs them over a network."""
+NAMES = [name for name in (*registry.names("protocols"), *VARIANTS) if name != "flower"]
+"""The protocol ``flower`` has no recipe, because it needs a whole app; ``tests/driver/flower`` has some."""
+DEPLOYED_ELSEWHERE = ("fleet", "fleet_statistics", "driver")
+"""A fleet needs devices and a driver needs a coordinator, so their own tests run them over a network."""
 
 
 def get_family(protocol):

@@ -20,7 +20,7 @@ from hansa.errors import RunError
 from tests.ci.seed import choose_one_per_group
 from tests.generated.protocols.cluster import Cluster, CommandFailed, until
 from tests.generated.protocols.recipes import (
-    FLEETS,
+    DEPLOYED_ELSEWHERE,
     NAMES,
     NODES,
     REQUESTS,
@@ -326,7 +326,7 @@ def test_joint_prediction_needs_a_vertical_model_of_ones_own(shared):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", choose_one_per_group([name for name in NAMES if name not in FLEETS], get_recipe_family)
+    "name", choose_one_per_group([name for name in NAMES if name not in DEPLOYED_ELSEWHERE], get_recipe_family)
 )
 def test_protocol_delivers_its_result_despite_kills(name, shared):
     run_trial(shared, name)
