@@ -13,7 +13,7 @@ from hansa.cli.audit.command import audit
 from hansa.cli.federation.budget import budget
 from hansa.cli.federation.quarantine import quarantine
 from hansa.cli.fleet.command import fleet
-from hansa.cli.local.flower import flower
+from hansa.cli.local.flower import group as flower
 from hansa.cli.local.import_project import group as importers
 from hansa.cli.model.command import model
 from hansa.cli.privacy_audit.command import privacy_audit

@@ -18,3 +18,8 @@ def train_and_evaluate(fed):
     if fed.evaluations:
         fed.evaluate(model)
     return model
+
+
+def ask_query(fed):
+    """Ask the plan's query ``a``, and log the mean of the column of that name."""
+    fed.log(mean=fed.query("a")["mean"]["a"])

@@ -25,6 +25,7 @@ COMPARED_ELSEWHERE = {
     "protocols:cross_site": "horizontal/test_cross_site.py::test_table_matches_direct_training_and_evaluation",
     "protocols:fleet": "horizontal/fleet/test_training.py::test_without_noise_it_equals_fedopt_on_the_same_cohorts",
     "protocols:fleet_statistics": "horizontal/fleet/test_analytics.py::test_without_noise_it_equals_pandas",
+    "protocols:flower": "driver/flower/test_apps.py::test_unchanged_app_equals_flower",
     "protocols:rolora": "horizontal/lora/test_rolora.py::test_aggregation_is_exact_and_both_factors_learn",
     "protocols:fedmd": "distillation/test_distillation.py::test_fedmd_with_one_party_is_local_training",
     "protocols:feddf": "distillation/test_distillation.py::test_feddf_without_distillation_is_fedavg",

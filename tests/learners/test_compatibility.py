@@ -116,7 +116,15 @@ SETTINGS = {
     "lightgbm": {"params": {"objective": "binary"}},
     "mlp": {"hidden": (4,)},
 }
-PROTOCOL_SETTINGS = {"rounds": 2, "cohort": 3, "mu": 0.1, "concurrency": 3, "buffer": 2, "edges": 1, "main": small_driver.REFERENCE}
+PROTOCOL_SETTINGS = {
+    "rounds": 2,
+    "cohort": 3,
+    "mu": 0.1,
+    "concurrency": 3,
+    "buffer": 2,
+    "edges": 1,
+    "main": small_driver.REFERENCE,
+}
 SHORT = {"head_epochs": 2, "tuning_epochs": 2, "local_steps": 2, "inner_steps": 1}
 NEEDS_OTHER_INPUTS = {
     "fedbn", "rolora", "fedex_lora", "flora", "hetlora", "fedmd", "feddf", "fedgkt", "one_shot", "split_network",

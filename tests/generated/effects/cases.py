@@ -69,6 +69,9 @@ def list_cases():
     # The script of these scenarios has no PyTorch; tests/learners/script/test_dp_sgd.py has one that does.
     cases = [case for case in cases if not matches("learners:script:dp_sgd*", case)]
 
+    # These need a whole Flower app, so tests/driver/flower changes them. Most are those of the protocol `driver`.
+    cases = [case for case in cases if not matches("protocols:flower:*", case)]
+
     # These cannot be set at all; the case of `evaluation.compare` itself shows that.
     return [case for case in cases if not matches("protocols:boosting:evaluation.compare.*", case)]
 

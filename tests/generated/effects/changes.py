@@ -23,7 +23,7 @@ from hansa.plan import DataSpec
 from hansa.privacy.dp_sgd import ExampleBudget
 from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan
 from hansa.simulation.plan_data import load_role_data
-from tests.generated import small_learners
+from tests.generated import small_driver, small_learners
 from tests.generated.pairwise_components import build, write_table
 from tests.generated.protocols.recipes import load_plan
 from tests.generated.small_learners import build_learner, make_batch_norm_network, make_data
@@ -390,7 +390,26 @@ FLEETS = {
     "stages:helper_sum:independent_helper": Change(aspect="privacy statement"),
 }
 
+QUERY = {"a": hs.analytics.Statistics(("a",))}
+DRIVERS = {
+    "protocols:driver:main": Change(small_driver.train, "records"),
+    "protocols:driver:config": Change({"lr_scale": 0.5}),
+    "protocols:driver:visibility": Change("sums", "messages"),
+    "protocols:driver:max_journal_size": Change(1, "course"),
+    "protocols:driver:evaluations": Change(0, "records"),
+    "protocols:driver:queries": Change(QUERY, "course", {".main": small_driver.ask_query}),
+    "protocols:driver:min_rows": Change(1000, "course", {".main": small_driver.ask_query, ".queries": QUERY}),
+}
+
 CHANGES = (
-    ROUNDS_AND_EVALUATION | OPTIMIZERS | HORIZONTAL | MANAGED_LEARNERS | OTHER_LEARNERS | STAGES | VERTICAL | FLEETS
+    ROUNDS_AND_EVALUATION
+    | OPTIMIZERS
+    | HORIZONTAL
+    | MANAGED_LEARNERS
+    | OTHER_LEARNERS
+    | STAGES
+    | VERTICAL
+    | FLEETS
+    | DRIVERS
 )
 """By pattern ``group:component:setting``. The last pattern that matches a case applies."""
