@@ -11,7 +11,7 @@ environment needs no Hansa. It also offers NVFlare's Client API: ``import hansa.
 """
 
 from hansa.client.fl_model import FLModel, MetaKey, ParamsType
-from hansa.client.loop import receive, rounds, send
+from hansa.client.loop import get_final_model, receive, rounds, send
 from hansa.client.nvflare import (
     get_config,
     get_job_id,
@@ -36,6 +36,7 @@ __all__ = [
     "ParamsType",
     "Task",
     "get_config",
+    "get_final_model",
     "get_job_id",
     "get_site_name",
     "get_task_name",

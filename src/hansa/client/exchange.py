@@ -4,10 +4,12 @@
     N.state/    node    the party's state, which the script may change until it answers
     N.taken     script  the script has received the task
     N.answer    script  its tensors, with a JSON header
+    work/       script  its output, which the node keeps
     stop        node    no further task follows
     heartbeat   node    changes every second while the node is alive
 
-Tasks and answers are safetensors files, published by an atomic rename.
+Tasks and answers are safetensors files, published by an atomic rename. The task of the kind ``finish`` brings the final
+model, and gets no answer.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from safetensors.numpy import save, save_file
 VERSION: Final = 1
 FOLDER_VARIABLE: Final = "HANSA_EXCHANGE"
 STOP: Final = "stop"
+OUTPUT: Final = "work"
 HEARTBEAT: Final = "heartbeat"
 POLL_INTERVAL: Final = 0.01
 _HEADER: Final = "hansa.exchange"

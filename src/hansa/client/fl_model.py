@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any
@@ -24,6 +25,9 @@ class MetaKey:
 @dataclass
 class FLModel:
     """An answer for :func:`hansa.client.send`. Only ``params``, ``metrics`` and the weight leave the script.
+
+    As in NVFlare, the ``metrics`` of an update are taken for scores of the received model, and choose the best model.
+    ``meta["initial_metrics"]`` takes their place if it is set.
 
     Raises:
         ValueError: ``optimizer_params`` is set.
@@ -48,3 +52,10 @@ class FLModel:
     def weight(self) -> float:
         """The weight in averages: ``meta["NUM_STEPS_CURRENT_ROUND"]`` or 1, as in NVFlare's FedAvg."""
         return float(self.meta.get(MetaKey.NUM_STEPS_CURRENT_ROUND, 1))
+
+    def get_validation(self) -> dict[str, Any]:
+        """Return the scores of the received model."""
+        scores = self.meta.get(MetaKey.INITIAL_METRICS, self.metrics)
+        if scores is None:
+            return {}
+        return dict(scores) if isinstance(scores, Mapping) else {"score": scores}

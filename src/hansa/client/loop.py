@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
-import random  # noqa: TID251 - only to restore the script's own generator
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-import numpy as np
-from safetensors.numpy import load_file, save_file
+from safetensors.numpy import save_file
 
-from hansa.client.fl_model import FLModel, ParamsType
+from hansa.client.answers import SplitModel, flatten_metrics, split_model, split_tensors
+from hansa.client.description import save_initial_model, take_snapshot
+from hansa.client.fl_model import FLModel, MetaKey, ParamsType
+from hansa.client.generators import preserve_generators
+from hansa.client.models.tree import TreeView
+from hansa.client.models.views import make_view
 from hansa.client.session import NOT_LAUNCHED, Task, get_rank, get_session
-from hansa.client.tensors import ModelView, save_initial_model, to_array
+from hansa.client.tensors import ModelView
+from hansa.client.unsent import LOCAL_TENSORS
 
 SAVE_VARIABLE: Final = "HANSA_SAVE_MODEL"
 ROUNDS_VARIABLE: Final = "HANSA_ROUNDS"
-_LOCAL_TENSORS = "local-tensors.safetensors"
 KEPT_OBJECTS: Final = "kept-objects.pt"
 
 
@@ -34,7 +38,7 @@ def receive(timeout: float | None = None) -> Task | None:
         RuntimeError: Hansa did not launch the script.
     """
     session = get_session()
-    task = session.fetch(advance=not session.polls)
+    task = session.poll(advance=not session.polls, is_receive=True)
     install_hooks()
     return task
 
@@ -44,16 +48,18 @@ def send(
     *,
     examples: float | None = None,
     metrics: Mapping[str, Any] | None = None,
+    validation: Mapping[str, Any] | None = None,
     model: Any = None,
     clear_cache: bool = True,
 ) -> None:
-    """Answer the current task, and commit its state folder. On ranks other than 0 it sends nothing.
+    """Answer the current task, and commit its state folder. Only rank 0 sends, but under FSDP every rank calls it.
 
     Args:
-        tensors: the trained model, as a dict of tensors or arrays, a torch module or an :class:`FLModel`. After
+        tensors: the trained model, in any form that :func:`rounds` takes, or an :class:`FLModel`. After
             :func:`rounds`, None stands for its model. Evaluation needs none.
         examples: the number of examples trained or evaluated on, over all ranks: the answer's weight in averages.
-        metrics: numbers to report, such as ``{"loss": 0.3}``.
+        metrics: numbers to report, such as ``{"loss": 0.3}``. A list ``dice`` becomes ``dice_0``, ``dice_1`` and so on.
+        validation: metrics of the received model, measured before training. The run's best model follows them.
         model, clear_cache: NVFlare's name for ``tensors``, and an option of its that has no effect.
 
     Raises:
@@ -61,54 +67,113 @@ def send(
     """
     session = get_session()
     is_delta = False
+    is_counted = True
     if tensors is None:
         tensors = model
 
     if isinstance(tensors, FLModel):
         message = tensors
-        tensors = message.params or {}
+        tensors = {} if message.params is None else message.params
         is_delta = message.params_type == ParamsType.DIFF
         metrics = message.metrics
+        validation = validation or message.get_validation()
         if examples is None:
             examples = message.weight
+            is_counted = MetaKey.NUM_STEPS_CURRENT_ROUND in message.meta
 
     if examples is None:
         raise TypeError("send() needs examples=, the number of examples behind this answer")
 
-    if not isinstance(tensors, Mapping):
-        tensors = _collect_tensors(tensors, session.model)
+    given = None if tensors is None else make_view(tensors)
+    if given is not None and not is_delta:
+        _follow(given)
 
     task = session.task
-    if task is not None and task.header["kind"] == "train" and session.model is not None and get_rank() == 0:
-        _save_state(task, session.model)
+    if task is None:  # outside Hansa this does nothing, and inside it raises
+        session.answer({}, examples, {})
+        return
 
-    session.answer(tensors, examples, metrics or {}, is_delta=is_delta)
+    is_training = task.header["kind"] == "train"
+    split = _split_answer(given, task, is_delta)
+    if is_training and get_rank() == 0:
+        if split.local:
+            save_file(split.local, str(task.state / LOCAL_TENSORS))
+        _save_objects(task, session.kept)
+
+    # The node judges an evaluation by its tensors, if the script passes any: they must be those that it received.
+    session.answer(
+        split.sent if is_training or given is not None else {},
+        examples,
+        metrics or {},
+        is_delta=is_delta,
+        is_counted=is_counted,
+        is_loaded=task.model_was_read,
+        evaluates=task.kind_was_read or not is_training,
+        validation=flatten_metrics({**task.validation, **(validation or {})}),
+        sketches=split.sketches,
+        supplied=list(task.supplied),
+    )
 
 
-def _collect_tensors(module: Any, declared: ModelView | None) -> dict[str, Any]:
-    """Return the tensors of the module that was passed to :func:`send`, or without one those of the declared model."""
-    view = declared if module is None else ModelView(module)
-    if view is None:
-        return {}
+def _follow(given: ModelView) -> None:
+    """Remember the model that the script sends, as the place for later global models."""
+    session = get_session()
+    if not given.list_tensors():
+        return
 
-    # With a declared model, the session selects the exchanged tensors itself.
+    if session.model is None:
+        session.sent = given
+    elif isinstance(session.model, TreeView) and isinstance(given, TreeView):
+        session.model.follow(given.get_tree())
+
+
+def _split_answer(given: ModelView | None, task: Task, is_delta: bool) -> SplitModel:
+    """Split the model that was passed to :func:`send`, or without one the declared model."""
+    session = get_session()
+    declared = session.model
+
+    # The other ranks are needed only to gather a sharded model.
+    is_sharded = any(view is not None and view.is_sharded for view in (given, declared))
+    if get_rank() != 0 and not is_sharded:
+        return SplitModel()
+
     if declared is not None:
-        return view.get_all()
+        if given is None or (given.is_module and given.module is declared.module):
+            return split_model(declared, None, task, session.frozen)
+        return split_model(declared, given.get_all(), task, session.frozen)
 
-    tensors, _ = view.get_exchanged()
-    return tensors
+    if given is None:
+        return SplitModel()
+    if isinstance(given, TreeView):
+        return split_tensors(given.get_all(), task, is_delta)
+    return split_model(given, None, task, session.frozen)
 
 
-def rounds(model: Any, *, evaluate: Callable[[], Any] | None = None, keep: Sequence[Any] = ()) -> Iterator[Task]:
+def get_final_model() -> Any:
+    """Return the run's final global model, in the form of ``task.params``. Call it after the loop.
+
+    It is None outside Hansa, and if the run has failed or goes on without this process.
+    """
+    session = get_session()
+    if session.folder is not None and session.task is None:
+        session.fetch()  # a loop that counts its rounds has not asked for another task
+    return None if session.final is None else session.final.params
+
+
+def rounds(model: Any, *, evaluate: Callable[..., Any] | None = None, keep: Sequence[Any] = ()) -> Iterator[Task]:
     """Yield each training task, with the global model loaded into ``model``. The loop's body calls :func:`send`.
+
+    After the loop, ``model`` holds the run's final global model.
 
     Outside Hansa it yields ``HANSA_ROUNDS`` (default 1) local tasks. With ``HANSA_SAVE_MODEL=FILE`` it instead writes
     the model as a file for ``[inputs] model``, and exits.
 
     Args:
-        model: a torch module, or a dict of arrays, which is updated in place.
+        model: a model of PyTorch, Keras, Flax NNX or scikit-learn, or arrays in nested dicts and lists, which is updated
+            in place. With JAX, begin the body with ``params = task.params``, which works for any pytree.
         evaluate: returns ``(examples, metrics)`` for the global model, which is loaded first. A module is in evaluation
-            mode meanwhile. Every rank calls it, and rank 0's result counts.
+            mode meanwhile. Every rank calls it, and rank 0's result counts. If it requires an argument, it gets
+            ``task.params``.
         keep: torch optimizers, schedulers and other objects with a ``state_dict``. They are saved with each update and
             restored when the script is launched again, as are the model's tensors that stay local.
 
@@ -116,7 +181,8 @@ def rounds(model: Any, *, evaluate: Callable[[], Any] | None = None, keep: Seque
         RuntimeError: the body did not call ``send``.
     """
     session = get_session()
-    declare_model(model)
+    module = declare_model(model).module
+    del model  # a TreeView counts the references to its tree
     if session.folder is None:
         yield from _yield_local_tasks()
         return
@@ -131,7 +197,7 @@ def rounds(model: Any, *, evaluate: Callable[[], Any] | None = None, keep: Seque
             if session.task is task and get_rank() == 0:
                 raise RuntimeError("the loop over rounds() must call send() in each iteration")
         else:
-            answer_evaluation(model, evaluate)
+            answer_evaluation(module, evaluate)
 
 
 def install_hooks(*, for_trainer: bool = False) -> None:
@@ -152,7 +218,7 @@ def install_hooks(*, for_trainer: bool = False) -> None:
 
     session.hooks = ScriptHooks(
         task.spec,
-        task.tensors,
+        task.arrays,
         session.model,
         is_patched=lambda optimizer: for_trainer or optimizer in session.patched,
         has_own_proximal=lambda: task.proximal_was_read,
@@ -163,22 +229,28 @@ def install_hooks(*, for_trainer: bool = False) -> None:
 def load_task(task: Task) -> None:
     """Load the global model into the declared one; in a new process, also what an earlier one saved."""
     session = get_session()
-    assert session.model is not None
-
+    session.load(task)
     if not session.is_restored:
-        path = task.state / _LOCAL_TENSORS
-        if path.exists():
-            session.model.load(load_file(str(path)))
         _restore_objects(task, session.kept)
         session.is_restored = True
 
-    session.model.load(task.tensors)
 
+def answer_evaluation(model: Any, evaluate: Callable[..., Any] | None) -> None:
+    """Answer the current task with the result of ``evaluate``, or decline it."""
+    session = get_session()
+    assert session.task is not None
+    if evaluate is None:
+        session.answer({}, 0, {}, evaluates=False, is_declined=True)
+        return
 
-def answer_evaluation(model: Any, evaluate: Callable[[], Any] | None) -> None:
-    """Answer the current task with the result of ``evaluate``, or with no examples."""
+    try:
+        inspect.signature(evaluate).bind()
+        arguments = []
+    except TypeError:
+        arguments = [session.task.params]
+
     with isolate_evaluation(model):
-        result = (0, {}) if evaluate is None else evaluate()
+        result = evaluate(*arguments)
     if get_rank() != 0:
         result = (0, {})  # only rank 0's result counts, so the others may return anything
 
@@ -186,15 +258,16 @@ def answer_evaluation(model: Any, evaluate: Callable[[], Any] | None) -> None:
     send(examples=examples, metrics=metrics)
 
 
-def declare_model(model: Any) -> ModelView:
+def declare_model(model: Any, *, prefix: str = "") -> ModelView:
     """Register the script's model; outside Hansa, write it and exit if ``HANSA_SAVE_MODEL`` asks for that."""
     session = get_session()
-    session.model = ModelView(model)
+    session.model = make_view(model, prefix)
 
     path = os.environ.get(SAVE_VARIABLE)
     if session.folder is None and path:
+        snapshot = take_snapshot(session.model)
         if get_rank() == 0:
-            save_initial_model(path, session.model)
+            save_initial_model(path, snapshot)
             sys.stderr.write(f'hansa.client: wrote the initial model; use it as [inputs] model = "file:{path}"\n')
         raise SystemExit(0)
 
@@ -210,14 +283,8 @@ def announce_local_training() -> None:
 @contextlib.contextmanager
 def isolate_evaluation(model: Any) -> Iterator[None]:
     """Put a module into evaluation mode, and restore modes and random generators, so that training is unaffected."""
-    with contextlib.ExitStack() as stack:
-        stack.callback(random.setstate, random.getstate())
-        stack.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002 - the script may use the global one
-
-        if not isinstance(model, Mapping):
-            torch = sys.modules["torch"]
-            devices = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
-            stack.enter_context(torch.random.fork_rng(devices))
+    with preserve_generators(), contextlib.ExitStack() as stack:
+        if hasattr(model, "named_parameters"):
             for module in model.modules():
                 stack.callback(setattr, module, "training", module.training)
             model.eval()
@@ -246,18 +313,10 @@ def read_kept_states(task: Task) -> list[Any]:
     return list(sys.modules["torch"].load(path, map_location="cpu", weights_only=True))
 
 
-def _save_state(task: Task, model: ModelView) -> None:
-    """Save what a new process could not get from the next task: the local tensors and the kept objects."""
-    local = {name: to_array(tensor)[0] for name, tensor in model.get_mutable().items() if name not in task.tensors}
-    if local:
-        save_file(local, str(task.state / _LOCAL_TENSORS))
-    _save_objects(task, get_session().kept)
-
-
 def _yield_local_tasks() -> Iterator[Task]:
     announce_local_training()
     total = int(os.environ.get(ROUNDS_VARIABLE, "1"))
     header = {"kind": "train", "total_rounds": total, "party": "local", "config": {}, "options": {}}
     with tempfile.TemporaryDirectory(prefix="hansa-") as state:
         for round in range(1, total + 1):
-            yield Task({**header, "round": round, "seed": round}, {}, Path(state))
+            yield Task({**header, "round": round, "seed": round}, {}, Path(state), model=get_session().model)

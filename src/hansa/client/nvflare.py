@@ -21,7 +21,7 @@ def is_running() -> bool:
     """
     session = get_session()
     session.polls = True
-    return session.fetch(advance=True) is not None
+    return session.poll(advance=True, is_receive=False) is not None
 
 
 def get_task_name() -> str:

@@ -6,84 +6,30 @@ import os
 import sys
 import threading
 import time
+import traceback
 import weakref
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
 from hansa.client import exchange
+from hansa.client.answers import flatten_metrics, name_paths
+from hansa.client.description import take_snapshot
+from hansa.client.frozen import FrozenWeights
+from hansa.client.models.tree import TreeView, load_tree
 from hansa.client.round_spec import Receipt, RoundSpec
-from hansa.client.tensors import ModelView, to_array, to_torch
+from hansa.client.task import Task as Task  # noqa: PLC0414 - also imported from here
+from hansa.client.tensors import ModelView, is_sharded, to_array
+from hansa.client.unsent import read_local_tensors
 
 RANK_VARIABLES: Final = ("RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "LOCAL_RANK")
 NOT_LAUNCHED: Final = "this script was not launched by Hansa"
+_MAX_REPEATS: Final = 1000
+"""How often a script may ask for a training task again, as it might to retry after an error."""
 _MAX_SILENCE: Final = 300.0
 """Seconds without a heartbeat after which the node counts as dead. Network file systems cache attributes for a minute."""
-
-
-class Task:
-    """One request from the run.
-
-    Attributes:
-        round: the round, from 1. In evaluation, the round whose model is evaluated.
-        total_rounds: the plan's number of rounds; None if it has no limit.
-        seed: a seed for this party and round, derived from the plan's.
-        party: the party's name.
-        config: the plan's ``config``, which all parties share.
-        options: the options of the party's data, such as ``path``. They never leave the party.
-        tensors: the global model, as NumPy arrays by name.
-        state: a folder that is committed by ``send`` and handed to the next task, even after a crash. It never leaves
-            the party. Changes during evaluation are discarded.
-    """
-
-    def __init__(
-        self, header: Mapping[str, Any], tensors: dict[str, Any], state: Path, *, spec: RoundSpec | None = None
-    ) -> None:
-        self.header = header
-        self.tensors = tensors
-        self.state = state
-        self.round: int = header["round"]
-        self.total_rounds: int | None = header["total_rounds"]
-        self.seed: int = header["seed"]
-        self.party: str = header["party"]
-        self.config: dict[str, Any] = header["config"]
-        self.options: dict[str, Any] = header["options"]
-        self.kind_was_read = False
-        self.proximal_was_read = False
-        self.spec = spec or RoundSpec()
-
-        # The remaining attributes of NVFlare's FLModel. Its rounds count from 0.
-        self.current_round = max(self.round - 1, 0)
-        self.start_round = 0
-        self.meta: dict[str, Any] = dict(self.config)
-        self.params_type = "FULL"
-        self.metrics = None
-        self.optimizer_params = None
-        as_torch = "torch" in sys.modules and self.config.get("params_format") != "numpy"
-        self.params = to_torch(tensors) if as_torch else tensors
-
-    def __repr__(self) -> str:
-        return f"<Task: {self.header['kind']}, round {self.round}>"
-
-    @property
-    def kind(self) -> str:
-        """``"train"`` or ``"evaluate"``. A script that never reads it gets no further evaluation tasks."""
-        self.kind_was_read = True
-        return str(self.header["kind"])
-
-    @property
-    def proximal_mu(self) -> float:
-        """FedProx's ``mu``, or 0. The script adds ``mu / 2 * ||w - tensors||^2`` to its loss, or lets ``patch`` do so.
-
-        Under FedProx, the node rejects the update of a script that neither read it nor stepped a patched optimizer.
-        """
-        self.proximal_was_read = True
-        return self.spec.proximal_mu
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return ``tensors`` as torch tensors, for ``load_state_dict``."""
-        return to_torch(self.tensors)
 
 
 def get_rank() -> int:
@@ -106,6 +52,9 @@ class Session:
         task: the task that awaits an answer.
         last: the latest task, answered or not.
         model: the model, if the script has declared it.
+        sent: the model that a script without a declared one has sent last.
+        final: the task that has brought the run's final model.
+        frozen: the record of the model's frozen weights.
         polls: whether the script loops on ``is_running``.
         kept: the objects whose ``state_dict`` is saved with each update.
         is_restored: whether this process has loaded the state that an earlier one saved.
@@ -118,12 +67,17 @@ class Session:
         self.task: Task | None = None
         self.last: Task | None = None
         self.model: ModelView | None = None
+        self.sent: ModelView | None = None
+        self.final: Task | None = None
+        self.frozen = FrozenWeights()
         self.polls = False
         self.kept: Sequence[Any] = ()
         self.is_restored = False
         self.patched: weakref.WeakSet[Any] = weakref.WeakSet()
         self.hooks: Any = None
         self._number = 0  # of the latest task
+        self._requests: Counter[Any] = Counter()  # how often each place in the script has asked for that task
+        self._has_local_tensors = False
         if folder is not None:
             threading.Thread(target=_exit_with_node, args=(folder,), name="hansa heartbeat", daemon=True).start()
 
@@ -145,18 +99,66 @@ class Session:
             self.task = None
             self.remove_hooks()
 
-        # A request for the initial model is answered here, and the script gets the task after it.
-        while self.task is None:
+        # The script never sees a request for the initial model, or the task that brings the final one.
+        while self.task is None and self.final is None:
             task = self._wait(self.folder)
             if task is None:
+                if self.last is not None and self.last.header["kind"] == "initialize":
+                    raise SystemExit(0)  # the code after the loop would save an untrained model
+                break
+
+            if task.header["kind"] == "finish":
+                self._finish(task)
                 break
 
             self.task = task
             self.last = task
+            self._requests.clear()
             if task.header["kind"] == "initialize":
                 self._send_initial_model()
 
         return self.task
+
+    def poll(self, *, advance: bool, is_receive: bool) -> Task | None:
+        """Do :meth:`fetch` for the script's own loop, and decline an evaluation task that the loop has skipped.
+
+        A script may ask several times while it works on a task. Its loop has gone round only if the same place receives
+        the task again, or if the place that first asked for it asks again.
+
+        Raises:
+            RuntimeError: the loop keeps skipping a training task.
+        """
+        place = tuple((frame.f_code, line) for frame, line in traceback.walk_stack(sys._getframe(1)))
+        task = self.fetch(advance=advance)
+
+        is_first_place = place == next(iter(self._requests), None)
+        if task is not None and self._requests[place] and (is_receive or is_first_place):
+            if task.header["kind"] == "evaluate":
+                self.answer({}, 0, {}, evaluates=False, is_declined=True)
+                task = self.fetch()
+            elif self._requests[place] > _MAX_REPEATS:
+                raise RuntimeError(
+                    "the script skips its training task; call send() for it, or only evaluate, with CrossSiteEvaluation(local_models=False)"
+                )
+
+        self._requests[place] += 1
+        return task
+
+    def load(self, task: Task) -> None:
+        """Load the global model into the declared one; in a new process, also the local tensors of an earlier one."""
+        assert self.model is not None
+        if not self._has_local_tensors:
+            with self.model.gathered():
+                self.frozen.inspect(self.model, task.arrays)
+
+            local = read_local_tensors(task.state)
+            if local:
+                self.model.load(local)
+            self._has_local_tensors = True
+
+        self.model.load(task.arrays)
+        task.model = self.model
+        task.model_was_read |= self.model.is_followed
 
     def answer(self, tensors: Mapping[str, Any], examples: float, metrics: Mapping[str, Any], **header: Any) -> None:
         """Answer the current task.
@@ -168,15 +170,13 @@ class Session:
         self.task = None
         hooks = self.hooks
         self.remove_hooks()
+
+        # Every rank takes part in gathering a sharded tensor.
+        tensors = {name: value.full_tensor() if is_sharded(value) else value for name, value in tensors.items()}
         if self.folder is None or get_rank() != 0:
             return
         if task is None:
             raise RuntimeError("send() has no task to answer; call it once after each receive()")
-
-        if task.header["kind"] == "evaluate":
-            tensors = {}
-        elif self.model is not None and task.header["kind"] == "train":
-            tensors = _drop_unexchanged(tensors, self.model, task)
 
         receipt = Receipt() if hooks is None else hooks.make_receipt(tensors, is_delta=header.get("is_delta", False))
         receipt_entry, arrays = receipt.encode()
@@ -184,10 +184,11 @@ class Session:
         converted = {name: to_array(tensor) for name, tensor in tensors.items()}
         header = {
             "examples": float(examples),
-            "metrics": {str(name): float(to_array(value)[0].item()) for name, value in metrics.items()},
+            "metrics": flatten_metrics(metrics),
             "dtypes": {name: dtype for name, (_, dtype) in converted.items()},
             "evaluates": task.kind_was_read,
             "uses_proximal": task.proximal_was_read or "proximal_mu" in receipt.applied,
+            "declares_model": self.model is not None,
             "receipt": receipt_entry,
             **header,
         }
@@ -218,7 +219,7 @@ class Session:
             tensors = {name: file.get_tensor(name) for name in header["names"]}
             spec = RoundSpec.decode(header, file.get_tensor)
 
-        return Task(header, tensors, folder / f"{self._number}.state", spec=spec)
+        return Task(header, tensors, folder / f"{self._number}.state", spec=spec, model=self.model)
 
     def _send_initial_model(self) -> None:
         if self.model is None:
@@ -227,8 +228,28 @@ class Session:
                 " or the plan's [inputs] model"
             )
 
-        tensors, statistics = self.model.get_exchanged()
-        self.answer(tensors, 0, {}, names=list(tensors), statistics=statistics)
+        arrays, statistics, description = take_snapshot(self.model)
+        self.answer(arrays, 0, {}, names=list(arrays), statistics=statistics, description=description.encode().decode())
+
+    def _finish(self, task: Task) -> None:
+        """Load the final global model into the declared model, or else into the one that the script has sent last."""
+        self.final = task
+        if self.model is not None:
+            self.load(task)
+        elif isinstance(self.sent, TreeView):
+            names = name_paths(self.sent.get_all(), task)
+            arrays = {path: task.arrays[name] for path, name in names.items() if name in task.arrays}
+            load_tree(self.sent.get_tree(), arrays)
+        elif self.sent is not None:
+            self.sent.load(task.arrays)
+        elif self.last is None:
+            raise SystemExit(0)  # the code after the loop would save an untrained model
+
+        if self.model is None or not self.model.is_followed:
+            sys.stderr.write(
+                "hansa.client: the run is over. Hansa cannot see the script's model, which may still be the local one;"
+                " get_final_model() returns the global one\n"
+            )
 
 
 @cache
@@ -240,17 +261,6 @@ def get_session() -> Session:
 
 def _list_tasks(folder: Path) -> Sequence[int]:
     return [int(path.stem) for path in folder.glob("*.task")]
-
-
-def _drop_unexchanged(tensors: Mapping[str, Any], model: ModelView, task: Task) -> dict[str, Any]:
-    """Remove the frozen parameters, counters and aliases that a whole ``state_dict`` includes."""
-    own = model.get_all()
-    exchanged, _ = model.get_exchanged()
-    unexchanged = own.keys() - exchanged.keys() - task.tensors.keys()
-
-    if not own.keys() & tensors.keys():  # the state_dict of a wrapper, such as DistributedDataParallel
-        tensors = {name.removeprefix("_orig_mod.").removeprefix("module."): value for name, value in tensors.items()}
-    return {name: tensor for name, tensor in tensors.items() if name not in unexchanged}
 
 
 def _exit_with_node(folder: Path) -> None:

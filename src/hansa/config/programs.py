@@ -26,8 +26,9 @@ class Program:
     """How to launch a script that uses :mod:`hansa.client`.
 
     In ``command``, ``cancel`` and ``environment``, ``{NAME}`` stands for an option of the party's data, such as
-    ``{path}``, or for ``{party}``, ``{python}`` (Hansa's interpreter), ``{exchange}`` (this launch's exchange folder) or
-    ``{job}`` (a unique name). Nothing from the plan is substituted.
+    ``{path}``, or for ``{party}``, ``{python}`` (Hansa's interpreter), ``{exchange}`` (this launch's exchange folder),
+    ``{output}`` (a folder that is kept) or ``{job}`` (a unique name). ``{{NAME}}`` gives literal braces. Nothing from the
+    plan is substituted.
 
     Args:
         command: the command line. It must stay in the foreground, like ``srun``, ``sbatch --wait`` or ``docker run``.
@@ -43,8 +44,11 @@ class Program:
             the plan's deadline, and a simulation has no limit.
         start_timeout: seconds until the script first calls Hansa, including any queue; 0 for no limit.
         retries: how often to launch the script again, from the committed state, if it dies before it answers a task.
-        max_size: the limit in bytes on an answer, and on the state that is committed with it. With 0, it is 8 GB plus ten
+        max_size: the limit in bytes on an answer, on the state that is committed with it, and on the output. With 0, it is 8 GB plus ten
             times the size of the task.
+        finish_timeout: seconds for the code after the script's loop, such as a final test; 0 for no limit.
+        nvflare: whether ``import nvflare`` resolves to Hansa's implementation of NVFlare's Client API, even where NVFlare
+            is installed.
     """
 
     command: tuple[str, ...]
@@ -57,11 +61,13 @@ class Program:
     start_timeout: Seconds = 0.0
     retries: int = 1
     max_size: Annotated[int, schema.Text(in_bytes)] = field(default=0, kw_only=True)
+    finish_timeout: Seconds = field(default=300.0, kw_only=True)
+    nvflare: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if not self.command or isinstance(self.command, str):
             raise ConfigError('command must be a list of arguments, such as ["python", "train.py"]')
-        for name in ("timeout", "start_timeout", "retries", "max_size"):
+        for name in ("timeout", "start_timeout", "finish_timeout", "retries", "max_size"):
             value = getattr(self, name)
             if not (math.isfinite(value) and value >= 0):
                 raise ConfigError(f"{name} must be at least 0, not {value:g}")

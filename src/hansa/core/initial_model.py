@@ -84,6 +84,15 @@ class SupportsGivenLayout(Protocol):
 
 
 @runtime_checkable
+class ComparesFingerprints(Protocol):
+    """A learner that can compare two fingerprints of frozen parts without building the model."""
+
+    def adopt_fingerprint(self, model: Params, fingerprint: bytes) -> Params | None:
+        """Do what :func:`adopt_frozen` does."""
+        ...
+
+
+@runtime_checkable
 class SupportsInputFiles(Protocol):
     """A learner whose whole model is in the plan's input files. It gets them in place of the party's program."""
 
@@ -203,6 +212,9 @@ def adopt_frozen(learner: Learner, model: Params, fingerprint: bytes) -> Params 
     """
     if fingerprint == model.layout.frozen:
         return model
+    if isinstance(learner, ComparesFingerprints):
+        return learner.adopt_fingerprint(model, fingerprint)
+
     both_have_frozen_parts = bool(fingerprint and model.layout.frozen)
     if not both_have_frozen_parts or not isinstance(learner, SupportsNativeModel):
         return None

@@ -94,10 +94,13 @@ class UntrustedFolder:
             with _entering(None, [str(source)]) as own, _entering(self.descriptor, [name]) as shared:
                 _TreeCopy(own, source, max_bytes=float("inf")).copy_folder([], shared, depth=0)
 
-    def copy_out(self, name: str, target: Path, max_bytes: float) -> None:
-        """Copy the contents of a subfolder into the caller's own, empty folder ``target``."""
+    def copy_out(self, name: str, target: Path, max_bytes: float, *, skips_links: bool = False) -> None:
+        """Copy the contents of a subfolder into the caller's own, empty folder ``target``.
+
+        With ``skips_links``, links and special files are left out.
+        """
         with _entering(self.descriptor, [name]) as shared, _entering(None, [str(target)]) as own:
-            _TreeCopy(shared, self.path / name, max_bytes).copy_folder([], own, depth=0)
+            _TreeCopy(shared, self.path / name, max_bytes, skips_links).copy_folder([], own, depth=0)
 
     def remove(self, name: str) -> None:
         """Delete an entry and all below it, as far as possible. A link is deleted, and not its target."""
@@ -142,9 +145,11 @@ class _TreeCopy:
     Args:
         root, path: the tree's open folder, and its path, with which an absolute link into the tree begins.
         max_bytes: the limit on the total size of its files.
+        skips_links: whether to leave out symbolic links, files with several hard links, and special files.
     """
 
-    def __init__(self, root: int, path: Path, max_bytes: float) -> None:
+    def __init__(self, root: int, path: Path, max_bytes: float, skips_links: bool = False) -> None:
+        self._skips_links = skips_links
         self._root = root
         self._path = path
         self._max_bytes = max_bytes
@@ -167,6 +172,10 @@ class _TreeCopy:
         *parents, name = names
         with _entering(self._root, parents) as folder:
             status = _get_status(folder, name)
+            is_plain = stat.S_ISDIR(status.st_mode) or (stat.S_ISREG(status.st_mode) and status.st_nlink == 1)
+            if self._skips_links and not is_plain:
+                return
+
             if stat.S_ISLNK(status.st_mode):
                 linked = self._resolve_link(names, os.readlink(name, dir_fd=folder))
                 self._copy_entry(linked, target, new_name, depth + 1)

@@ -28,10 +28,12 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
-from hansa.errors import QuorumNotReached
+from hansa.errors import QuorumNotReached, RunError
 from hansa.horizontal.engine.local_training import STATISTICS_STEPS
+from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE, Scores, collect_scores, is_unweighted
 from hansa.learners.metric_checks import check_metrics, note_withheld
-from hansa.learners.metrics import split_count, values
+from hansa.learners.metric_distribution import add_total_weight, distribution, select_measured
+from hansa.learners.metrics import own_metrics, split_count, values
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The server sees each client's locally trained model. So does every other client, without the"
@@ -39,6 +41,7 @@ THREAT_MODEL: Final = ThreatModel(
     " never leave their client."
 )
 
+_COUNT: Final = "examples:count"
 COMMON = "common"
 """The row label of the global model from an earlier run."""
 
@@ -140,10 +143,13 @@ class CrossSiteEvaluation(Protocol):
     Args:
         deadline: the timeout in seconds for training, and again for evaluating each model.
         quorum: the minimum fraction of clients that must train and evaluate, in (0, 1].
+        local_models: whether the clients train. Without, they only evaluate the model of ``[inputs] model``, or else the
+            learner's initial one, and the run also reports the ``party_*`` metrics.
     """
 
     deadline: float = 600.0
     quorum: float = 1.0
+    local_models: bool = True
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -163,13 +169,12 @@ class CrossSiteEvaluation(Protocol):
             return await _serve(self, learner, me)
 
         async def client(me: Party) -> None:
-            await _run_client(learner, me)
+            await _run_client(learner, me, sends_count=not self.local_models)
 
-        requests = (TrainAlone, Measure)
+        requests = (TrainAlone, Measure) if self.local_models else (Measure,)
+        answers = (TrainedAlone, Measured, Withdraw) if self.local_models else (Measured, Withdraw)
         return {
-            "server": Role(
-                server, sent_by("client", kinds=(TrainedAlone, Measured, Withdraw)), starts=True, result=CrossSiteTable
-            ),
+            "server": Role(server, sent_by("client", kinds=answers), starts=True, result=CrossSiteTable),
             "client": Role(
                 client, sent_by("server", kinds=requests), invitations=requests, multi_party=True, owns_data=True
             ),
@@ -179,9 +184,15 @@ class CrossSiteEvaluation(Protocol):
 async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> CrossSiteTable:
     """Run the server's program: collect a model from each client, and have every client evaluate each of them."""
     fresh = learner.init(me.rng("init"), me.data.test)
-    models = await _collect_local_models(protocol, me, fresh)
-    if "model" in me.inputs:
-        models[COMMON] = apply_inputs(me.name, {"model": me.inputs["model"]}, learner, fresh)
+    inputs = {"model": me.inputs["model"]} if "model" in me.inputs else {}
+    common = apply_inputs(me.name, inputs, learner, fresh)
+    if not protocol.local_models:
+        return await _evaluate_only(protocol, learner, me, common)
+
+    # A script's model may be known only from the input.
+    models = await _collect_local_models(protocol, me, fresh if fresh.size else common)
+    if inputs:
+        models[COMMON] = common
 
     # Shuffle with a server secret, so that a model's position does not reveal its owner.
     secret = me.secret("order")
@@ -192,12 +203,33 @@ async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> 
     for round, owner in enumerate(shuffled_owners, 2):  # training was round 1
         metrics_by_site = await _evaluate_at_sites(protocol, me, models[owner], round)
         for site, metrics in metrics_by_site.items():
-            results[owner, site] = metrics
+            results[owner, site] = values(metrics)
 
     owners = sorted(models, key=lambda owner: (owner == COMMON, owner))  # the global model comes last
     table = _build_table(owners, me.roster["client"], results)
     await me.send(OBSERVER, note_withheld(Progress(1, table.means())))
     return table
+
+
+async def _evaluate_only(protocol: CrossSiteEvaluation, learner: Learner, me: Party, model: Params) -> CrossSiteTable:
+    """Have every client evaluate one model, and report the scores as a federated evaluation does."""
+    answers = {}
+    for site, metrics in (await _evaluate_at_sites(protocol, me, model, round=1)).items():
+        count = metrics.get(_COUNT, 0.0)
+        answers[site] = Scores(1, metrics, int(count) if np.isfinite(count) else 0)
+
+    scores = collect_scores(answers)
+    if not scores:
+        raise RunError(
+            "no party evaluated the model", remedy="give the parties test rows, or let their script evaluate"
+        )
+
+    parties = {site: values(metrics) for site, metrics in select_measured(scores).items()}
+    note = f"metrics: {UNWEIGHTED_NOTE['metrics']}" if is_unweighted(scores) else ""
+    progress = Progress(1, distribution(scores, own_metrics(learner)), parties=parties, note=note)
+    await me.send(OBSERVER, note_withheld(progress))
+
+    return _build_table([COMMON], me.roster["client"], {(COMMON, site): metrics for site, metrics in parties.items()})
 
 
 async def _collect_local_models(protocol: CrossSiteEvaluation, me: Party, fresh: Params) -> dict[str, Params]:
@@ -227,7 +259,7 @@ async def _evaluate_at_sites(
     metrics: dict[str, dict[str, float]] = {}
 
     def accept_metrics(party: str, answer: Measured) -> None:
-        metrics[party] = values(answer.metrics)
+        metrics[party] = answer.metrics
 
     has_quorum = at_least(share_of(len(clients), protocol.quorum))
     await broadcast(me, clients, Measure(round, model))
@@ -267,14 +299,19 @@ def _build_table(
     return CrossSiteTable(list(models), parties, matrices)
 
 
-async def _run_client(learner: Learner, me: Party) -> None:
+async def _run_client(learner: Learner, me: Party, sends_count: bool) -> None:
     """Run the client's program: answer one request to train or to evaluate a model."""
     server, task = await me.recv((TrainAlone, Measure), within=None)
     try:
         if isinstance(task, Measure):
             model = await _add_local_statistics(learner, me, task)
             metrics, count = split_count(await me.compute(learner.evaluate, model, me.data.test), me.data.test)
-            released, _ = check_metrics(me.data.output_checker, metrics, me.data.test, count)
+            if sends_count:
+                metrics = add_total_weight(metrics, me.data.test)
+
+            released, count = check_metrics(me.data.output_checker, metrics, me.data.test, count)
+            if sends_count:
+                released[_COUNT] = float(count)
             answer: Message = Measured(task.round, released)
         else:
             key = fit_key(me, learner, task.round)

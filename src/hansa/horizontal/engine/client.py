@@ -25,6 +25,7 @@ from hansa.aggregation.weighted_mean import WeightedMean
 from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Payload, SentExtra, WithExtras
 from hansa.core.learner import Learner, has_local_statistics, uses_dp_sgd
+from hansa.core.learner.script_reports import ENDING, Ending, RunsScripts
 from hansa.core.message import Message
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Params
@@ -49,6 +50,7 @@ from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, cou
 from hansa.horizontal.engine.commit import prepare_contribution
 from hansa.horizontal.engine.emulation import needs_emulation
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
+from hansa.horizontal.engine.finishing import is_finish_task
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines
 from hansa.horizontal.engine.local_tensors import omit_local_tensors, omit_model, reduce_update
 from hansa.horizontal.engine.local_training import (
@@ -71,6 +73,7 @@ from hansa.horizontal.engine.party_state import (
     roll_back,
 )
 from hansa.horizontal.engine.roster_change import discard_coupled_state, has_coupled_state
+from hansa.horizontal.engine.scoring import NO_SCORES
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
 from hansa.learners.metric_checks import check_metrics
 from hansa.learners.metric_distribution import add_total_weight
@@ -143,7 +146,7 @@ def make_client_role(
     invitations: tuple[type[Message], ...] = (TrainTask,)
     if broadcast is not None or not algorithm.sends_model:
         invitations += (ChangeTask,)
-    if allowance is None:
+    if allowance is None or isinstance(learner, RunsScripts):  # the task also brings a script the final model
         invitations += (EvaluateTask,)
 
     def personal(server_state: Any, state: Any) -> Params | None:
@@ -395,7 +398,10 @@ async def _run_client(client: _Client, me: Party) -> None:
     """Answer one invitation: evaluate a model, or train it and contribute the update."""
     server, invitation = await me.recv((TrainTask, ChangeTask, EvaluateTask), within=None)
     if isinstance(invitation, EvaluateTask):
-        await evaluate(client.algorithm, client.learner, client.comparison, me, server, invitation)
+        if is_finish_task(invitation) or client.allowance is not None:
+            await _finish_script(client, me, server, invitation)
+        else:
+            await evaluate(client.algorithm, client.learner, client.comparison, me, server, invitation)
         return
 
     saved = me.saved if isinstance(me.saved, PartyState) else load_initial_state(me)
@@ -511,6 +517,30 @@ async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tupl
     size = count_update_elements(client.algorithm, local.params.layout)
     zeros = np.zeros(size, local.params.flat.dtype)
     return Update(Tensor(zeros), 1.0, {}), local.client_state, ()
+
+
+async def _finish_script(client: _Client, me: Party, server: str, task: EvaluateTask) -> None:
+    """Give the client's script the final model with its own personal layers, and tell the server how it has ended."""
+    learner = client.learner
+    model = task.params
+    if client.algorithm.personal_layers(model.layout):
+        slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
+        model = assemble_model(client.algorithm, learner, make_client_round(me, task.round, model, {}, slots))
+
+    async def answer(ending: Mapping[str, float]) -> None:
+        # How a script ends may depend on its data, which a privacy budget does not cover.
+        is_private = client.allowance is not None
+        await me.send(server, Withdraw(task.round, NO_SCORES) if is_private else Scores(task.round, dict(ending), 0))
+
+    ending: Mapping[str, float] = {}
+    try:
+        if isinstance(learner, RunsScripts):
+            ending = await me.compute(learner.finish_script, model, me.data.train.after_round(task.round))
+    except Exception:
+        await answer({ENDING: float(Ending.FAILED)})
+        raise
+
+    await answer(ending)
 
 
 async def evaluate(

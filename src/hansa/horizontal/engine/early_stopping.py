@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Literal, final
+from typing import Final, Literal, final
 
 import msgspec
 from msgspec.structs import replace
@@ -15,6 +15,8 @@ from hansa.core.params import Params
 from hansa.errors import ConfigError, nearest
 from hansa.learners.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Metric, direction
+
+_USUAL_METRICS: Final = ("test_loss", "party_loss", "party_accuracy", "received_accuracy", "received_loss")
 
 
 class Best(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -81,18 +83,21 @@ class EarlyStopping:
         return self.mode == "min"
 
     def begun(self, reported: Collection[str], known: Mapping[str, Metric]) -> Best:
-        """Return the tracking state before the first round.
+        """Return the tracking state before the first score.
 
-        A run without early stopping still monitors a metric, so that it can return its best model: accuracy, or else
-        the loss.
+        A run without early stopping still monitors a metric, so that it can return its best model: the first of
+        ``metric``, the usual losses and accuracies, and the clients' other metrics whose direction is known.
 
         Args:
             reported: the metrics that the run reports regularly.
             known: the metrics that the learner's settings define, by name.
         """
         metric = self.metric
-        if not self.ends:
-            available = [name for name in (self.metric, "test_loss", "party_loss") if name in reported]
+        if not self.ends and not metric.startswith("received_"):
+            available = [name for name in (self.metric, *_USUAL_METRICS) if name in reported]
+            available += [
+                name for name in reported if name.startswith(("party_", "received_")) and direction(name, known)
+            ]
             if available:
                 metric = available[0]
 

@@ -16,47 +16,28 @@ from hansa.core.capabilities import Requirements
 from hansa.core.codes import Code
 from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.learner import BatchLearner, Learner, get_full_model, get_learner_note, has_local_statistics
-from hansa.core.message import Message, check_scalar_count
+from hansa.core.learner.script_reports import PREFIX, RECEIVED, UNCOUNTED, RunsScripts, do_frozen_weights_differ
 from hansa.core.params import Params
-from hansa.core.party import Party, broadcast
-from hansa.core.patterns.phase import OFFLINE
+from hansa.core.party import Party
 from hansa.core.patterns.progress import attach_codes
-from hansa.core.protocol import GONE, MAX_LISTED_PARTIES, OBSERVER, Progress, Verdict, Withdraw
+from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Progress, Verdict
 from hansa.core.tensor import Tensor
 from hansa.core.update import Credit
-from hansa.errors import ConfigError, DeadlineExpired, MessageError, nearest
+from hansa.errors import ConfigError, RunError, nearest
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
+from hansa.horizontal.engine.finishing import finish_scripts
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, compute_win_rates
 from hansa.horizontal.engine.sampling import Uniform
+from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE, collect_scores, is_unweighted, request_scores
+from hansa.horizontal.engine.scoring import EvaluateTask as EvaluateTask  # noqa: PLC0414 - also imported from here
+from hansa.horizontal.engine.scoring import Scores as Scores  # noqa: PLC0414 - also imported from here
 from hansa.learners.metric_checks import check_metrics, note_withheld
 from hansa.learners.metric_distribution import distribution, select_measured
-from hansa.learners.metrics import WITHHELD, Metric, own_metrics, split_count, values
+from hansa.learners.metrics import Metric, own_metrics, split_count, values
 from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 MAX_FEATURE_SCALE: Final = 20.0
 """The mean absolute feature value above which a run warns. Standardized features have about 1, pixels at most 16."""
-
-
-class EvaluateTask(Message, frozen=True):
-    """The request to evaluate a model, with the algorithm's broadcast state if personalized models need it."""
-
-    tag = "hansa.evaluate-task/2"
-    discloses = "the current model, to every party that is asked to evaluate it"
-
-    round: int
-    params: Params
-    shared: dict[str, Tensor] = {}
-
-
-class Scores(Message, frozen=True):
-    """A client's metrics on its test set, with the sufficient statistics of those that have any (``f1:0``, ...)."""
-
-    tag = "hansa.scores/1"
-    discloses = "one party's metrics and counts on its own test examples"
-
-    round: int
-    metrics: dict[str, float]
-    examples: int
 
 
 @final
@@ -180,6 +161,9 @@ def check_stop(
         for suffix in ("", "_mean", "_median", "_worst_decile"):
             reported.update(f"party_{name}{suffix}" for name in metrics)
 
+    if isinstance(learner, RunsScripts) and rule.metric.startswith("received_"):  # only the first updates can tell
+        reported.add(rule.metric)
+
     reason = ""
     if rule.metric.startswith("test_") and not central:
         reason = (
@@ -230,6 +214,7 @@ async def report(
     credits: Mapping[str, Credit] | None = None,
     *,
     verdict_codes: Mapping[str, Code] | None = None,
+    received: Params | None = None,
 ) -> Best:
     """Run the evaluations that are due, report the round to the observer, and return the best result so far.
 
@@ -250,15 +235,20 @@ async def report(
         invited: the invited clients, each with the reason why its update was not aggregated; omitted from the report if
             there are too many.
         verdict_codes: the code of a verdict's reason, for each contributor whose reason has one.
+        received: the model from which all of the round's clients started, if the best model may follow their scores of it.
 
     Raises:
         ConfigError: the stopping rule could never trigger.
+        RunError: the clients' scripts have different frozen weights.
     """
     evaluation = settings.evaluation
     rule = settings.stop
     metric_defs = own_metrics(learner)
     metrics = dict(metrics)
     notes = dict(notes)
+    if isinstance(learner, RunsScripts):
+        metrics, script_notes = _read_script_reports(metrics, is_robust=bool(verdicts))
+        notes |= script_notes
 
     is_initial = round == 0
     if is_initial:
@@ -284,17 +274,22 @@ async def report(
         # Without a central test set, only the clients know the metric names.
         names = {name.removeprefix("test_") for name in metrics} or {rule.metric.removeprefix("party_")}
         check_stop(settings, learner, names, lambda: tested)
-        regular = {"party_loss"} if evaluation.parties_due(round, last) else set()
-        best = rule.begun(metrics.keys() | regular, metric_defs)
+        best = rule.begun(metrics, metric_defs)
 
-    watches_training = rule.ends and rule.metric.startswith("train_")
-    if watches_training and "train_loss" in metrics and rule.metric not in metrics:
+    has_updates = "train_loss" in metrics or any(name.startswith("received_") for name in metrics)
+    watches_updates = rule.ends and rule.metric.startswith(("train_", "received_"))
+    if watches_updates and has_updates and rule.metric not in metrics:
         raise ConfigError(f"EarlyStopping: the parties do not report '{rule.metric}'; {nearest(rule.metric, metrics)}")
+    if watches_updates and has_updates and rule.metric.startswith("received_") and received is None:
+        raise ConfigError(
+            f"EarlyStopping: under this protocol, '{rule.metric}' is not the score of one common model;"
+            " watch a party_ metric with evaluation.parties_every = 1"
+        )
 
     # Federated evaluation also runs if the central result stops the run early, and may itself change the best result.
     parties: dict[str, dict[str, float]] = {}
     counts = pool_counts(())
-    new_best = rule.updated(best, round, metrics)
+    new_best = _update_best(settings, metric_defs, best, round, metrics, received, last)
     if evaluation.parties_due(round, last or rule.reached(new_best)):
         task = EvaluateTask(round, params, dict(shared or {}))
         trained, unseen = evaluation.divided(me, me.roster["client"])
@@ -303,15 +298,18 @@ async def report(
         metrics |= _summarize_scores(scores, unseen, metric_defs)
         parties = {name: values(client_scores) for name, client_scores in select_measured(scores).items()}
         counts = pool_counts(client_scores for name, client_scores in scores.items() if name not in unseen)
-        new_best = rule.updated(best, round, metrics)
+        new_best = _update_best(settings, metric_defs, best, round, metrics, received, last)
+        if is_unweighted(scores):
+            notes |= UNWEIGHTED_NOTE
 
     if last or rule.reached(new_best):
         if new_best.value is not None:
             metrics["best_round"] = float(new_best.round)
-        if evaluation.parties and not any(name.startswith(("test_", "party_")) for name in metrics):
+        if evaluation.parties and not any(name.startswith(("test_", "party_", "received_")) for name in metrics):
             notes["evaluation"] = (
                 "nothing was measured: the server has no test rows, and no party gave metrics of its own"
             )
+        notes |= await finish_scripts(learner, me, round, params, settings.deadline)
 
     progress = Progress(
         round=round,
@@ -331,6 +329,73 @@ async def report(
     if new_best.model is params:
         return replace(new_best, model=None)
     return new_best
+
+
+def _read_script_reports(metrics: Mapping[str, float], is_robust: bool) -> tuple[dict[str, float], dict[str, str]]:
+    """Turn what scripts have reported beside their training metrics into ``received_*`` metrics and notes.
+
+    Raises:
+        RunError: their frozen weights differ. Under a robust rule this is a note, because no single client may end the run.
+    """
+    reports = {
+        name.removeprefix("train_"): value for name, value in metrics.items() if name.startswith(f"train_{PREFIX}")
+    }
+    notes = dict(UNWEIGHTED_NOTE) if UNCOUNTED in reports else {}
+    if do_frozen_weights_differ(reports):
+        problem = "the parties' scripts have different frozen weights, so their updates do not fit together"
+        if not is_robust:
+            raise RunError(
+                problem,
+                remedy="load the same pretrained weights everywhere, or build them from one seed. If each party is meant"
+                " to have its own, give them the role 'constant' in the learner's roles",
+            )
+        notes["frozen weights"] = problem
+
+    others = {name: value for name, value in metrics.items() if name.removeprefix("train_") not in reports}
+    received = {name.removeprefix(PREFIX): value for name, value in reports.items() if name.startswith(RECEIVED)}
+    return others | received, notes
+
+
+def _update_best(
+    settings: MonitorSettings,
+    metric_defs: Mapping[str, Metric],
+    best: Best,
+    round: int,
+    metrics: Mapping[str, float],
+    received: Params | None,
+    last: bool,
+) -> Best:
+    """Return ``best`` after a round's metrics. The arguments are as for :func:`report`."""
+    rule = settings.stop
+    if best.value is None and not rule.ends:  # the clients' metrics are known only once their first scores arrive
+        prefixes = []
+        if settings.evaluation.parties_every:
+            prefixes.append("party_")
+        if received is not None:
+            prefixes.append("received_")
+
+        regular = [name for name in metrics if name.startswith(tuple(prefixes))]
+        if regular and best.metric not in metrics.keys() - set(regular):
+            best = rule.begun(regular, metric_defs)
+
+    # An FLModel's metrics are reported both as train_* and as received_*.
+    monitored = best.metric or rule.metric
+    stem = monitored.removeprefix("train_").removeprefix("received_")
+    scores_received = f"received_{stem}" in metrics and metrics[f"received_{stem}"] == metrics.get(monitored)
+    if not scores_received:
+        return rule.updated(best, round, metrics)
+    if received is None:
+        return best if monitored.startswith("received_") else rule.updated(best, round, metrics)
+
+    # These are scores of the previous round's model.
+    best = settings.evaluation.holding(rule.updated(best, round - 1, metrics), received)
+
+    # No client receives the last model for training, so the final evaluation gives its score.
+    if last and f"party_{stem}" in metrics:
+        with_last = rule.updated(best, round, {monitored: metrics[f"party_{stem}"]})
+        if with_last.round == round:
+            return with_last
+    return best
 
 
 def _collect_warnings(learner: Learner, data: Shard, params: Params) -> dict[str, str]:
@@ -407,32 +472,5 @@ async def _evaluate_parties(
         chosen = Uniform().draw(me.rng("evaluate-idle", round), idle, count)
 
     chosen = [*chosen, *unseen]
-    await broadcast(me, chosen, task)
-
-    deadline = me.now() + settings.deadline
-    pending = set(chosen)
-    scores: dict[str, dict[str, float]] = {}
-    while pending:
-        try:
-            sender, answer = await me.recv((Scores, Withdraw), within=deadline - me.now())
-        except DeadlineExpired:
-            break
-
-        if sender not in pending or answer.round != round:
-            continue
-
-        if isinstance(answer, Withdraw):  # refers to its training, unless the client is absent
-            if answer.reason in (GONE, OFFLINE):
-                pending.discard(sender)
-            continue
-
-        pending.discard(sender)
-        try:
-            check_scalar_count(values(answer.metrics))
-        except MessageError:
-            continue  # too many metrics for the run's tables
-
-        if answer.examples > 0 or WITHHELD in answer.metrics:
-            scores[sender] = {**answer.metrics, "examples": float(answer.examples)}
-
-    return {name: scores[name] for name in chosen if name in scores}
+    answers = await request_scores(me, chosen, task, settings.deadline)
+    return collect_scores(answers)

@@ -30,6 +30,7 @@ from hansa.core.capabilities import (
 )
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
+from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, get_initial_model, require_fits
 from hansa.core.pipeline import Codec, needs_secret_cohorts, stages
@@ -408,6 +409,9 @@ async def serve(
         if protocol.broadcast is not None:
             state = _advance_downlink(protocol.broadcast, algorithm, me, state, frozen)
 
+        # Scripts score the model that they receive, so it may turn out to be the best one.
+        received = state.params if isinstance(learner, RunsScripts) and not algorithm.nested else None
+
         state, metrics, round_notes, client_results = await _train_round(
             protocol, algorithm, learner, aggregation, me, clients, state, secret, frozen
         )
@@ -424,7 +428,7 @@ async def serve(
                 round_notes["privacy"] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
 
         state = await _finish_round(
-            protocol, algorithm, learner, me, state, metrics, round_notes, last, **client_results
+            protocol, algorithm, learner, me, state, metrics, round_notes, last, received=received, **client_results
         )
 
     return get_full_model(learner, state.params, me.data.test)

@@ -1,20 +1,15 @@
-"""The names, roles and layer groups of a Keras model's variables.
-
-Keras numbers unnamed layers and variables per process (``dense_7``), and two variables may share a path. Names are
-therefore built from the model's structure, on which all parties agree.
-"""
+"""The names, roles and layer groups of a Keras model's variables. Scripts use the same names and roles."""
 
 from __future__ import annotations
 
-import re
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, final
+from typing import Any, Final, cast, final
 
 import keras
 import numpy as np
 
+from hansa.client.models.keras import name_variables
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec
 from hansa.core.rng import Key
@@ -38,75 +33,11 @@ class Entry:
 
 def list_variables(model: Any) -> list[Entry]:
     """Return all variables of a built model, including the states of its seed generators."""
-    trainable = {id(variable) for variable in model.trainable_variables}
-    entries = dict[int, Entry]()
-    for prefix, layer, is_frozen in _walk(model, prefix="", is_frozen=False):
-        # A layer's ``variables`` include those of its children, which are named when the walk reaches them.
-        child_variable_ids = {id(variable) for child in _get_children(layer) for variable in child.variables}
-        variables = [variable for variable in layer.variables if id(variable) not in child_variable_ids]
-
-        names = _renumber([(variable.name, "variable") for variable in variables])
-        for name, variable in zip(names, variables, strict=True):
-            role = "trainable" if id(variable) in trainable else _get_role(variable, layer, is_frozen)
-            spec = TensorSpec(prefix + name, tuple(variable.shape), str(variable.dtype), role)
-            entries.setdefault(id(variable), Entry(variable, layer, spec))  # a shared variable keeps its first name
-
-    return list(entries.values())
-
-
-def _get_role(variable: Any, layer: Any, is_frozen: bool) -> TensorRole:
-    """Return the role of a variable that Keras does not train."""
-    if isinstance(layer, keras.layers.Normalization):
-        return "constant"
-    if "float" not in str(variable.dtype):
-        return "counter"
-
-    if isinstance(layer, keras.layers.BatchNormalization):  # only its own flag selects inference mode
-        is_moving = variable is layer.moving_mean or variable is layer.moving_variance
-        return "statistic" if is_moving and layer.trainable else "frozen"
-
-    # A custom layer may update any of its variables in training, so they count as running statistics.
-    is_built_in = type(layer).__module__.startswith("keras.")
-    is_updated = not is_built_in or isinstance(layer, keras.layers.SpectralNormalization)
-    return "statistic" if is_updated and not is_frozen else "frozen"
-
-
-def _walk(layer: Any, prefix: str, is_frozen: bool) -> Iterator[tuple[str, Any, bool]]:
-    """Yield each layer with the prefix of its variables' names, and whether it or a layer around it is frozen."""
-    is_frozen = is_frozen or not layer.trainable
-    yield prefix, layer, is_frozen
-
-    children = _get_children(layer)
-    names = _renumber([(child.name, type(child).__name__) for child in children])
-    for name, child in zip(names, children, strict=True):
-        yield from _walk(child, f"{prefix}{name}.", is_frozen)
-
-
-def _get_children(layer: Any) -> list[Any]:
-    return list(layer._flatten_layers(include_self=False, recursive=False))  # only models have a public list
-
-
-def _renumber(names: Sequence[tuple[str, str]]) -> list[str]:
-    """Return unique names for siblings, given as (name, class name); generated names are counted from 0.
-
-    >>> _renumber([("dense_7", "Dense"), ("block_3", "Dense"), ("dense_9", "Dense"), ("block_3", "Dense")])
-    ['dense', 'block_3', 'dense_1', 'block_3_1']
-    """
-    counts = Counter[str]()
-    result = list[str]()
-    for name, kind in names:
-        stem = re.sub(r"_\d+$", "", name)
-        is_generated = stem.replace("_", "") == kind.lower().replace("_", "")
-        if not is_generated:
-            stem = name.replace(".", "_")
-
-        candidate = stem
-        while candidate in result:
-            counts[stem] += 1
-            candidate = f"{stem}_{counts[stem]}"
-        result.append(candidate)
-
-    return result
+    entries = []
+    for name, variable, layer, role in name_variables(model):
+        spec = TensorSpec(name, tuple(variable.shape), str(variable.dtype), cast("TensorRole", role))
+        entries.append(Entry(variable, layer, spec))
+    return entries
 
 
 def find_variables(model: Any, entries: Sequence[Entry], group: LayerGroup) -> list[Any] | None:

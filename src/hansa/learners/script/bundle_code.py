@@ -38,18 +38,20 @@ class Launch:
         digest, encoded: the plan's digest of the bundle, and the bytes that must match it.
         target: a script's path in the bundle, or the argument of the runner.
         runner: the Hansa module whose ``serve(target)`` answers the tasks; empty for a script.
+        args: a script's arguments. They are not on the launcher's command line, where they could act as its options.
     """
 
     digest: str
     encoded: bytes
     target: Any
     runner: str = ""
+    args: tuple[str, ...] = ()
 
     def install(self, folder: Path, environment: Mapping[str, str]) -> Path:
         """Verify the bundle and unpack it into a new exchange folder. Return the file that ``{entry}`` stands for.
 
         The working directory is writable, for checkpoints and logs, and links to the bundle's files. It is not on the
-        import path, and is deleted with the exchange folder.
+        import path, and is kept as the script's output.
 
         Raises:
             ConfigError: the bytes do not match the digest.
@@ -62,7 +64,7 @@ class Launch:
         for path in (folder / "code").iterdir():
             (work / path.name).symlink_to(Path("..", "code", path.name))
 
-        launch = {"runner": self.runner, "target": self.target, "environment": dict(environment)}
+        launch = {"runner": self.runner, "target": self.target, "args": self.args, "environment": dict(environment)}
         (start / "launch.json").write_text(json.dumps(launch), encoding="utf-8")
         return Path(shutil.copyfile(entry.__file__, start / "main.py"))
 

@@ -36,6 +36,7 @@ def main() -> None:
 
     script = exchange / "code" / launch["target"]
     sys.path.insert(0, str(script.parent))
+    sys.argv += launch["args"]
     runpy.run_path(str(script), run_name="__main__")
 
 

@@ -14,6 +14,9 @@ The worker sends the launch as one JSON object, called ``spec`` below:
   inherited descriptor by which the worker has opened it.
 - ``heartbeat`` and ``stop``: the names of the files in that folder which tell the script that the guardian is alive, and
   that it should end.
+- ``finish_timeout``: the seconds in which an idle script may then run the code after its loop; 0 for no limit.
+- ``output``, ``kept_output`` and ``max_output``: the name of the script's output in that folder, the path at which it is
+  kept, and its limit in bytes.
 """
 
 from __future__ import annotations
@@ -22,9 +25,11 @@ import contextlib
 import ctypes
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -38,8 +43,8 @@ else:  # run as a file, which starts much faster than the package does
 
 BUSY: Final = "busy"
 """The file in the exchange folder that marks an unanswered task."""
-EXIT_GRACE: Final = 30.0
-"""Seconds in which an idle script may run the code after its loop."""
+STATUS_TIMED_OUT: Final = 124
+"""The status of a script that had to be stopped, as the command ``timeout`` reports it."""
 _TERM_GRACE: Final = 3.0
 _CANCEL_TIMEOUT: Final = 60.0
 _POLL_INTERVAL: Final = 0.02
@@ -149,23 +154,40 @@ def _supervise(script: subprocess.Popen[bytes], spec: Mapping[str, Any], signals
 
         if not is_stopping and (signals or _has_parent_died(spec)):
             is_stopping = True
-            deadline = _request_stop(folder, spec["stop"])
+            deadline = _request_stop(folder, spec["stop"], spec["finish_timeout"])
 
         time.sleep(_POLL_INTERVAL)
         _reap(script)
+
+    if script.returncode is None and not folder.has(BUSY):
+        limit = spec["finish_timeout"]
+        sys.stderr.write(
+            f"hansa: stopped the script, which was still running after its finish_timeout of {limit:g} s\n"
+        )
+
+
+def _keep_output(spec: Mapping[str, Any]) -> None:
+    """Add the script's output to that of its earlier launches. The worker cannot, because it may be dead by now."""
+    kept = Path(spec["kept_output"])
+    with tempfile.TemporaryDirectory(prefix="pending-", dir=kept.parent) as pending:
+        try:
+            _get_exchange_folder(spec).copy_out(spec["output"], Path(pending), spec["max_output"], skips_links=True)
+        finally:  # a part is better than nothing
+            if os.listdir(pending):
+                shutil.copytree(pending, kept, copy_function=os.replace, dirs_exist_ok=True)
 
 
 def _has_parent_died(spec: Mapping[str, Any]) -> bool:
     return bool(os.getppid() != spec["parent"])
 
 
-def _request_stop(folder: UntrustedFolder, stop_file: str) -> float:
+def _request_stop(folder: UntrustedFolder, stop_file: str, finish_timeout: float) -> float:
     """Ask the script to end, and return the time until which to wait for that. Only an idle script is given any."""
     deadline = time.monotonic()
     with contextlib.suppress(OSError):
         folder.publish(stop_file)
         if not folder.has(BUSY):
-            deadline += EXIT_GRACE
+            deadline += finish_timeout or float("inf")
     return deadline
 
 
@@ -187,9 +209,13 @@ def _run(spec: Mapping[str, Any], signals: list[int]) -> int:
             sys.stderr.write(f"hansa: the cancel command failed: {error}\n")
 
     _terminate(script)
+    try:
+        _keep_output(spec)
+    except OSError as error:
+        sys.stderr.write(f"hansa: not all of the script's output was kept: {error}\n")
 
     if status is None:  # it was still running, and has just been stopped
-        return _STATUS_SIGNAL_BASE + signal.SIGTERM
+        return STATUS_TIMED_OUT
     if status < 0:  # Python reports an end by a signal as the signal's negated number
         return _STATUS_SIGNAL_BASE - status
     return status

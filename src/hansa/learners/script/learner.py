@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import fnmatch
+import copy
+import dataclasses
 import math
 import re
-import sys
 from collections.abc import Callable, Collection, Mapping
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import reduce
 from pathlib import Path
@@ -16,36 +15,45 @@ from typing import Any, Final, final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.client.tensors import ModelView, to_array
+from hansa.client.description import Description, Snapshot
+from hansa.client.frozen import is_same_sketch
 from hansa.config import registry
 from hansa.config.bundles.format import Code
-from hansa.config.programs import read_program
+from hansa.config.programs import Program, read_program
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Capabilities, check_work
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics
+from hansa.core.learner.script_reports import ENDING, RECEIVED, UNCOUNTED
+from hansa.core.message import MAX_SCALARS
 from hansa.core.model.roles import (
     TensorRole,
-    TensorSpec,
     check_roles,
     has_local_tensors,
-    make_layout,
     match_role,
-    override_roles,
 )
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.site import Site
-from hansa.core.tensor import HALF_DTYPES, Array, Tensor, rounded
+from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.learners.global_rng import forked
 from hansa.learners.round_spec import make_round_spec
 from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
+from hansa.learners.script.model import (
+    OWN_ROLES,
+    build_initial,
+    build_params,
+    check_frozen,
+    check_tensor_names,
+    compute_delta,
+    has_trained,
+    read_description,
+)
+from hansa.learners.script.placeholders import check_placeholders
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 from hansa.learners.script.requests import SCRIPT_FEATURES, complete_delta, read_receipt
 
-_UNSENT_ROLES: Final = ("frozen", "constant", "counter")
 _SCRIPT_PATH: Final = re.compile(r"[\w/-]+\.py")
 
 
@@ -62,17 +70,24 @@ class Script:
 
     *Guarantees*: a script that dies is launched again for the same task, once by default. One that dies again, hangs,
     or sends wrong names, wrong shapes or NaN costs its party that round.
-    So does one that does not apply what the algorithm asks, such as a gradient correction without a ``torch.optim``
+    So does one that does not load the global model, has other frozen weights, or
+    does not apply what the algorithm asks, such as a gradient correction without a ``torch.optim``
     optimizer. Its output stays in the party's log. Determinism is up to the script.
 
     Args:
         program: the name of the program; in a plan with ``code``, the script's path in the bundle, such as ``"train.py"``.
         config: settings for the script, as ``task.config``.
-        initial: a function that returns the initial model, as a torch module or a dict of arrays; or its name as
-            ``"package.module:name"``. Only the server calls it.
+        args: the command-line arguments of a bundle's script, such as ``["--lr", "0.01", "--data", "{path}"]``. They take
+            the placeholders of :class:`~hansa.config.programs.Program`.
+        initial: a function that returns the initial model, in any form that :func:`hansa.client.rounds` takes; or its name
+            as ``"package.module:name"``. The server calls it. So does a script that asks for a whole ``state_dict``, if the
+            frozen weights are too large to send.
         roles: tensor roles by name or glob pattern, such as ``{"*.running_*": "statistic", "head.*": "local"}``; see
-            :mod:`hansa.core.model.roles`. A torch module declares its own. In a dict or a foreign file, every
+            :mod:`hansa.core.model.roles`. A framework's model declares its own. In a dict or a foreign file, every
             floating-point tensor is trainable by default.
+        read_only: glob patterns of the tensors that the script receives but need not send back. Their update is then 0.
+        nvflare: turns on the launcher option of this name at every party, so that a script for NVFlare's Client API runs
+            unchanged.
 
     Raises:
         ConfigError: a setting is invalid.
@@ -80,13 +95,16 @@ class Script:
 
     program: str
     config: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    args: tuple[str, ...] = ()
     initial: str | Callable[[], Any] | None = None
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
+    read_only: tuple[str, ...] = ()
+    nvflare: bool = False
     code: Code | None = field(default=None, init=False, repr=False, compare=False)
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "program")
+        coerce_fields(self, "program", "args", "read_only", "nvflare")
         check_roles("Script.roles", self.roles)
 
         is_name = self.program.replace("-", "_").isidentifier()
@@ -109,10 +127,34 @@ class Script:
                 f"Script.program is the file {self.program!r}, but the plan has no code bundle; name its folder with"
                 ' --code or code = "FOLDER", or name a [programs.NAME] table of the nodes'
             )
+        elif self.args:
+            raise ConfigError(
+                "Script.args needs a code bundle, because only a node's owner sets the command of an installed program;"
+                f" add the arguments to [programs.{self.program}], or pass settings in config"
+            )
 
         if code is None and self.code is None:
             return self
         return attach_code(self, code)
+
+    def with_config(self, config: Mapping[str, Any]) -> Script:
+        """Return a learner that sends these further ``config`` entries to the same running scripts."""
+        learner = copy.copy(self)
+        object.__setattr__(learner, "config", {**self.config, **config})
+        return learner
+
+    def check_options(self, party: str, options: Collection[str], program: Program) -> None:
+        """Check that a party's data defines the placeholders of ``args`` and of the program that launches its script.
+
+        Raises:
+            ConfigError: it does not.
+        """
+        check_placeholders("Script.args", self.args, party, options)
+
+        # An argument with spaces may be inline code, as of sh -c or python -c, whose braces have their own meaning.
+        arguments = [*program.command, *program.cancel, *program.environment.values()]
+        words = [argument for argument in arguments if len(argument.split()) == 1]
+        check_placeholders(f"the program {self.program!r}", words, party, {*options, "entry"})
 
     @property
     def entry(self) -> str:
@@ -150,20 +192,36 @@ class Script:
 
         with importing(self.code):
             factory = _import_factory(self.initial) if isinstance(self.initial, str) else self.initial
-            tensors, statistics = ModelView(_call_seeded(factory, rng)).get_exchanged()
-
-        return self._build_params({name: to_array(tensor)[0] for name, tensor in tensors.items()}, statistics)
+            return build_initial(factory, int(rng.generator().integers(2**31)), self.roles)
 
     def adopt(self, given: Params) -> Params:
         """Return a model from a file or an earlier run, with the roles that this learner declares."""
-        return self._build_params(given.tensors(), given.layout.buffers)
+        description = read_description(given.layout.frozen)
+        return build_params(Snapshot(given.tensors(), list(given.layout.buffers), description), self.roles)
+
+    def adopt_fingerprint(self, model: Params, fingerprint: bytes) -> Params | None:
+        """Return ``model`` on the frozen weights of an earlier run; None if those of ``initial`` differ from them."""
+        description = read_description(model.layout.frozen)
+        earlier = read_description(fingerprint)
+        for name in description.unsent.keys() & earlier.unsent.keys():
+            own = description.unsent[name]
+            other = earlier.unsent[name]
+            if own.is_random:
+                description.unsent[name] = other
+                description.seed = earlier.seed
+            elif own.sketch and other.sketch and not (other.is_random or is_same_sketch(own.sketch, other.sketch)):
+                return None
+
+        return Params(model.flat, dataclasses.replace(model.layout, frozen=description.encode()))
 
     def request_initial_model(self, data: Examples) -> Params:
         """Return the model that a party's script builds."""
         process, header, _ = self._prepare_task("initialize", data, round=0, seed=0)
         with process.request(header, {}, None) as answer:
             tensors = {name: answer.file.get_tensor(name) for name in answer.header["names"]}
-            return self._build_params(tensors, answer.header["statistics"])
+            floats = {name: tensor for name, tensor in tensors.items() if tensor.dtype.kind == "f"}
+            description = Description.decode(answer.header.get("description", "").encode())
+            return build_params(Snapshot(floats, answer.header["statistics"], description), self.roles)
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Have the script train from ``params``, and commit its state.
@@ -184,22 +242,29 @@ class Script:
 
         seed = int(rng.generator().integers(2**31))
         process, header, site = self._prepare_task("train", data, round=work.round, seed=seed)
-        header |= {**requests, "names": list(params.layout.names)}
+        header |= {**requests, **self._describe_model(params)}
         if process.last_round and process.last_round >= work.round:
             process.stop()  # a replayed round must start from the committed state, not from the script's memory
 
         state = site.find_state(before=work.round or None)
         with process.request(header, {**params.tensors(), **request_arrays}, state) as answer:
             weight, metrics = read_metrics(answer)
+            check_tensor_names(answer, params.layout.names, self.roles, optional=self.read_only)
+            _check_loaded(answer, weight)
+            frozen_scalars = check_frozen(answer, read_description(params.layout.frozen), self.roles)
             receipt = read_receipt(answer, spec, has_trained=weight > 0)
-            delta = self._compute_delta(params, answer, work.returns_model)
+
+            delta = compute_delta(params, answer, work.returns_model)
             delta = complete_delta(delta, params, work, receipt)
-            update = Update(Tensor(delta), weight, {**metrics, **receipt.scalars})
+            update = Update(
+                Tensor(delta), weight, _collect_scalars(answer, metrics, {**receipt.scalars, **frozen_scalars})
+            )
 
             with site.write_state(work.round) as folder:
                 answer.copy_state(folder)
 
             process.evaluates = answer.header["evaluates"]
+            process.declares_model = bool(answer.header.get("declares_model"))
             # Training outside any round counts as later than all rounds, so the next training restarts the script.
             process.last_round = work.round or math.inf
 
@@ -213,19 +278,49 @@ class Script:
         """
         round = None if data.site is None else data.site.round
         process, header, site = self._prepare_task("evaluate", data, round=round or 0, seed=0)
-        if not process.evaluates:
+        if process.trains_always or not process.evaluates:
             return {"examples": 0.0}
 
         state = site.find_state(before=None if round is None else round + 1)
-        with process.request(header, params.tensors(), state) as answer:
+        with process.request(header | self._describe_model(params), params.tensors(), state) as answer:
             examples, metrics = read_metrics(answer)
-            if not answer.header["evaluates"]:
+            if answer.header.get("is_declined"):
+                return {"examples": 0.0}
+
+            if not answer.header["evaluates"] or has_trained(params, answer):
                 # The script took the task for training, so it is restarted from its committed state before it trains.
-                process.evaluates = False
+                process.log(
+                    "the script answered with a trained model, so its metrics are not those of the global model"
+                )
+                process.trains_always = True
                 process.last_round = math.inf
                 return {"examples": 0.0}
 
+            _check_loaded(answer, examples)
+            _check_metric_count(metrics)
+            if round is None:  # in a run of rounds, only training shows which weights are really frozen
+                check_frozen(answer, read_description(params.layout.frozen), self.roles)
+            if not answer.header.get("is_counted", True):
+                metrics[UNCOUNTED] = 1.0
+
         return {**metrics, "examples": examples}
+
+    def finish_script(self, params: Params, data: Examples) -> Metrics:
+        """Hand the final model to the party's script, wait for its end, and return how it ended."""
+        round = None if data.site is None else data.site.round
+        process, header, site = self._prepare_task("finish", data, round=round or 0, seed=0)
+        ending = process.finish(header | self._describe_model(params), params.tensors(), site.find_state())
+        return {ENDING: float(ending)}
+
+    def _describe_model(self, params: Params) -> dict[str, Any]:
+        """Return the entries of a task's header from which the script completes the model's tensors."""
+        description = read_description(params.layout.frozen)
+        return {
+            "names": list(params.layout.names),
+            "description": description.encode().decode(),
+            "initial": _name_factory(self.initial),
+            "own_tensors": [name for name in description.unsent if match_role(name, self.roles) in OWN_ROLES],
+        }
 
     def _apply_start(self, params: Params, work: LocalWork) -> tuple[Params, LocalWork]:
         """Return the model that the script starts from, and the work with the proximal term still centred on ``params``.
@@ -267,6 +362,12 @@ class Script:
                 launch = None
             else:
                 program, launch = find_launcher(self.code, site, self.entry)
+                launch = dataclasses.replace(launch, args=self.args)
+
+            if self.nvflare:
+                program = dataclasses.replace(program, nvflare=True)
+            if kind != "initialize" or data.options:  # a submitter who only builds the model has no data
+                self.check_options(site.name, data.options, program)
             self._processes[site.folder] = ScriptProcess(self.program, program, site, data.options, launch)
 
         header = {
@@ -280,90 +381,51 @@ class Script:
         }
         return self._processes[site.folder], header, site
 
-    def _build_params(self, tensors: Mapping[str, Array], statistics: Collection[str]) -> Params:
-        """Return the tensors that are exchanged, by their roles. ``statistics`` names those that are not trained."""
-        specs = []
-        for name, tensor in tensors.items():
-            role: TensorRole
-            if tensor.dtype.kind != "f":
-                role = "counter"
-            elif name in statistics:
-                role = "statistic"
-            else:
-                role = "trainable"
-            specs.append(TensorSpec(name, tensor.shape, tensor.dtype.name, role))
 
-        # The initial model may already lack the tensors that are never sent, so their patterns need not match.
-        patterns = {
-            pattern: role
-            for pattern, role in self.roles.items()
-            if role not in _UNSENT_ROLES or fnmatch.filter(tensors, pattern)
-        }
-        layout = make_layout(override_roles(specs, patterns))
-
-        shared = {name: tensors[name] for name in layout.names}
-        has_float64 = any(tensor.dtype == np.float64 for tensor in shared.values())
-        dtype = "float64" if has_float64 else "float32"
-        params = Params.of(shared, list(layout.buffers), dtype)
-        if not np.isfinite(params.flat).all():
-            raise ConfigError("Script: the initial model has NaN or infinite values")
-
-        return params
-
-    def _compute_delta(self, params: Params, answer: Answer, returns_model: bool) -> Array:
-        """Return the change of the script's model, or with ``returns_model`` the model itself: shape (size,)."""
-        dtypes: dict[str, str] = answer.header["dtypes"]
-        start = params.tensors()
-        self._check_tensor_names(dtypes, start)
-
-        delta = params.flat.copy() if returns_model else np.zeros_like(params.flat)
-        for name, view in params.layout.views(delta).items():
-            trained = answer.file.get_tensor(name)
-            if trained.shape != view.shape:
-                raise Fault("sent a wrong shape", f"{name!r} has shape {trained.shape}, expected {view.shape}")
-
-            with np.errstate(over="ignore", invalid="ignore"):
-                if answer.header["is_delta"]:
-                    view += trained
-                elif returns_model and trained.dtype.kind == "f":
-                    view[...] = trained
-                elif trained.dtype.kind == "f":  # a counter that a model file included stays unchanged
-                    np.subtract(trained, _round_to(start[name], dtypes[name]), out=view, casting="same_kind")
-
-            if not np.isfinite(view).all():
-                raise Fault("sent NaN or infinity", f"in {name!r}")
-
-        return delta
-
-    def _check_tensor_names(self, dtypes: Mapping[str, str], expected: Collection[str]) -> None:
-        """Check that the script sent all expected tensors, and no other floating-point tensor that should be shared."""
-        missing = [name for name in expected if name not in dtypes]
-        if missing:
-            raise Fault("sent wrong tensor names", f"{missing[0]!r} is missing; it sent {list(dtypes)[:5]}")
-
-        for name, dtype in dtypes.items():
-            if name not in expected and "float" in dtype and match_role(name, self.roles) not in _UNSENT_ROLES:
-                detail = f"the run's model has no {name!r}; if it is frozen or constant, say so in the learner's roles"
-                raise Fault("sent wrong tensor names", detail)
+def _check_loaded(answer: Answer, examples: float) -> None:
+    """Check that a script which has used any examples began with the global model."""
+    if examples and not answer.header.get("is_loaded", True):
+        raise Fault(
+            "did not load the global model",
+            "load task.params before training. If rounds() cannot update the model in place, begin the loop's body with"
+            " params = task.params, and let evaluate take the parameters as its argument",
+        )
 
 
-def _round_to(array: Array, dtype: str) -> Array:
-    """Return the values as the script held them, so that rounding to a narrower dtype is not taken for an update."""
-    if dtype in HALF_DTYPES:
-        return rounded(array.astype(np.float32, copy=False).ravel(), HALF_DTYPES[dtype]).reshape(array.shape)
-    return array.astype(dtype, copy=False)
+def _check_metric_count(metrics: Collection[str]) -> None:
+    if len(metrics) > MAX_SCALARS:
+        raise Fault(
+            "sent too many metrics", f"{len(metrics)}, counting each entry of a list; the limit is {MAX_SCALARS}"
+        )
 
 
-def _call_seeded(factory: Callable[[], Any], rng: Key) -> Any:
-    """Call a factory with the global generators seeded, so that the plan's seed determines the initial model."""
-    seed = int(rng.generator().integers(2**31))
-    with forked() as set_seed, ExitStack() as stack:
-        set_seed(seed)
-        torch = sys.modules.get("torch")
-        if torch is not None:
-            stack.enter_context(torch.random.fork_rng([]))
-            torch.default_generator.manual_seed(seed)
-        return factory()
+def _collect_scalars(answer: Answer, metrics: Mapping[str, float], required: Mapping[str, float]) -> dict[str, float]:
+    """Return an update's scalars: its metrics, the ``required`` ones, and the scores of the received model."""
+    validation = {RECEIVED + name: float(value) for name, value in answer.header.get("validation", {}).items()}
+    if validation and not answer.header["is_counted"]:
+        validation = {UNCOUNTED: 1.0, **validation}
+
+    # An undefined metric, such as the Dice score of an absent class, would make the server reject the whole update.
+    scalars = {name: value for name, value in metrics.items() if name == "loss" or not math.isnan(value)}
+    scalars |= required
+    for name, value in validation.items():
+        # An FLModel's metrics appear twice, which must not take it past the limit.
+        is_repeated = name == UNCOUNTED or name.removeprefix(RECEIVED) in metrics
+        if math.isfinite(value) and not (is_repeated and len(scalars) >= MAX_SCALARS):
+            scalars[name] = value
+
+    _check_metric_count(scalars)
+    return scalars
+
+
+def _name_factory(initial: str | Callable[[], Any] | None) -> str:
+    """Return the path by which a script can import ``initial``; empty if there is none."""
+    if isinstance(initial, str):
+        return initial
+
+    module = getattr(initial, "__module__", "__main__")
+    name = getattr(initial, "__qualname__", "<unnamed>")
+    return "" if module == "__main__" or "<" in name else f"{module}:{name}"
 
 
 def _import_factory(name: str) -> Callable[[], Any]:

@@ -16,14 +16,13 @@ import contextlib
 import json
 import math
 import os
-import re
 import secrets
 import shutil
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -32,6 +31,7 @@ from safetensors import SafetensorError
 from hansa.client import exchange
 from hansa.client.session import RANK_VARIABLES
 from hansa.config.programs import Program
+from hansa.core.learner.script_reports import Ending
 from hansa.core.platforms import require_posix
 from hansa.core.site import Site
 from hansa.core.tensor import Array
@@ -40,9 +40,8 @@ from hansa.errors import ConfigError, ProgramFailed
 from hansa.learners.script import guardian
 from hansa.learners.script.answer_file import AnswerFile
 from hansa.learners.script.bundle_code import Launch
+from hansa.learners.script.placeholders import substitute
 
-_PLACEHOLDER: Final = re.compile(r"(?<!\$)\{(\w+)\}")
-"""Matches ``{name}``, but not a shell's ``${name}``."""
 _LOG_TAIL_BYTES: Final = 1500
 _BASE_MAX_BYTES: Final = 8 * 10**9
 _MAX_BYTES_PER_TASK_BYTE: Final = 10
@@ -108,7 +107,9 @@ class ScriptProcess:
         launch: the code bundle to install before each launch; None if the party provides the script itself.
 
     Attributes:
-        evaluates: False once the script has shown that it cannot tell evaluation from training.
+        evaluates: whether the script looked at the kind of its last training task, without which it cannot evaluate.
+        trains_always: whether it has trained on an evaluation task.
+        declares_model: False once the script has shown that a new process could not load the final model.
         last_round: the last round in which the running process trained; 0 if none.
     """
 
@@ -128,6 +129,8 @@ class ScriptProcess:
         self._number = 0  # the number of the latest task
         self._oldest_kept = 1  # the number of the oldest task whose files remain
         self.evaluates = True
+        self.trains_always = False
+        self.declares_model = True
         self.last_round = 0.0
 
     @property
@@ -151,13 +154,49 @@ class ScriptProcess:
             self._run_task(header, tensors, state)
             with self._open_answer(self._find_max_bytes(header["kind"], tensors)) as answer:
                 yield answer
-            self._finish(header["kind"])
+            self._clean_up(header["kind"])
         except Fault as fault:
             self.stop()
             raise self._report(fault) from None
         except BaseException:
             self.stop()
             raise
+
+    def finish(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> Ending:
+        """Send the task that brings the final model, and wait for the script to end. The arguments are as for a request."""
+        ending = Ending.NOT_RUNNING
+        was_taken = False
+        try:
+            if self._guardian is not None:
+                self._post(header, tensors, state)
+                ending, was_taken = self._wait_for_end()
+
+            # A script that has trained but is no longer in its loop, as with lifetime = "round", is launched once more.
+            if not was_taken and state is not None and self.declares_model and ending != Ending.TIMED_OUT:
+                self._launch()
+                self._post(header, tensors, state)
+                self._wait(was_running=False, suffix="taken")
+                ending, _ = self._wait_for_end()
+        except Fault as fault:
+            self.log(f"the program {self._name!r} {fault.summary}: {fault.detail}")
+            ending = Ending.FAILED
+        finally:
+            self.stop()
+
+        return ending
+
+    def _wait_for_end(self) -> tuple[Ending, bool]:
+        """Let the script run the code after its loop. Return how it ended, and whether it took the latest task."""
+        assert self._guardian is not None
+        self._folder.remove(guardian.BUSY)
+        self.signal_stop()
+        status = self._guardian.wait()
+        was_taken = self._folder.has(self._get_name("taken"))
+
+        self.log(f"the script ended with exit status {status}")
+        self.stop()
+        endings = {0: Ending.FINISHED, guardian.STATUS_TIMED_OUT: Ending.TIMED_OUT}
+        return endings.get(status, Ending.FAILED), was_taken
 
     def signal_stop(self) -> None:
         """Ask the script to end, without waiting."""
@@ -221,7 +260,7 @@ class ScriptProcess:
                 if not retries:
                     raise Fault("ended before it answered", f"exit status {status}")
                 retries -= 1
-                self._log(f"exit status {status}; retrying the task")
+                self.log(f"exit status {status}; retrying the task")
 
             self.stop()
 
@@ -234,20 +273,22 @@ class ScriptProcess:
         self._oldest_kept = 1
 
         builtins = {"party": self._site.name, "python": sys.executable, "exchange": path, "job": job}
-        values = {**self._options, **builtins}
+        values = {"output": path / exchange.OUTPUT, **self._options, **builtins}
         try:
             self._site.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             path.mkdir(mode=0o700, parents=True)
             self._exchange = UntrustedFolder(path)
             if self._bundle is not None:
-                values["entry"] = self._bundle.install(path, self._describe_site())
-                self._log(f"verified the code bundle {self._bundle.digest}")
+                args = tuple(substitute(argument, values) for argument in self._bundle.args)
+                values["entry"] = replace(self._bundle, args=args).install(path, self._describe_site())
+                self.log(f"verified the code bundle {self._bundle.digest}")
+            (path / exchange.OUTPUT).mkdir(exist_ok=True)
         except (OSError, ConfigError) as error:
             raise Fault("cannot be launched", str(error)) from None
 
         spec: dict[str, Any] = {
-            "command": [_substitute(argument, values) for argument in program.command],
-            "cancel": [_substitute(argument, values) for argument in program.cancel],
+            "command": [substitute(argument, values) for argument in program.command],
+            "cancel": [substitute(argument, values) for argument in program.cancel],
             "environment": self._build_environment(values),
             "folder": program.folder or None,
             "exchange": str(path),
@@ -255,8 +296,12 @@ class ScriptProcess:
             "parent": os.getpid(),
             "heartbeat": exchange.HEARTBEAT,
             "stop": exchange.STOP,
+            "finish_timeout": program.finish_timeout,
+            "output": exchange.OUTPUT,
+            "kept_output": str(self._site.log.with_suffix(".output").absolute()),
+            "max_output": program.max_size or _BASE_MAX_BYTES,
         }
-        self._log(f"launching {job}: {' '.join(spec['command'])}")
+        self.log(f"launching {job}: {' '.join(spec['command'])}")
 
         try:
             self._folder.publish(exchange.HEARTBEAT)
@@ -272,6 +317,10 @@ class ScriptProcess:
         shutil.copytree(Path(exchange.__file__).parent, client, ignore=shutil.ignore_patterns("__pycache__"))
         for folder in [client, *filter(Path.is_dir, client.rglob("*"))]:
             folder.chmod(0o755)  # the source may be read-only, and the copy must be removable
+
+        if self._program.nvflare:
+            source = "from hansa.client.nvflare_imports import install\n\ninstall()\n"
+            (self._folder.path / "lib" / "nvflare.py").write_text(source, encoding="utf-8")
 
     def _start_guardian(self, spec: Mapping[str, Any]) -> None:
         """Start the guardian with its output in the party's log, and tell it what to run."""
@@ -298,7 +347,7 @@ class ScriptProcess:
         # As if Hansa's environment were activated, which it is not under systemd.
         environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), environment.get("PATH", os.defpath)])
         environment["PYTHONUNBUFFERED"] = "1"
-        environment |= {name: _substitute(value, values) for name, value in self._program.environment.items()}
+        environment |= {name: substitute(value, values) for name, value in self._program.environment.items()}
 
         python_path = [str(self._folder.path / "lib")]
         if environment.get("PYTHONPATH"):
@@ -313,6 +362,7 @@ class ScriptProcess:
         if "path" in self._options:
             variables["HANSA_DATA"] = str(self._options["path"])
 
+        variables["HANSA_OUTPUT"] = str(self._folder.path / exchange.OUTPUT)
         variables["HANSA_PARTY"] = self._site.name
         variables["HANSA_RUN"] = self._site.run.id
         variables[exchange.FOLDER_VARIABLE] = str(self._folder.path)
@@ -321,7 +371,7 @@ class ScriptProcess:
     def _post(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> None:
         """Write the next task and a copy of the state to the exchange folder."""
         self._number += 1
-        self._log(f"{header['kind']}, round {header['round']}")
+        self.log(f"{header['kind']}, round {header['round']}")
 
         try:
             task = exchange.encode_message({"names": list(tensors), **header}, tensors)
@@ -333,8 +383,8 @@ class ScriptProcess:
         except (OSError, SafetensorError) as error:
             raise Fault("cannot be sent its task", str(error)) from None
 
-    def _wait(self, was_running: bool) -> int | None:
-        """Wait for the answer and return None; or return the exit status if the script ends first."""
+    def _wait(self, was_running: bool, suffix: str = "answer") -> int | None:
+        """Wait for this file of the latest task and return None; or return the exit status if the script ends first."""
         assert self._guardian is not None
         timeout = self._program.timeout or self._site.run.deadline
 
@@ -343,7 +393,7 @@ class ScriptProcess:
         since = time.monotonic()
         while True:
             status = self._guardian.poll()  # read first: a script may answer and exit at once
-            if self._folder.has(self._get_name("answer")):
+            if self._folder.has(self._get_name(suffix)):
                 return None
             if status is not None:
                 return status
@@ -364,7 +414,7 @@ class ScriptProcess:
 
             time.sleep(exchange.POLL_INTERVAL)
 
-    def _finish(self, kind: str) -> None:
+    def _clean_up(self, kind: str) -> None:
         """Clean up after an answered task of this kind."""
         self._folder.remove(guardian.BUSY)
         if self._program.lifetime == "round":
@@ -384,7 +434,8 @@ class ScriptProcess:
         """Return the name of one of the latest task's files: ``task``, ``state``, ``taken`` or ``answer``."""
         return f"{self._number}.{suffix}"
 
-    def _log(self, line: str) -> None:
+    def log(self, line: str) -> None:
+        """Add a line to the party's log."""
         self._site.log.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._site.log.touch(mode=0o600)
         with self._site.log.open("a", encoding="utf-8", errors="replace") as log:
@@ -393,7 +444,7 @@ class ScriptProcess:
     def _report(self, fault: Fault) -> ProgramFailed:
         """Log a fault, and return the error to raise. Only a simulation's error has the detail and the script's output."""
         summary = f"the program {self._name!r} {fault.summary}"
-        self._log(f"{summary}: {fault.detail}")
+        self.log(f"{summary}: {fault.detail}")
 
         path = self._site.log
         if not self._site.run.is_simulated:
@@ -418,7 +469,7 @@ class ScriptProcess:
         _, _, since_launch = tail.rpartition("launching hansa-")
         lines = since_launch.splitlines()[1:]
 
-        # The lines that _log writes continue with the year.
+        # The lines that log() writes continue with the year.
         return [line for line in lines if not line.startswith("hansa: 2")]
 
 
@@ -446,8 +497,3 @@ def _explain(error: OSError) -> str:
     if isinstance(error, UnsafeEntryError):
         return f"{error}; the script must write ordinary files"
     return str(error)
-
-
-def _substitute(text: str, values: Mapping[str, Any]) -> str:
-    """Replace the known placeholders. Other braces, as in JSON or a shell's ``${NAME}``, stay."""
-    return _PLACEHOLDER.sub(lambda match: str(values.get(match[1], match[0])), text)

@@ -1,0 +1,53 @@
+"""What a party tells the server about its script, among the scalars of an update or the metrics of an evaluation.
+
+The names contain a colon, like those of sufficient statistics, so none can be mistaken for a metric of the script.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import IntEnum
+from typing import Final, Protocol, runtime_checkable
+
+from hansa.core.examples import Examples
+from hansa.core.params import Params
+
+PREFIX: Final = "script:"
+RECEIVED: Final = f"{PREFIX}received_"
+"""The prefix of a metric of the model that the party received, as opposed to the one that it trained."""
+UNCOUNTED: Final = f"{PREFIX}uncounted"
+"""The mark of metrics that came without a number of examples."""
+ENDING: Final = f"{PREFIX}ending"
+_PROJECTION: Final = f"{PREFIX}frozen"
+_SQUARED_PROJECTION: Final = f"{PREFIX}frozen_squared"
+_SQUARED_TOLERANCE: Final = f"{PREFIX}frozen_tolerance"
+
+
+class Ending(IntEnum):
+    """How a party's script ended after the last round. The numbers are sent."""
+
+    NOT_RUNNING = 0
+    FINISHED = 1
+    FAILED = 2
+    TIMED_OUT = 3
+
+
+@runtime_checkable
+class RunsScripts(Protocol):
+    """A learner whose parties' code goes on after the last round."""
+
+    def finish_script(self, params: Params, data: Examples) -> Mapping[str, float]:
+        """Hand the final model to the party's script, wait for its end, and return that as :data:`ENDING`."""
+        ...
+
+
+def describe_frozen(projection: float, tolerance: float) -> dict[str, float]:
+    """Return the scalars whose means give the variance of a projection of the frozen weights across the parties."""
+    return {_PROJECTION: projection, _SQUARED_PROJECTION: projection**2, _SQUARED_TOLERANCE: tolerance**2}
+
+
+def do_frozen_weights_differ(means: Mapping[str, float]) -> bool:
+    """Return whether the means of :func:`describe_frozen` show more than rounding."""
+    projection = means.get(_PROJECTION, 0.0)
+    variance = means.get(_SQUARED_PROJECTION, 0.0) - projection * projection
+    return variance > means.get(_SQUARED_TOLERANCE, 0.0)

@@ -1,0 +1,190 @@
+"""A script's model at the node: the initial parameters, and the update that an answer amounts to."""
+
+from __future__ import annotations
+
+import fnmatch
+import math
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
+
+from hansa.client.description import Description, Snapshot, take_snapshot
+from hansa.client.frozen import HALF_RTOL, RTOL, is_same_sketch
+from hansa.client.generators import call_seeded
+from hansa.client.models.views import make_view
+from hansa.core.learner.script_reports import describe_frozen
+from hansa.core.model.roles import TensorRole, TensorSpec, make_layout, match_role, override_roles
+from hansa.core.params import Params
+from hansa.core.tensor import HALF_DTYPES, Array, rounded
+from hansa.errors import ConfigError
+from hansa.learners.script.process import Answer, Fault
+
+Roles = Mapping[str, TensorRole]
+OWN_ROLES: Final = ("constant", "counter", "local")
+"""The roles with which a plan lets a frozen tensor differ between the parties."""
+_UNSENT_ROLES: Final = ("frozen", "constant", "counter")
+_MAX_REBUILT_ELEMENTS: Final = 200_000_000
+"""The size up to which a frozen part is built twice, to see whether it is random. A larger one counts as pretrained."""
+
+
+def build_initial(factory: Callable[[], Any], seed: int, roles: Roles) -> Params:
+    """Return the model that a plan's ``initial`` builds with this seed."""
+
+    def build(seed: int) -> Snapshot:
+        return take_snapshot(make_view(call_seeded(factory, seed)), partial(match_role, patterns=roles))
+
+    snapshot = build(seed)
+    snapshot.description.seed = seed
+
+    # A model class often draws its backbone at random, and each script then loads the pretrained weights.
+    unsent = snapshot.description.unsent
+    n_frozen = sum(math.prod(entry.shape) for entry in unsent.values() if entry.sketch is not None)
+    if 0 < n_frozen <= _MAX_REBUILT_ELEMENTS:
+        others = build(seed + 1).description.unsent
+        is_random = any(name in others and others[name].sketch != entry.sketch for name, entry in unsent.items())
+        for entry in unsent.values():  # this includes the backbone's zeros and ones, such as its biases
+            entry.is_random = is_random and entry.sketch is not None
+
+    return build_params(snapshot, roles)
+
+
+def build_params(snapshot: Snapshot, roles: Roles) -> Params:
+    """Return the tensors that are exchanged under the plan's ``roles``, with the description of the others."""
+    tensors, statistics, description = snapshot
+    specs = [
+        TensorSpec(name, tensor.shape, tensor.dtype.name, "statistic" if name in statistics else "trainable")
+        for name, tensor in tensors.items()
+    ]
+
+    # The initial model may already lack the tensors that are never sent, so their patterns need not match.
+    patterns = {}
+    for pattern, role in roles.items():
+        is_unsent = role in _UNSENT_ROLES or (role == "local" and fnmatch.filter(description.unsent, pattern))
+        if fnmatch.filter(tensors, pattern) or not is_unsent:
+            patterns[pattern] = role
+
+    specs = override_roles(specs, patterns)
+    layout = make_layout(specs)
+    description.add_unsent({spec.name: (tensors[spec.name], spec.role) for spec in specs if spec.role in _UNSENT_ROLES})
+
+    shared = {name: tensors[name] for name in layout.names}
+    has_float64 = any(tensor.dtype == np.float64 for tensor in shared.values())
+    params = Params.of(shared, list(layout.buffers), "float64" if has_float64 else "float32")
+    if not np.isfinite(params.flat).all():
+        raise ConfigError("Script: the initial model has NaN or infinite values")
+
+    return Params(params.flat, replace(params.layout, frozen=description.encode()))
+
+
+def read_description(encoded: bytes) -> Description:
+    """Return the description that a model's layout holds.
+
+    Raises:
+        ConfigError: it is malformed.
+    """
+    try:
+        description = Description.decode(encoded)
+        description.list_names()
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+        raise ConfigError(f"Script: the model's description of its tensors is damaged: {error}") from None
+    return description
+
+
+def check_frozen(answer: Answer, description: Description, roles: Roles) -> dict[str, float]:
+    """Compare a script's frozen weights with the initial model's.
+
+    Returns:
+        The scalars by which the server compares the parties on the weights that the initial model does not determine.
+    """
+    supplied = set(answer.header.get("supplied", ()))
+    projection = 0.0
+    tolerances = []
+    for name, sketch in sorted(answer.header.get("sketches", {}).items()):
+        if match_role(name, roles) in OWN_ROLES:
+            continue
+
+        entry = description.unsent.get(name)
+        if entry is None or entry.sketch is None or (entry.is_random and name not in supplied):
+            projection += float(sketch["projections"][0])
+            tolerances.append(float(sketch["norm"]) * (HALF_RTOL if sketch["dtype"] in HALF_DTYPES else RTOL))
+        elif not is_same_sketch(entry.sketch, sketch):
+            raise Fault(
+                "has other frozen weights than the run's model",
+                f"{name!r} differs; load the same pretrained weights everywhere, or build them from one seed. If each party"
+                " is meant to have its own, give them the role 'constant' in the learner's roles",
+            )
+
+    return describe_frozen(projection, math.hypot(*tolerances)) if tolerances else {}
+
+
+def compute_delta(params: Params, answer: Answer, returns_model: bool) -> Array:
+    """Return the change of the script's model, or with ``returns_model`` the model itself: shape (size,).
+
+    A tensor that the answer lacks is unchanged.
+    """
+    dtypes: dict[str, str] = answer.header["dtypes"]
+    start = params.tensors()
+
+    delta = params.flat.copy() if returns_model else np.zeros_like(params.flat)
+    for name, view in params.layout.views(delta).items():
+        if name not in dtypes:
+            continue
+
+        trained = answer.file.get_tensor(name)
+        if trained.shape != view.shape:
+            raise Fault("sent a wrong shape", f"{name!r} has shape {trained.shape}, expected {view.shape}")
+
+        with np.errstate(over="ignore", invalid="ignore"):
+            if answer.header["is_delta"]:
+                view += trained
+            elif returns_model and trained.dtype.kind == "f":
+                view[...] = trained
+            elif trained.dtype.kind == "f":  # a counter that a model file included stays unchanged
+                np.subtract(trained, _round_to(start[name], dtypes[name]), out=view, casting="same_kind")
+
+        if not np.isfinite(view).all():
+            raise Fault("sent NaN or infinity", f"in {name!r}")
+
+    return delta
+
+
+def has_trained(params: Params, answer: Answer) -> bool:
+    """Return whether an answer holds other trainable tensors than its task did."""
+    if not answer.header["dtypes"]:
+        return False
+    return bool(compute_delta(params, answer, returns_model=False)[: params.layout.trained].any())
+
+
+def check_tensor_names(answer: Answer, expected: Collection[str], roles: Roles, optional: Collection[str]) -> None:
+    """Check that the script sent all expected tensors, and no other floating-point tensor that should be shared.
+
+    ``optional`` holds the glob patterns of those that it may omit.
+    """
+    dtypes: dict[str, str] = answer.header["dtypes"]
+    if not dtypes:
+        raise Fault(
+            "sent no model",
+            "pass the trained one to send(), or only evaluate, with CrossSiteEvaluation(local_models=False)",
+        )
+
+    for name in expected:
+        if name not in dtypes and not any(fnmatch.fnmatchcase(name, pattern) for pattern in optional):
+            raise Fault("sent wrong tensor names", f"{name!r} is missing; it sent {list(dtypes)[:5]}")
+
+    for name, dtype in dtypes.items():
+        if name not in expected and "float" in dtype and match_role(name, roles) not in _UNSENT_ROLES:
+            raise Fault(
+                "sent wrong tensor names",
+                f"the run's model has no {name!r} that is trained; make it trainable in the initial model, or if it is"
+                " frozen or constant, say so in the learner's roles",
+            )
+
+
+def _round_to(array: Array, dtype: str) -> Array:
+    """Return the values as the script held them, so that rounding to a narrower dtype is not taken for an update."""
+    if dtype in HALF_DTYPES:
+        return rounded(array.astype(np.float32, copy=False).ravel(), HALF_DTYPES[dtype]).reshape(array.shape)
+    return array.astype(dtype, copy=False)
