@@ -21,7 +21,7 @@ from hansa.driver.replay import CallJournal, ReplayedDriver
 from hansa.driver.runners import Runner, get_working_folder
 from hansa.driver.values import EXTENSIONS
 from hansa.errors import ConfigError, RunError
-from hansa.horizontal.engine.evaluation import _hash_model
+from hansa.horizontal.engine.evaluation import hash_model
 
 Handler: TypeAlias = Callable[..., Awaitable[Any]]
 """Carries out one kind of call, given the :class:`Coordinator` and the call's arguments, and returns its result."""
@@ -204,7 +204,7 @@ async def finish(coordinator: Coordinator, model: Params | None) -> None:
     """Keep the driver's final model, and report the last round."""
     if model is not None:
         coordinator.update(params=model)
-        coordinator.record({}, model=_hash_model(model))
+        coordinator.record({}, model=hash_model(model))
 
     await coordinator.me.send(OBSERVER, coordinator.state.record)
     coordinator.update(is_finished=True, checkpoint=None)

@@ -318,7 +318,7 @@ async def report(
         note="; ".join(f"{party}: {text}" for party, text in notes.items()),
         verdicts=dict(verdicts or {}),
         invited=_limit_invited(invited or {}),
-        model=_hash_model(params),
+        model=hash_model(params),
         credits=dict(credits or {}),
     )
     progress = attach_counts(note_withheld(progress), counts)
@@ -435,7 +435,7 @@ def _limit_invited(invited: Mapping[str, str]) -> dict[str, str]:
     return dict(invited) if len(invited) <= MAX_LISTED_PARTIES else {}
 
 
-def _hash_model(params: Params) -> str:
+def hash_model(params: Params) -> str:
     """Return the hex SHA-256 digest of a model's parameters."""
     return sha256(params.tensor.stored.data.cast("B")).hexdigest()
 
