@@ -10,6 +10,7 @@ This package needs only NumPy and safetensors. A node copies it onto the script'
 environment needs no Hansa. It also offers NVFlare's Client API: ``import hansa.client as flare``.
 """
 
+from hansa.client.dp_sgd import make_private
 from hansa.client.fl_model import FLModel, MetaKey, ParamsType
 from hansa.client.loop import get_final_model, receive, rounds, send
 from hansa.client.nvflare import (
@@ -46,6 +47,7 @@ __all__ = [
     "is_submit_model",
     "is_train",
     "log",
+    "make_private",
     "patch",
     "receive",
     "rounds",

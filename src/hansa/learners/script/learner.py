@@ -38,8 +38,9 @@ from hansa.core.site import Site
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.learners.round_spec import make_round_spec
+from hansa.learners.round_spec import add_dp_sgd, make_round_spec
 from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
+from hansa.learners.script.dp_sgd import verify_private_update
 from hansa.learners.script.model import (
     OWN_ROLES,
     build_initial,
@@ -53,13 +54,14 @@ from hansa.learners.script.model import (
 from hansa.learners.script.placeholders import check_placeholders
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 from hansa.learners.script.requests import SCRIPT_FEATURES, complete_delta, read_receipt
+from hansa.privacy.opacus_config import OpacusConfig, TrainsWithOpacus
 
 _SCRIPT_PATH: Final = re.compile(r"[\w/-]+\.py")
 
 
 @final
 @dataclass(frozen=True, kw_only=True)
-class Script:
+class Script(TrainsWithOpacus):
     """Train with a script that uses :mod:`hansa.client`, in any framework, environment and launcher.
 
     Each node's owner defines the command in ``[programs.NAME]`` (:class:`hansa.config.programs.Program`); a simulation
@@ -86,6 +88,7 @@ class Script:
             :mod:`hansa.core.model.roles`. A framework's model declares its own. In a dict or a foreign file, every
             floating-point tensor is trainable by default.
         read_only: glob patterns of the tensors that the script receives but need not send back. Their update is then 0.
+        dp_sgd: the settings of example-level DP-SGD, for a script that calls :func:`hansa.client.make_private`.
         nvflare: turns on the launcher option of this name at every party, so that a script for NVFlare's Client API runs
             unchanged.
 
@@ -99,12 +102,13 @@ class Script:
     initial: str | Callable[[], Any] | None = None
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
     read_only: tuple[str, ...] = ()
+    dp_sgd: OpacusConfig | None = None
     nvflare: bool = False
     code: Code | None = field(default=None, init=False, repr=False, compare=False)
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "program", "args", "read_only", "nvflare")
+        coerce_fields(self, "program", "args", "read_only", "dp_sgd", "nvflare")
         check_roles("Script.roles", self.roles)
 
         is_name = self.program.replace("-", "_").isidentifier()
@@ -177,12 +181,13 @@ class Script:
 
     def capabilities(self) -> Capabilities:
         """Return what a script can support. Only its answers show what it does support, so :meth:`fit` verifies each."""
-        return Capabilities(
+        capabilities = Capabilities(
             features=SCRIPT_FEATURES,
             data_options=("missing", "event"),
             lazy_data="preferred",
             has_local_tensors=has_local_tensors(self),
         )
+        return self.restrict_to_dp_sgd(capabilities)
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the model of ``initial``; without it an empty one, which :meth:`adopt` replaces."""
@@ -238,6 +243,7 @@ class Script:
             return Update(Tensor(np.zeros_like(params.flat)), 0.0, {})
 
         spec = make_round_spec(work, params.layout)
+        spec = add_dp_sgd(spec, self, params, data, work, rng)
         requests, request_arrays = spec.encode()
 
         seed = int(rng.generator().integers(2**31))
@@ -256,9 +262,8 @@ class Script:
 
             delta = compute_delta(params, answer, work.returns_model)
             delta = complete_delta(delta, params, work, receipt)
-            update = Update(
-                Tensor(delta), weight, _collect_scalars(answer, metrics, {**receipt.scalars, **frozen_scalars})
-            )
+            scalars = _collect_scalars(answer, metrics, {**receipt.scalars, **frozen_scalars})
+            update = verify_private_update(Update(Tensor(delta), weight, scalars), spec, receipt)
 
             with site.write_state(work.round) as folder:
                 answer.copy_state(folder)
