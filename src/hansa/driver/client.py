@@ -7,13 +7,16 @@ checker and privacy budget apply to them as in any other run.
 from __future__ import annotations
 
 from functools import partial
+from hashlib import sha256
 from typing import Any, Final, NoReturn
 
 from msgspec.structs import replace
 
+from hansa.aggregation.compression.downlink import hash_model
 from hansa.analytics.analysis import Question
 from hansa.core.learner import Learner
 from hansa.core.message import Message
+from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.protocol import Role, Withdraw, sent_by
 from hansa.core.update import Update
@@ -29,6 +32,7 @@ from hansa.horizontal.engine.client import TrainTask
 from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.engine.local_training import add_local_tensors
 from hansa.horizontal.engine.party_state import PartyState
+from hansa.learners.metric_checks import check_training_metrics
 
 SETTINGS: Final = "settings"
 """The key of the encoded settings in a task's broadcast state, to which secure aggregation binds its masks."""
@@ -63,37 +67,51 @@ def make_algorithm(learner: Learner, **hooks: Any) -> Algorithm:
 
 
 async def claim_number(
-    me: Party, server: str, kind: str, number: int, allowed: range, repeats_from: int | None
+    me: Party, server: str, kind: str, number: int, allowed: range, digest: bytes | None, *, may_restart: bool = False
 ) -> bool:
     """Record that this party answers a wire number. Return False if it must ignore the call as a duplicate or as stale.
+
+    A new attempt at the run may take up the last call, whose reply may have been lost. The submitter can resume a run any
+    number of times, so that call must be unchanged. Otherwise every attempt would add a call to those of the plan.
 
     Args:
         me, server: this party, and the sender of the call.
         kind: the kind of call, whose numbers must increase.
         number, allowed: the call's number, and those that the plan allows for this kind.
-        repeats_from: the number with which a new attempt at the run may take up the interrupted call; None if it may
-            not. The node's policy and owner admit each attempt.
+        digest: identifies what the call asks; None if not even a new attempt may repeat it.
+        may_restart: whether a new attempt may repeat all calls of this kind, and not only the last.
 
     Raises:
-        MessageRefused: the plan does not allow the number.
+        MessageRefused: the plan does not allow the number, or the party has answered another call under it.
     """
     if number not in allowed:
         await _refuse(me, server, number, f"the driver makes more {kind} calls than the plan's {len(allowed)}")
 
     state = _get_state(me)
     last_number, agreement = state.answered.get(kind, (0, me.agreement))
-    is_taken_up = agreement != me.agreement and number == repeats_from
+    earlier_digest = state.repeatable.get(str(number))
+    is_taken_up = agreement != me.agreement and earlier_digest is not None
     if number <= last_number and not is_taken_up:
         return False
 
-    await me.save(replace(state, answered={**state.answered, kind: (number, me.agreement)}))
+    if earlier_digest not in (None, digest):
+        reason = f"the resumed driver has changed a {kind} call that this party has answered; submit a new run"
+        await _refuse(me, server, number, reason)
+
+    repeatable = dict(state.repeatable)
+    if not may_restart:
+        repeatable.pop(str(last_number), None)
+    if digest is not None:
+        repeatable[str(number)] = digest
+
+    answered = {**state.answered, kind: (number, me.agreement)}
+    await me.save(replace(state, answered=answered, repeatable=repeatable))
     return True
 
 
-def get_last_number(me: Party, kind: str) -> int:
-    """Return the wire number of the last call of a kind that this party answered; 0 if there is none."""
-    number, _ = _get_state(me).answered.get(kind, (0, b""))
-    return number
+def _digest_call(model: Params, settings: bytes) -> bytes:
+    """Return the digest of what the driver chooses in a training or an evaluation."""
+    return sha256(hash_model(model) + settings).digest()
 
 
 async def _answer_call(limits: Limits, invitations: Any, me: Party) -> None:
@@ -111,20 +129,24 @@ async def _answer_call(limits: Limits, invitations: Any, me: Party) -> None:
 
 async def _train(limits: Limits, me: Party, server: str, task: TrainTask) -> None:
     """Train the driver's model, and contribute the update through the plan's aggregation."""
+    encoded = task.shared[SETTINGS].array.tobytes() if SETTINGS in task.shared else b"{}"
+
     # Epsilon counts one release for each round, so under DP not even a new attempt may repeat one.
-    repeats_from = None if limits.is_private else get_last_number(me, "train")
-    if not await claim_number(me, server, "train", task.round, limits.train_numbers, repeats_from):
+    digest = None if limits.is_private else _digest_call(task.params, encoded)
+    if not await claim_number(me, server, "train", task.round, limits.train_numbers, digest):
         return
 
     if limits.aggregation.is_secure and me.name not in limits.list_turn(me.roster["client"], task.round):
         await _refuse(me, server, task.round, f"this party is not in the plan's cohort of round {task.round}")
 
-    encoded = task.shared[SETTINGS].array.tobytes() if SETTINGS in task.shared else b"{}"
     settings = await _read_settings(limits, me, server, task.round, encoded, is_training=True)
     metrics = {"examples": 0.0}
 
     def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-        metrics.update(update.scalars, examples=update.weight)
+        # The engine checks the update's metrics only after this hook, and these leave in a sum of their own.
+        checked = check_training_metrics(me.data.output_checker, update, me.data.train, update.weight)
+        metrics.update(checked.scalars, examples=update.weight)
+
         if limits.weights == "uniform":
             update = replace(update, weight=1.0)
         return update, local.client_state
@@ -144,8 +166,8 @@ async def _train(limits: Limits, me: Party, server: str, task: TrainTask) -> Non
 
 async def _evaluate(limits: Limits, me: Party, server: str, call: EvaluateCall) -> None:
     """Evaluate the driver's model, and send the metrics that the output checker releases, or hold them for a sum."""
-    repeats_from = get_last_number(me, "evaluate")
-    if not await claim_number(me, server, "evaluate", call.round, limits.evaluation_numbers, repeats_from):
+    digest = _digest_call(call.params, call.settings)
+    if not await claim_number(me, server, "evaluate", call.round, limits.evaluation_numbers, digest):
         return
 
     settings = await _read_settings(limits, me, server, call.round, call.settings, is_training=False)
@@ -184,11 +206,18 @@ async def _answer_question(limits: Limits, me: Party, server: str, question: Que
     """Answer one exchange of the declared query to which its wire number belongs."""
     name = next((name for name, numbers in limits.query_numbers.items() if question.round in numbers), None)
     if name is None:
-        await _refuse(me, server, question.round, "the driver asks a query that the plan does not declare")
+        await _refuse(me, server, question.round, "the driver asks more queries than the plan declares")
 
-    # A new attempt runs an interrupted query again from its start, with the same parties and so the same sums.
+    # The number of parties sets the scale of a summand, so with a false one the coordinator could separate this party's.
+    is_secure = limits.aggregation.is_secure
+    if is_secure and question.parties != len(me.roster["client"]):
+        await _refuse(me, server, question.round, "the driver's query does not address all parties")
+
+    # A new attempt runs an interrupted query again from its start. Secure sums are exact, so they lead to the same
+    # states again. Plain sums may be rounded otherwise, and each passes this party's output checker on its own.
+    digest = bind_to_call(question) if is_secure else b""
     numbers = limits.query_numbers[name]
-    if not await claim_number(me, server, f"query {name}", question.round, numbers, repeats_from=question.round):
+    if not await claim_number(me, server, f"query {name}", question.round, numbers, digest, may_restart=True):
         return
 
     analysis = limits.analyses[name]

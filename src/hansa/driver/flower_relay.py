@@ -6,16 +6,19 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.protocol import GONE, Role, Withdraw, sent_by
 from hansa.core.rng import Key
-from hansa.driver.client import claim_number, get_last_number
+from hansa.driver.client import claim_number
 from hansa.driver.coordinator import Coordinator
 from hansa.driver.limits import Limits
 from hansa.driver.messages import ClientState, CoordinatorState, FlowerMessage, FlowerReply, wrap_bytes
+from hansa.driver.metric_sums import bind_to_call
 from hansa.driver.replies import describe_failures, list_failures
 from hansa.learners.flower.learner import Flower
 
@@ -93,7 +96,8 @@ async def _answer_message(limits: Limits, learner: Flower, me: Party) -> None:
     """Pass one message to the party's ``ClientApp``, and send its reply."""
     server, message = await me.recv(FlowerMessage, within=None)
     number = message.round
-    if not await claim_number(me, server, "Flower", number, limits.train_numbers, get_last_number(me, "Flower")):
+    digest = bind_to_call(replace(message, message_id=""))
+    if not await claim_number(me, server, "Flower", number, limits.train_numbers, digest):
         return
 
     try:

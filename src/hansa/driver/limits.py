@@ -77,11 +77,13 @@ class Limits:
 
     @cached_property
     def query_numbers(self) -> dict[str, range]:
-        """The wire numbers of each query's exchanges, of which each of its rounds has up to two."""
+        """The wire numbers of each query's exchanges. All parties must answer, so there are none for a restart."""
         numbers = {}
         previous = self.evaluation_numbers
         for name in sorted(self.analyses):
-            previous = _make_range_after(previous, 2 * (self.analyses[name].terms().rounds or 0))
+            analysis = self.analyses[name]
+            exchanges_per_round = 2 if self.aggregation.is_secure and analysis.min_rows > 1 else 1  # tallies, then sums
+            previous = _make_range_after(previous, exchanges_per_round * analysis.query.rounds)
             numbers[name] = previous
         return numbers
 

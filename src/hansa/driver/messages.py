@@ -46,13 +46,12 @@ class MetricNames(Numbered, frozen=True):
 
 
 class SumMetrics(Numbered, frozen=True):
-    """The request to contribute the named metrics to a secure sum over this many ``parties``."""
+    """The request to contribute the named metrics to a secure sum."""
 
     tag = "hansa.driver.sum-metrics/1"
     discloses = "the names of the metrics that are summed"
 
     names: list[str]
-    parties: int
 
 
 class FlowerMessage(Numbered, frozen=True):
@@ -93,6 +92,7 @@ class ClientState(Message, frozen=True):
     Args:
         answered: for each kind of call, the last wire number that the party answered, and the agreement of that attempt
             at the run.
+        repeatable: the digests of the calls that a new attempt may repeat, by wire number.
         training: the state of the client program of synchronous rounds.
         held: the metrics of the last call, until they are summed.
     """
@@ -101,6 +101,7 @@ class ClientState(Message, frozen=True):
     discloses = "nothing: it stays with the party"
 
     answered: dict[str, tuple[int, bytes]] = {}
+    repeatable: dict[str, bytes] = {}
     training: PartyState | None = None
     held: HeldMetrics | None = None
 

@@ -80,7 +80,7 @@ async def collect_metrics(
     require_quorum(me, parties, failures, quorum)
 
     ready = [name for name in parties if name not in failures]
-    request = SumMetrics(number, sorted(names), len(ready))
+    request = SumMetrics(number, sorted(names))
     await me.send_many(ready, request)
     total, contributors, _ = await _make_sum(limits, me, request, binding).collect(me, ready, {})
 
@@ -116,7 +116,7 @@ def _make_sum(limits: Limits, me: Party, request: SumMetrics, binding: bytes) ->
         make_summation(limits.aggregation, terms),
         round=request.round,
         size=3 * len(request.names),
-        parties=request.parties,
+        parties=len(me.roster["client"]),  # it sets each summand's scale, so the coordinator must not choose it
         quorum=terms.min_contributions(me.roster["client"]),
         seconds=limits.deadline,
         largest=_MAX_MAGNITUDE,

@@ -1,0 +1,267 @@
+"""The parties hold a coordinator to its plan, even if it does not run Hansa's server program."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+import hansa as hs
+from hansa.analytics import Analysis, Histogram
+from hansa.analytics.analysis import Question
+from hansa.analytics.output_checks import PublicState
+from hansa.core.disclosure import DisclosureRules, OutputChecker
+from hansa.core.protocol import Withdraw
+from hansa.core.rng import Key
+from hansa.driver.base import make_roles
+from hansa.driver.client import SETTINGS
+from hansa.driver.messages import EvaluateCall, SumMetrics, wrap_bytes
+from hansa.errors import DeadlineExpired, MessageRefused, RunError
+from hansa.horizontal import TrainTask
+from hansa.horizontal.engine.single_client import MODEL_REQUEST
+from hansa.learners import Softmax
+from hansa.privacy import PrivacyBudget
+from hansa.testing.fake_party import FakeParty
+from hansa.testing.interception import Timeline, tampered
+
+DATA = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=4)
+NAMES = list(DATA.names)
+MODEL = Softmax().init(Key.root(0), DATA.example)
+OTHER_MODEL = MODEL.replaced(MODEL.flat + 1)
+CLASSES = Histogram("target", (0.5, 1.5))
+
+
+def call_each_once(fed):
+    model = fed.train(fed.initial_model()).model
+    fed.evaluate(model)
+    fed.query("classes")
+    return model
+
+
+def make_plan(privacy=None, **settings):
+    return hs.Plan(hs.Driven(main=call_each_once, **settings), Softmax(), privacy=privacy)
+
+
+def make_full_plan(visibility):
+    """Return a plan whose wire numbers are 1 for the round, 2 for the evaluation, and from 3 on for the query."""
+    return make_plan(rounds=1, evaluations=1, queries={"classes": CLASSES}, visibility=visibility)
+
+
+def train(round, model=MODEL, quorum=4, **settings):
+    shared = {SETTINGS: wrap_bytes(json.dumps(settings).encode())}
+    return TrainTask(round, model, shared, seconds=10.0, quorum=quorum)
+
+
+def evaluate(number, model=MODEL):
+    return EvaluateCall(number, 0, model, b"{}")
+
+
+def ask(number, *, tallies=False, quorum=4, parties=4):
+    requested = tuple(support.name for support in CLASSES.supports(CLASSES.first())) if tallies else ()
+    state = PublicState(CLASSES.first(), requested=requested)
+    return Question(number, state.to_tensors(), seconds=10.0, quorum=quorum, parties=parties)
+
+
+class Client:
+    """One party, with the test in the place of the coordinator."""
+
+    def __init__(self, plan):
+        self.role = plan.protocol.roles(plan.learner, plan.aggregation)["client"]
+        self.shard = DATA.shard(0)
+        self.saved = None
+        self.attempt = 1
+        self.refusal = ""
+
+    def answer(self, call):
+        """Return the class names of the party's replies. A secure sum ends after its first message, ``Keys``."""
+        roster = {"client": NAMES, "server": ["server"]}
+        me = FakeParty(NAMES[0], received=[("server", call)], data=self.shard, roster=roster, saved=self.saved)
+        me.agreement = bytes([self.attempt]) * 32
+
+        self.refusal = ""
+        try:
+            me.run(self.role.program)
+        except MessageRefused as error:
+            self.refusal = str(error)
+        except DeadlineExpired:  # the party waits for the next phase of a secure sum
+            pass
+
+        self.saved = me.saved
+        return [type(message).__name__ for _, message in me.sent if not isinstance(message, Withdraw)]
+
+
+CALLS = [
+    pytest.param("replies", train(1), "Contribution", id="train"),
+    pytest.param("replies", evaluate(2), "PartyMetrics", id="evaluate"),
+    pytest.param("replies", ask(3), "Contribution", id="query"),
+    pytest.param("sums", train(1), "Keys", id="secure-train"),
+    pytest.param("sums", evaluate(2), "MetricNames", id="secure-evaluate"),
+    pytest.param("sums", ask(4, tallies=True), "Keys", id="secure-query"),
+]
+
+
+@pytest.mark.parametrize(("visibility", "call", "reply"), CALLS)
+def test_party_answers_each_declared_call_once_and_no_further_one(visibility, call, reply):
+    client = Client(make_full_plan(visibility))
+    assert client.answer(call) == [reply]
+    assert client.answer(call) == []
+
+    for number in (call.round + 1, 0, 1000):
+        assert client.answer(structs.replace(call, round=number)) == []
+        assert "than the plan" in client.refusal
+
+
+@pytest.mark.parametrize(("visibility", "call", "reply"), CALLS)
+def test_new_attempt_may_take_up_the_interrupted_call_once(visibility, call, reply):
+    client = Client(make_full_plan(visibility))
+    client.answer(call)
+    client.attempt += 1
+
+    assert client.answer(call) == [reply]
+    assert client.answer(call) == []
+
+
+@pytest.mark.parametrize(
+    ("first", "changed"),
+    [
+        (train(1), train(1, OTHER_MODEL)),
+        (train(1), train(1, steps=1)),
+        (evaluate(2), evaluate(2, OTHER_MODEL)),
+        (ask(3, tallies=True), ask(3)),
+    ],
+)
+def test_resuming_buys_no_new_call(first, changed):
+    client = Client(make_full_plan("sums"))
+    client.answer(first)
+    client.attempt += 1
+
+    assert client.answer(changed) == []
+    assert "has changed" in client.refusal
+
+
+def test_new_attempt_cannot_return_to_an_earlier_round():
+    client = Client(make_plan(rounds=2))
+    assert client.answer(train(1)) == client.answer(train(2)) == ["Contribution"]
+
+    client.attempt += 1
+    assert client.answer(train(1)) == []
+
+
+@pytest.mark.parametrize(
+    "call",
+    [train(1, quorum=3), ask(3, tallies=True, quorum=3), ask(3, tallies=True, parties=8), train(1, batch_size=1)],
+)
+def test_party_refuses_other_terms_than_the_plans(call):
+    client = Client(make_full_plan("sums"))
+    assert client.answer(call) == []
+    assert client.refusal
+
+
+def test_query_needs_all_parties_even_if_training_does_not():
+    client = Client(make_plan(rounds=1, evaluations=1, queries={"classes": CLASSES}, visibility="sums", quorum=0.75))
+    assert client.answer(train(1, quorum=3)) == ["Keys"]
+    assert client.answer(ask(3, tallies=True, quorum=3)) == []
+
+
+def test_request_for_the_plain_model_has_no_effect_under_sums():
+    task = structs.replace(train(1), told=dict(MODEL_REQUEST))
+    assert Client(make_full_plan("sums")).answer(task) == ["Keys"]
+
+
+def test_party_trains_only_in_its_turns_under_sums():
+    client = Client(make_plan(rounds=4, cohort=3, visibility="sums"))
+    replies = [client.answer(train(round, quorum=3)) for round in range(1, 5)]
+    assert sorted(replies) == [[], ["Keys"], ["Keys"], ["Keys"]]
+
+
+def test_metrics_are_summed_once():
+    client = Client(make_full_plan("sums"))
+    client.answer(evaluate(2))
+
+    assert client.answer(SumMetrics(2, ["loss"])) == ["Keys"]
+    assert client.answer(SumMetrics(2, ["loss"])) == []
+
+
+@pytest.mark.parametrize(("min_rows", "is_released"), [(5, True), (100, False)])
+def test_summed_training_metrics_pass_the_output_checker(min_rows, is_released):
+    plan = make_plan(rounds=1)  # without a secure sum, this party can finish the round alone
+    limits = plan.protocol._make_limits(plan.learner, plan.aggregation, evaluations=0, sums_train_metrics=True)
+    checker = OutputChecker(min_rows, DisclosureRules(check_training=True))
+
+    client = Client(plan)
+    client.role = make_roles(limits, server=None)["client"]
+    client.shard = structs.replace(client.shard, output_checker=checker)
+    client.answer(train(1))
+
+    assert ("loss" in client.saved.held.metrics) == is_released
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unit", ["client", "example"])
+def test_dp_allows_no_evaluation_no_query_and_no_repetition(unit):
+    client = Client(make_plan(PrivacyBudget(epsilon=3.0, unit=unit), rounds=2, cohort=4))
+    assert not {EvaluateCall, SumMetrics, Question} & set(client.role.receives)
+    assert client.answer(train(1))
+
+    client.attempt += 1
+    assert client.answer(train(1)) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{"steps": 1000}, {"epochs": 2}])
+def test_dp_sgd_allows_no_further_steps(settings):
+    client = Client(make_plan(PrivacyBudget(epsilon=3.0, unit="example"), rounds=2, cohort=4))
+    assert client.answer(train(1, **settings)) == []
+    assert "DP-SGD" in client.refusal
+
+
+def run_with_one_party_singled_out(plan, kind, changes):
+    """Change the first party's calls of one kind. Return the run's status, and all that the server received afterwards."""
+
+    def rewrite(sender, receiver, message):
+        if receiver == NAMES[0] and isinstance(message, kind):
+            return structs.replace(message, **changes)
+        return message
+
+    timeline = Timeline()
+    protocol = timeline.watch(tampered(plan.protocol, rewrite))
+    try:
+        status = hs.simulate(replace(plan, protocol=protocol), DATA).status
+    except RunError:
+        status = "failed"
+
+    effects = [effect for effect in timeline.effects if effect.party == "server"]
+    start = next(index for index, effect in enumerate(effects) if isinstance(effect.value, kind))
+    return status, {type(effect.value).__name__ for effect in effects[start:] if effect.kind == "received"}
+
+
+@pytest.mark.slow
+def test_coordinator_receives_no_single_reply_under_sums():
+    status, received = run_with_one_party_singled_out(make_full_plan("sums"), TrainTask, {})
+    assert status == "completed"
+    assert received == {"Keys", "Shares", "Masked", "Witnessed", "Opened", "MetricNames"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "changes"),
+    [
+        (TrainTask, {"shared": train(1, lr_scale=1000.0).shared}),
+        (TrainTask, {"params": OTHER_MODEL}),
+        (EvaluateCall, {"params": OTHER_MODEL}),
+        (SumMetrics, {"names": ["loss"]}),
+    ],
+)
+def test_sum_cannot_be_formed_if_one_party_got_another_call(kind, changes):
+    status, received = run_with_one_party_singled_out(make_full_plan("sums"), kind, changes)
+    assert status == "failed"
+    assert "Keys" in received and "Masked" not in received
+
+
+def test_analysis_binds_its_sums_to_the_number_of_parties():
+    """That number sets the scale of a summand, by which the server could separate one party's from the others'."""
+    plan = hs.Plan(Analysis(query=CLASSES), aggregation=hs.clip(1.0) | hs.secure_sum())
+    status, received = run_with_one_party_singled_out(plan, Question, {"parties": 5})
+    assert status == "failed"
+    assert "Masked" not in received
