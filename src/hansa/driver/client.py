@@ -89,7 +89,7 @@ async def claim_number(
 
     state = _get_state(me)
     last_number, agreement = state.answered.get(kind, (0, me.agreement))
-    earlier_digest = state.repeatable.get(str(number))
+    earlier_digest = state.repeatable.get(f"{kind} {number}")
     is_taken_up = agreement != me.agreement and earlier_digest is not None
     if number <= last_number and not is_taken_up:
         return False
@@ -100,9 +100,9 @@ async def claim_number(
 
     repeatable = dict(state.repeatable)
     if not may_restart:
-        repeatable.pop(str(last_number), None)
+        repeatable.pop(f"{kind} {last_number}", None)
     if digest is not None:
-        repeatable[str(number)] = digest
+        repeatable[f"{kind} {number}"] = digest
 
     answered = {**state.answered, kind: (number, me.agreement)}
     await me.save(replace(state, answered=answered, repeatable=repeatable))

@@ -92,7 +92,7 @@ class ClientState(Message, frozen=True):
     Args:
         answered: for each kind of call, the last wire number that the party answered, and the agreement of that attempt
             at the run.
-        repeatable: the digests of the calls that a new attempt may repeat, by wire number.
+        repeatable: the digests of the calls that a new attempt may repeat, by their kind and wire number.
         training: the state of the client program of synchronous rounds.
         held: the metrics of the last call, until they are summed.
     """
@@ -140,6 +140,11 @@ class CoordinatorState(Message, frozen=True):
     counted: dict[str, int] = {}
     memory: dict[str, Tensor] = {}
     is_finished: bool = False
+
+    @property
+    def round(self) -> int:
+        """The last round, which with ``params`` makes this the state from which personalized models are built."""
+        return self.rounds
 
 
 def wrap_bytes(content: bytes) -> Tensor:
