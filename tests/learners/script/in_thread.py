@@ -10,10 +10,9 @@ import hansa as hs
 from hansa.client import exchange, session
 from hansa.client.session import Session
 
-# The launched program only publishes its exchange folder, and lives until the node or the script's thread ends it.
+# The launched program only publishes its exchange folder, and lives as long as the script's thread.
 _STAND_IN = (
-    "echo {exchange} > {party}.new; mv {party}.new {party}.launched;"
-    " until [ -e {exchange}/stop ] || [ -e {party}.finished ]; do sleep 0.02; done"
+    "echo {exchange} > {party}.new; mv {party}.new {party}.launched; until [ -e {party}.finished ]; do sleep 0.02; done"
 )
 
 
@@ -25,13 +24,15 @@ class _ThreadSession(threading.local, Session):
 
     def _wait(self, folder):
         while not (folder / f"{self._number + 1}.task").exists():
-            if not folder.exists() or (folder / exchange.STOP).exists():
+            if not folder.exists():
                 return None
+            if (folder / exchange.STOP).exists() and not (folder / f"{self._number + 1}.task").exists():
+                return None  # the last task is written before that file
             time.sleep(0.005)
         return super()._wait(folder)
 
 
-def simulate_script(script, protocol, initial, folder, parties=("a",)):
+def simulate_script(script, protocol, initial, folder, parties=("a",), **settings):
     """Return the run of parties whose script is the function ``script(party)``, and raise what that raised."""
     folder.mkdir(exist_ok=True)
     errors = []
@@ -53,7 +54,7 @@ def simulate_script(script, protocol, initial, folder, parties=("a",)):
             (folder / f"{party}.finished").touch()
 
     sessions = _ThreadSession(None)
-    plan = hs.Plan(protocol, hs.learners.Script(program="p", initial=initial))
+    plan = hs.Plan(protocol, hs.learners.Script(program="p", initial=initial, **settings))
     data = hs.data.local({party: {} for party in parties})
     programs = {"p": {"command": ["sh", "-c", _STAND_IN], "folder": folder, "retries": 0}}
     threads = [threading.Thread(target=run_script, args=(party,)) for party in parties]
