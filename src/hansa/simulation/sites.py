@@ -170,7 +170,9 @@ def check_programs(plan: Plan, settings: Simulation) -> None:
     """
     if plan.code:
         _choose_launcher(plan, settings)  # This raises if the bundle cannot be launched.
+    if plan.bundles_learner:
         return
+
     for name in list_programs(plan.learner):
         if name not in settings.programs:
             raise ConfigError(
@@ -183,6 +185,10 @@ def _choose_launcher(plan: Plan, settings: Simulation) -> Program:
     """Return the launcher of the plan's bundle: the simulation's only program, or else Hansa's interpreter."""
     if plan.bundle is None:
         raise ConfigError("the plan has only the digest of its code bundle; name the folder with --code, or in code")
+    if not plan.bundles_learner and list_programs(
+        plan.learner
+    ):  # those are the parties', and only the driver is bundled
+        return Program(("{python}", ENTRY))
     if len(settings.programs) > 1:
         raise ConfigError("a plan with code has one launcher, but [simulation.programs] has several tables")
 

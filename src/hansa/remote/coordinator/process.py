@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, final
 
@@ -154,7 +155,7 @@ class Coordinator:
             if self._run:
                 self._notify(f"the coordinator keeps failing, so the run is stopped: {self._read_last_log_line()}")
                 with contextlib.suppress(HansaError):
-                    client.ask(self._submitter, api.StopRun(self._run), api.Done)
+                    client.ask(self._load_submitter(), api.StopRun(self._run), api.Done)
 
     def _run_process(self) -> bool:
         """Run the process until its run ends or :meth:`stop` is called. Return whether it ended before that."""
@@ -186,8 +187,13 @@ class Coordinator:
         """Return the run's status; empty if there is no run yet, or the hub does not answer."""
         if self._run:
             with contextlib.suppress(HansaError):
-                return client.find_run(self._submitter, self._run).status
+                return client.find_run(self._load_submitter(), self._run).status
         return ""
+
+    def _load_submitter(self) -> Credentials:
+        """Return the submitter's current credentials, since its certificate may be renewed during a long run."""
+        current = Credentials.load(self._submitter.home, time.time())
+        return replace(current, addresses=self._submitter.addresses, route=self._submitter.route)
 
     def _read_last_log_line(self) -> str:
         text = (self._home / homes.LOG_FILE).read_text(encoding="utf-8", errors="replace")

@@ -1,0 +1,1 @@
+collect_ignore = ["project"]  # its modules run only in launched processes
