@@ -29,7 +29,7 @@ from hansa.errors import ConfigError, IdentityError, MessageRefused, NotAuthoriz
 from hansa.remote.coordinator.home import create_home, write_settings
 from tests.cli.submission import load_submission
 from tests.config.test_bundles import write
-from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, certify, drive, federation
+from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, certify, drive, federation, iris
 
 pytestmark = pytest.mark.slow
 
@@ -118,7 +118,7 @@ def test_only_a_standing_coordinator_gets_and_approves_a_bundle_with_just_the_dr
 
 def test_timeouts_stand_still_while_the_coordinator_is_offline_until_the_hub_stops_the_run(tmp_path, project):
     async def scenario():
-        async with federation(tmp_path / "homes", TWO) as fed:
+        async with federation(tmp_path / "homes", iris(3)) as fed:
             await start_standing(fed)
             run = await submit_and_approve(fed, project, "protocol.rounds=9999", "protocol.visibility=sums")
 
@@ -133,7 +133,7 @@ def test_timeouts_stand_still_while_the_coordinator_is_offline_until_the_hub_sto
             await fed.cut("institute")
             await fed.until(lambda: all(party._party_clock.is_paused for party in parties.values()), "all pause")
             await fed.until(lambda: parties["server"]._wait, "the server waits for a reply")
-            assert [party._timer for party in parties.values()] == [None] * 3
+            assert [party._timer for party in parties.values()] == [None] * 4
 
             await fed.dial("institute")
             await fed.until(lambda: not any(party._party_clock.is_paused for party in parties.values()), "all go on")
