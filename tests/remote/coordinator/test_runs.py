@@ -33,8 +33,8 @@ data.iris.source = "sklearn:iris"
 bundles = {{ enabled = true, launcher.command = ["python", "{{entry}}"], allow = {bundles} }}
 [policy]
 approval = "automatic"
-submitters = ["ada"]
-aggregators = ["coordinator/ada"]
+submitters = ["ada", "operator/operator"]
+aggregators = ["coordinator/ada", "coordinator/operator"]
 data = ["*"]
 protocols = ["driver", "flower", "analysis"]
 learners = ["*"]
@@ -220,13 +220,14 @@ def test_job_resumes_after_its_driver_has_failed_and_feeds_the_next_run(home, tm
 
 
 @pytest.mark.extended
-def test_driver_without_a_learner_or_a_result(home, tmp_path, monkeypatch):
+def test_operator_runs_a_driver_without_a_learner_or_a_result(home, tmp_path, monkeypatch):
+    home = home.parent / "hub"
     plan = copy_project(tmp_path / "project", "replies") / "plan.toml"
     plan.write_text(QUERY_PLAN)
     monkeypatch.chdir(tmp_path)
     federation = hs.connect(home)
 
-    earlier_homes = set(home.glob("coordinators/*"))
+    earlier_homes = set(home.glob("operator/coordinators/*"))
     with pytest.raises(ConfigError, match="no submitted code"):
         federation.submit(plan, "iris", server="hub")
     with pytest.raises(ConfigError, match="min_parties"):
@@ -238,4 +239,4 @@ def test_driver_without_a_learner_or_a_result(home, tmp_path, monkeypatch):
 
     with start("delete", job.id, "--home", home, cwd=tmp_path, log=tmp_path / "log") as command:
         assert command.wait(PATIENCE) == 0
-    assert set(home.glob("coordinators/*")) == earlier_homes
+    assert set(home.glob("operator/coordinators/*")) == earlier_homes

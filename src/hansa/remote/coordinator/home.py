@@ -29,6 +29,7 @@ from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.machine.policy import submitter_name
 from hansa.deployment.machine.policy.table import is_allowlist_entry
 from hansa.deployment.node.driver_runs import FOLDER_VARIABLE
+from hansa.deployment.process.address import parse_hub_address
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store.digests import list_results, require_intact
 from hansa.deployment.store.inspection import Inspection
@@ -138,7 +139,7 @@ def write_settings(submitter: Credentials, home: Path) -> None:
     submission = _read_submission(home)
     threads = os.environ.get("OMP_NUM_THREADS", "")
     settings: dict[str, Any] = {
-        "hubs": list(submitter.addresses),
+        "hubs": _list_dialable_addresses(submitter),
         "proxy": submitter.route.proxy,
         "no_proxy": list(submitter.route.no_proxy),
         "ca_file": submitter.route.ca_file,
@@ -157,6 +158,12 @@ def write_settings(submitter: Credentials, home: Path) -> None:
         settings["bundles"] = {"enabled": True, "launcher": launcher, "allow": [submission.bundle]}
 
     write_private(home / "node.toml", to_toml(settings).encode(), replace=True)
+
+
+def _list_dialable_addresses(submitter: Credentials) -> list[str]:
+    """Return the hub's addresses. The operator in a hub's home also knows the one that it binds, perhaps with port 0."""
+    addresses = map(parse_hub_address, dict.fromkeys(submitter.addresses))
+    return [str(address) for address in addresses if address.port and not address.wildcard]
 
 
 def _make_policy(submitter: Credentials, submission: _Submission) -> dict[str, Any]:
