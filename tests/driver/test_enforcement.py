@@ -5,26 +5,36 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from msgspec import structs
 
 import hansa as hs
+from hansa.aggregation import Contribution
 from hansa.analytics import Analysis, Histogram
 from hansa.analytics.analysis import Question
 from hansa.analytics.output_checks import PublicState
 from hansa.core.disclosure import DisclosureRules, OutputChecker
+from hansa.core.examples import Examples
 from hansa.core.protocol import Withdraw
 from hansa.core.rng import Key
+from hansa.deployment.audit_log.reader import records
+from hansa.deployment.machine.policy import RunRequest, check
+from hansa.deployment.machine.policy.rules import Required
 from hansa.driver.base import make_roles
 from hansa.driver.client import SETTINGS
-from hansa.driver.messages import EvaluateCall, SumMetrics, wrap_bytes
-from hansa.errors import DeadlineExpired, MessageRefused, RunError
+from hansa.driver.flower import FlowerServer
+from hansa.driver.messages import EvaluateCall, FlowerMessage, PartyMetrics, SumMetrics, wrap_bytes
+from hansa.errors import DeadlineExpired, MessageRefused, PolicyRefused, RunError
 from hansa.horizontal import TrainTask
 from hansa.horizontal.engine.single_client import MODEL_REQUEST
 from hansa.learners import Softmax
+from hansa.learners.flower.learner import Flower
 from hansa.privacy import PrivacyBudget
 from hansa.testing.fake_party import FakeParty
 from hansa.testing.interception import Timeline, tampered
+from tests.deployment.federation import drive
+from tests.driver.in_process import COORDINATOR, OWNER, POLICY, read_review, table_federation
 
 DATA = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=4)
 NAMES = list(DATA.names)
@@ -41,7 +51,7 @@ def call_each_once(fed):
 
 
 def make_plan(privacy=None, **settings):
-    return hs.Plan(hs.Driven(main=call_each_once, **settings), Softmax(), privacy=privacy)
+    return hs.Plan(hs.Driven(main=f"{__name__}:call_each_once", **settings), Softmax(), privacy=privacy)
 
 
 def make_full_plan(visibility):
@@ -265,3 +275,94 @@ def test_analysis_binds_its_sums_to_the_number_of_parties():
     status, received = run_with_one_party_singled_out(plan, Question, {"parties": 5})
     assert status == "failed"
     assert "Masked" not in received
+
+
+@pytest.mark.slow
+def test_nodes_refuse_a_deviating_coordinator(tmp_path, monkeypatch):
+    model = Softmax().init(Key.root(0), Examples(np.zeros((2, 4), np.float32), np.arange(2)))
+    replies = []
+
+    async def ask_for_more(protocol, limits, me):
+        for call in (train(1, model), evaluate(2, model), ask(3)):
+            # A party ignores a repetition. Messages arrive in order, so a reply to it would precede the next refusal.
+            for message in (call, call, structs.replace(call, round=call.round + 1)):
+                await me.send(OWNER, message)
+            for _ in range(2):
+                _, reply = await me.recv((Contribution, PartyMetrics, Withdraw), within=100.0)
+                replies.append((type(reply), reply.round))
+        return model
+
+    async def scenario():
+        async with table_federation(tmp_path, approval="manual") as fed:
+            run = await fed.submit(make_full_plan("replies").to_toml(), server=COORDINATOR)
+            review = await read_review(fed, run)
+            assert "Evaluations at most 1" in review["who"] and "sees each reply" in review["guarantee"]
+
+            fed.nodes[OWNER].offers.approve(run)
+            await fed.end(run)
+
+    monkeypatch.setattr(hs.Driven, "_serve", ask_for_more)
+    drive(scenario())
+
+    assert replies[0::2] == [(Contribution, 1), (PartyMetrics, 2), (Contribution, 3)]
+    assert replies[1::2] == [(Withdraw, 2), (Withdraw, 3), (Withdraw, 4)]
+    sent = [record.fields["tag"] for record in records(tmp_path / OWNER / "audit.log") if record.kind == "sent"]
+    assert (sent.count(Contribution.tag), sent.count(PartyMetrics.tag)) == (2, 1)
+
+
+def check_policy(plan, **settings):
+    check(replace(POLICY, **settings), plan, RunRequest("run", plan.digest, "ada", "iris", tuple(NAMES), server="a"))
+
+
+def test_max_rounds_bounds_the_evaluations():
+    check_policy(make_plan(rounds=1, evaluations=11), max_rounds=10)
+    with pytest.raises(PolicyRefused, match="max_rounds = 10 does not allow 12 evaluations"):
+        check_policy(make_plan(rounds=1, evaluations=12), max_rounds=10)
+
+
+def test_min_parties_refuses_a_driver_that_sees_replies():
+    check_policy(make_full_plan("sums"), min_parties=2)
+    with pytest.raises(PolicyRefused, match=r'min_parties = 2 .* visibility = "sums"'):
+        check_policy(make_full_plan("replies"), min_parties=2)
+
+
+def make_flower_plan(**settings):
+    apps = "tests.driver.flower.apps"
+    return hs.Plan(FlowerServer(app=f"{apps}:phases", rounds=2, **settings), Flower(app=f"{apps}:client"))
+
+
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [
+        ("protocols", ("driver", "fedavg")),
+        ("min_parties", 2),
+        ("min_quorum", 0.5),
+        ("max_rounds", 1),
+        ("max_epsilon", {"iris": 8.0}),
+        ("require_stages", (Required("mean"),)),
+    ],
+)
+def test_opaque_replies_pass_no_policy_that_needs_an_aggregate(setting, value):
+    check_policy(make_flower_plan())
+    with pytest.raises(PolicyRefused, match=setting):
+        check_policy(make_flower_plan(), **{setting: value})
+
+
+def test_party_relays_only_the_declared_flower_messages(monkeypatch):
+    monkeypatch.setattr(Flower, "deliver", lambda *_: (b"reply", None))
+    client = Client(make_flower_plan())
+    replies = [client.answer(FlowerMessage(number, "query", "", "", wrap_bytes(b"x"))) for number in (1, 1, 2, 3)]
+    assert replies == [["FlowerReply"], [], ["FlowerReply"], []]
+
+    assert FlowerMessage not in Client(make_flower_plan(visibility="sums")).role.receives
+
+
+@pytest.mark.slow
+def test_owner_is_told_that_nothing_checks_a_flower_reply(tmp_path):
+    async def scenario():
+        async with table_federation(tmp_path, approval="manual") as fed:
+            return await read_review(fed, await fed.submit(make_flower_plan().to_toml(), server=COORDINATOR))
+
+    review = drive(scenario())
+    assert "single rows" in review["leaves"]
+    assert "must be trusted" in review["guarantee"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 
 import msgspec
 import numpy as np
@@ -13,6 +14,8 @@ import hansa as hs
 from hansa.analytics import Analysis, Contingency, Histogram, Quantiles, Regression, Statistics
 from hansa.cli.plan_summary import explanation
 from hansa.core.disclosure import DisclosureRules
+from hansa.deployment.audit_log.activity import LogIndex
+from hansa.deployment.audit_log.reader import records
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.hub.resuming.constraints import find_constraint
 from hansa.deployment.machine.policy import Policy, RunRequest, check
@@ -22,30 +25,23 @@ from hansa.deployment.node.ledger.copies import Ledger
 from hansa.deployment.node.ledger.freezing import require_not_frozen
 from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.store import Database
+from hansa.deployment.wire.api import Done, Revoke
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.plan_summary import PlanSummary, summary_of
-from hansa.deployment.worker import setup
+from hansa.deployment.worker import loading, setup
 from hansa.deployment.worker.binding import PLAN, Binding
+from hansa.driver import api
+from hansa.driver.runners import ThreadRunner
 from hansa.errors import ConfigError, DataError, PolicyRefused
 from hansa.learners import Softmax
 from hansa.plan import DataSpec
 from hansa.simulation.fingerprint import fingerprint
-from tests.deployment.federation import ANYTHING
+from tests.deployment.federation import ANYTHING, DATA, drive
+from tests.driver.in_process import COORDINATOR, OWNER, read_review, table_federation, write_table
 
 FOUR = ("a", "b", "c", "d")
 SECURE = hs.clip(1.0) | hs.secure_sum()
 QUERIES = {"ages": Statistics(("age",)), "doses": Histogram("dose", (5.0,))}
-
-
-def write_table(path, seed=0, rows=160):
-    """Write a table whose ``dose`` has gaps, and whose ``age`` float32 cannot hold."""
-    rng = np.random.default_rng(seed)
-    lines = ["age,dose,city,sick"]
-    for row in range(rows):
-        dose = "" if row % 8 == 0 else f"{rng.uniform(0, 10):.2f}"
-        lines.append(f"{rng.uniform(20, 80):.10f},{dose},{rng.choice(['oslo', 'riga'])},{rng.choice(['no', 'yes'])}")
-    path.write_text("\n".join(lines) + "\n")
-    return f"csv:{path}"
 
 
 def ask_and_train(fed):
@@ -242,3 +238,106 @@ def test_explain_lists_each_query_in_the_standard_spelling():
     text = explanation(make_plan({**QUERIES, "median": Quantiles(("age",), q=(0.5,))})).text()
     assert 'ages (statistics: columns = ["age"]' in text
     assert 'median (quantiles: columns = ["age"], q = [0.5]' in text
+
+
+@pytest.fixture
+def answers(monkeypatch):
+    """Run a coordinator's driver in this process, and collect the answers that it gets."""
+    collected = {}
+
+    def main(fed):
+        collected.update({name: fed.query(name) for name in fed.config["queries"]})
+        return ask_and_train(fed)
+
+    monkeypatch.setattr(hs.Driven, "_launch", lambda *_: ThreadRunner(partial(api.run_function, main)))
+    return collected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rounds", [0, 2])
+def test_nodes_show_answer_and_record_each_query(tmp_path, answers, rounds):
+    plan = make_plan({"doses": Statistics(("dose",)), "outcomes": Histogram("target", (0.5,))}, rounds)
+
+    async def scenario():
+        async with table_federation(tmp_path, approval="manual") as fed:
+            node = fed.nodes[OWNER]
+            run = await fed.submit(plan.to_toml(), server=COORDINATOR, parties=fed.names)
+            review = await read_review(fed, run)
+            node.offers.approve(run)
+            view = await fed.end(run)
+            assert view.status == "completed", view.cause
+
+            history = node.budgets.ledger.queries.about(DATA)
+            assert [query.columns for _, query in history] == [("dose",), ("sick", "target")]
+
+            if rounds:
+                fedavg = hs.Plan(hs.FedAvg(rounds=rounds, cohort=4, quorum=1.0), Softmax())
+                alone = await fed.submit(fedavg.to_toml(), server=COORDINATOR, parties=fed.names)
+                await read_review(fed, alone)
+                node.offers.approve(alone)
+                await fed.end(alone)
+                np.testing.assert_allclose(fed.model(run).flat, fed.model(alone).flat, atol=1e-6)
+            return run, review
+
+    run, review = drive(scenario())
+
+    doses = np.concatenate([np.genfromtxt(path, delimiter=",", names=True)["dose"] for path in tmp_path.glob("*.csv")])
+    assert answers["doses"]["count"]["dose"] == np.isfinite(doses).sum()
+    assert answers["doses"]["mean"]["dose"] == pytest.approx(np.nanmean(doses), rel=1e-12)
+
+    index = LogIndex()
+    for record in records(tmp_path / OWNER / "audit.log"):
+        index.add(record.kind, record.time, record.fields)
+    (terms,) = index.get_label(run).terms
+    for text in ('doses (statistics: columns = ["dose"]', 'outcomes (histogram: column = "target"'):
+        assert text in review["who"] and text in terms.question
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_owner_decides_on_all_queries_after_a_site_has_left(tmp_path, answers):
+    plan = make_plan().to_toml()
+
+    async def scenario():
+        async with table_federation(tmp_path, min_parties=2) as fed:
+            await fed.run(plan, server=COORDINATOR, parties=fed.names)
+            await fed.stop_node("node-1")
+            await fed.caller.ask(Revoke("node-1"), Done)
+
+            run = await fed.submit(plan, server=COORDINATOR, parties=list(fed.nodes))
+            review = await read_review(fed, run)
+            assert "age, dose at node-1" in " ".join(review.values())
+
+            fed.nodes[OWNER].offers.approve(run)
+            assert (await fed.end(run)).status == "completed"
+
+    drive(scenario())
+
+
+@pytest.mark.slow
+def test_nodes_own_output_checker_judges_a_drivers_query(tmp_path, answers):
+    """The owner has fewer than 30 rows in the first bin, but all sites together have more."""
+    plan = make_plan({"young": Histogram("age", (28.0,))}, min_rows=30)
+
+    async def scenario():
+        async with table_federation(tmp_path, disclosure=DisclosureRules(scope="site")) as fed:
+            await fed.run(plan.to_toml(), server=COORDINATOR, parties=fed.names)
+
+    drive(scenario())
+    assert "1 of the parties withheld" in str(answers["young"])
+
+
+@pytest.mark.slow
+def test_no_query_reads_a_table_that_changed_after_its_approval(tmp_path, answers):
+    def change_and_load(entries, owns_data):
+        write_table(tmp_path / f"{OWNER}.csv", seed=9)
+        return loading.load_serialized(entries, owns_data)
+
+    async def scenario():
+        async with table_federation(tmp_path) as fed:
+            fed.workers[OWNER]._load = change_and_load
+            return await fed.end(await fed.submit(make_plan().to_toml(), server=COORDINATOR, parties=fed.names))
+
+    assert drive(scenario()).status == "failed"
+    assert not answers
+    assert any(record.kind == "data-changed" for record in records(tmp_path / OWNER / "audit.log"))

@@ -283,7 +283,12 @@ def _check_group_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -
     min_aggregate = terms.min_contributions(frozenset(request.parties))
 
     if plan.group_size is not None and plan.group_size < minimum:
-        if plan.group_size == 1:
+        if plan.group_size == 1 and plan.safeguards and plan.safeguards.driver:
+            subject = (
+                'a driver that sees each reply; set visibility = "sums" (--secure-aggregation for a Flower app), or ask'
+                " the node's owner for min_parties = 1"
+            )
+        elif plan.group_size == 1:
             subject = "a plan that reveals each party's individual result; see `hansa explain`"
         else:
             subject = f"groups of {plan.group_size}, whose sums the aggregator sees"
@@ -338,6 +343,11 @@ def _check_workload(policy: Policy, plan: PlanSummary, data: str) -> None:
     terms = plan.terms
     if policy.max_rounds and not _is_within(terms.rounds, policy.max_rounds):
         refuse(policy, "max_rounds", f"= {policy.max_rounds} does not allow {_or_unlimited(terms.rounds)} rounds")
+
+    # Any run may evaluate before training and after each round. A driver's further evaluations are rounds of work too.
+    evaluations = plan.safeguards.driver_evaluations if plan.safeguards else 0
+    if policy.max_rounds and evaluations > policy.max_rounds + 1:
+        refuse(policy, "max_rounds", f"= {policy.max_rounds} does not allow {evaluations} evaluations")
 
     max_rows = policy.max_rows_per_day.get(data, policy.max_rows_per_day.get(ANY))
     if max_rows is not None and terms.rows_a_day is not None and terms.rows_a_day > max_rows:

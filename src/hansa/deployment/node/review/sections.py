@@ -91,6 +91,7 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
     if facts is not None:
         items += _describe_participation(facts)
         if facts.driver:
+            items += _describe_evaluations(statement)
             items.append(_describe_coordinator(facts, unmistakable(request.submitter)))
 
     for approval in request.approvals:
@@ -102,6 +103,13 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
 
     lead = f"{unmistakable(request.submitter)} asks this site to take part in the run '{unmistakable(request.name)}'."
     return Section("who", "Who asks", lead, tuple(items))
+
+
+def _describe_evaluations(statement: Statement | None) -> Iterator[Item]:
+    """Yield how often a driver may have a model evaluated, if the plan sets that apart from its rounds."""
+    evaluations = statement.settings.get("protocol", {}).get("evaluations") if statement else None
+    if isinstance(evaluations, int):
+        yield Item("Evaluations", f"at most {evaluations:,}")
 
 
 def _describe_coordinator(facts: RunFacts, submitter: str) -> Item:
