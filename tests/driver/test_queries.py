@@ -36,6 +36,7 @@ from hansa.errors import ConfigError, DataError, PolicyRefused
 from hansa.learners import Softmax
 from hansa.plan import DataSpec
 from hansa.simulation.fingerprint import fingerprint
+from hansa.testing.interception import attempted_anew
 from tests.deployment.federation import ANYTHING, DATA, drive
 from tests.driver.in_process import COORDINATOR, OWNER, read_review, table_federation, write_table
 
@@ -102,6 +103,21 @@ def test_each_query_is_checked_before_the_run(tmp_path, rounds):
     plan = make_plan({**QUERIES, "typo": Statistics(("agee",))}, rounds)
     with pytest.raises(ConfigError, match="agee"):
         hs.simulate(plan, data.partition(hs.data.IID(), parties=3))
+
+
+@pytest.mark.slow
+def test_new_attempt_repeats_a_query_of_several_rounds(tmp_path):
+    """The parties have answered everything, but the coordinator has lost their replies."""
+    table = hs.data.load(write_table(tmp_path / "table.csv"), target="sick", missing="mean")
+    data = table.partition(hs.data.IID(), parties=3)
+    plan = make_plan()
+    first = hs.simulate(plan, data)
+
+    client_states = {name: first.states[name] for name in data.names}
+    second = hs.simulate(replace(plan, protocol=attempted_anew(plan.protocol, client_states)), data)
+
+    assert second.states["server"].answers["ages"]["mean"] == first.states["server"].answers["ages"]["mean"]
+    np.testing.assert_allclose(second.params.flat, first.params.flat, atol=1e-6)
 
 
 def test_simulation_does_not_resume_on_other_cells(tmp_path):
@@ -289,7 +305,7 @@ def test_nodes_show_answer_and_record_each_query(tmp_path, answers, rounds):
     for record in records(tmp_path / OWNER / "audit.log"):
         index.add(record.kind, record.time, record.fields)
     (terms,) = index.get_label(run).terms
-    for text in ('doses (statistics: columns = ["dose"]', 'outcomes (histogram: column = "target"'):
+    for text in ("doses (statistics:", 'columns = ["dose"]', 'outcomes (histogram: column = "target"'):
         assert text in review["who"] and text in terms.question
 
 

@@ -97,6 +97,10 @@ class DriverProtocol(Protocol):
         return ""
 
     @property
+    def sums(self) -> bool:
+        return "learner" not in self.uses  # such a driver only queries
+
+    @property
     def _allowed_rounds(self) -> int:
         return self.rounds if self.allowance is None else min(self.rounds, self.allowance.rounds)
 
