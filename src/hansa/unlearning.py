@@ -278,6 +278,11 @@ def _require_repeatable(old: SavedRun, plan: Plan) -> None:
     """Raise ``ConfigError`` unless the run has completed, and its plan and data alone reproduce it."""
     if old.status.get("status") != "completed":
         raise ConfigError(f"the run in {old.folder} has not completed; resume it first")
+    if plan.protocol.driver:
+        raise ConfigError(
+            "a driver may address the party by name, or keep what it learned in its own files, so retraining could not"
+            " guarantee to unlearn it; run the plan again on data without the party"
+        )
     if plan.inputs:
         raise ConfigError("this run starts from an earlier run, which may depend on the party; unlearn it there first")
 

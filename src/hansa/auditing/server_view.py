@@ -45,6 +45,11 @@ def require_synchronous(plan: Plan) -> Synchronous:
     Raises:
         ConfigError: the protocol has no rounds in which a server collects updates.
     """
+    if plan.protocol.driver:
+        raise ConfigError(
+            "this audit sets up the server's rounds itself, so it cannot run a driver; audit a plan with the same learner"
+            " and aggregation, and the protocol fedavg"
+        )
     if not isinstance(plan.protocol, Synchronous):
         name = type(plan.protocol).__name__
         raise ConfigError(f"{name} has no rounds in which a server collects updates, so there is no view to attack")

@@ -12,16 +12,18 @@ from hansa.analytics.query import Query
 from hansa.config import schema, validation
 from hansa.core.capabilities import list_run_notes
 from hansa.core.learner import Learner
-from hansa.core.params import Params
+from hansa.core.params import Layout, Params
 from hansa.core.party import Party
 from hansa.core.pipeline import stages
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import Aggregation, Protocol, Role
+from hansa.core.protocol import Aggregation, LocalStep, Protocol, Role
 from hansa.core.site import Site
 from hansa.driver import api, coordinator
 from hansa.driver.base import DriverProtocol, check_reference, make_roles
 from hansa.driver.calls import evaluation, models, queries, training
+from hansa.driver.client import make_algorithm
 from hansa.driver.limits import Limits, make_summation
+from hansa.driver.local_models import add_personal_model, compute_honest_update
 from hansa.driver.runners import ProcessRunner, Runner, ThreadRunner, find_bundled_code
 from hansa.errors import ConfigError
 
@@ -112,7 +114,16 @@ class Driven(DriverProtocol):
         for analysis, summation in self.list_analyses(aggregation):
             analysis.roles(learner, summation)  # this rejects a query that needs secure aggregation
 
-        return make_roles(limits, partial(self._serve, limits))
+        roles = make_roles(limits, partial(self._serve, limits))
+        if self.rounds:
+            roles["client"] = add_personal_model(roles["client"], learner)
+        return roles
+
+    def list_personal_layers(self, learner: Learner, layout: Layout) -> frozenset[str]:
+        return frozenset(make_algorithm(learner).personal_layers(layout))
+
+    def make_local_step(self, learner: Learner) -> LocalStep | None:
+        return partial(compute_honest_update, learner) if self.rounds else None
 
     def _make_analyses(self) -> dict[str, Analysis]:
         return {

@@ -100,9 +100,28 @@ class Resumption:
 
         if scheduler.results and saved.number("rounds") != rounds:
             raise ResumeError(f"parties of the run in {path} have finished, so it cannot be extended; {start_again}")
+        if self.plan.protocol.driver:
+            self._check_driver_rounds(scheduler, saved, start_again)
 
         ancestors = () if saved.statement is None else saved.statement.ancestors
         return Restored(history, ancestors)
+
+    def _check_driver_rounds(self, scheduler: Scheduler, saved: SavedRun, start_again: str) -> None:
+        """Check that a driver's limit of rounds is unchanged, or was raised before the driver finished."""
+        rounds = self.plan.protocol.terms().last or 0
+        former_rounds = saved.number("rounds") or 0
+        if rounds == former_rounds:
+            return
+
+        path = self.folder.path
+        if any(getattr(state, "is_finished", False) for state in scheduler.states.values()):
+            raise ResumeError(f"the driver of the run in {path} has returned, so it cannot be extended; {start_again}")
+
+        # The numbers of a driver's other calls follow those of its rounds, and a party ignores one that goes back.
+        if rounds < former_rounds:
+            raise ResumeError(
+                f"the run in {path} has a driver, so it cannot be resumed with fewer rounds than its {former_rounds:.0f}"
+            )
 
     def _matches_former_fingerprint(self, stored: str, saved: SavedRun) -> bool:
         """Return whether a fingerprint in one of its earlier forms describes this simulation."""

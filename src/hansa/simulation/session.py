@@ -451,12 +451,15 @@ class Session:
         if self.folder is None or not every or not self.history:
             return
 
+        # A finished driver deletes its journal, without which the run cannot resume from an earlier checkpoint.
+        assert self.scheduler is not None
+        has_driver_finished = getattr(self.scheduler.states.get(party), "is_finished", False)
+
         round = self.history[-1].round
-        if round % every != 0:
+        if round % every != 0 and not has_driver_finished:
             return
 
         # With several self-starting parties, only the first triggers checkpoints.
-        assert self.scheduler is not None
         first_party, _ = next(_iter_starting_parties(self.scheduler))
         if party != first_party:
             return

@@ -36,6 +36,11 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     """
     if settings.baselines and len(role_data) == 1 and "learner" not in plan.protocol.uses:
         raise ConfigError("[simulation] baselines need a model, but this plan trains none; remove baselines")
+    if settings.baselines and plan.protocol.builds_model:
+        raise ConfigError(
+            "[simulation] baselines need the initial model and the number of rounds, which only this plan's server code"
+            " knows; remove baselines"
+        )
 
     sources = [name for name in ("public", "server") if getattr(settings, name)]
     texts: list[str] = []
