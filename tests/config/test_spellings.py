@@ -216,7 +216,7 @@ def test_plain_tables_are_converted_as_their_classes_are():
 
             for key, nested in list_tables(kind, seen):
                 if isinstance(nested, str):
-                    table = {"north": examples[nested]} if key == "learners" else examples[nested]
+                    table = {"north": examples[nested]} if key in ("learners", "queries") else examples[nested]
                     assert respell.to_standard({key: table}) != {key: table}, (name, key)
                 else:
                     assert spellings.renames_in(key).settings == spellings.renames_of(nested).settings, (name, key)

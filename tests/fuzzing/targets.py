@@ -39,7 +39,9 @@ from hansa.deployment.audit_log import ethereum, mirror
 from hansa.deployment.audit_log import opentimestamps as calendars
 from hansa.deployment.identity import invitation
 from hansa.deployment.identity.authority import Authority
+from hansa.driver.local_settings import decode_settings
 from hansa.errors import AuditError
+from hansa.learners import Softmax
 from tests.crypto.attestation import fake_hardware as fake
 from tests.crypto.attestation import real_evidence as real
 from tests.crypto.primitives.test_streaming_aead import decrypt_bytes, encrypt_as_0_2_0, encrypt_bytes
@@ -312,6 +314,9 @@ def build_other_targets() -> dict[str, Target]:
         "signed invitation's CA": Target(ca, lambda data: read_with(ca, data), mutate_der),
         "signed invitation's certificate": Target(leaf, lambda data: read_with(leaf, data), mutate_der),
         "hub address": Target(b"wss://[::1]:443/hansa", lambda data: invitation.hub_address(as_text(data)), mutate_text),
+        "driver's settings": Target(
+            b'{"epochs": 2, "lr_scale": 0.5, "proximal": 0.1, "config": {}}', lambda data: decode_settings(data, Softmax(), is_training=True), mutate_json
+        ),
         "encrypted file of 0.2.0": Target(encrypt_as_0_2_0(b"model"), decrypt_bytes),
         "age file": Target(encrypt_bytes(b"model"), decrypt_bytes, mutate_text),
     }  # fmt: skip

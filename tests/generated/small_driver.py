@@ -21,5 +21,5 @@ def train_and_evaluate(fed):
 
 
 def ask_query(fed):
-    """Ask the plan's query ``a``, and log the mean of the column of that name."""
-    fed.log(mean=fed.query("a")["mean"]["a"])
+    """Ask the plan's query ``target``, and log the mean of the column of that name."""
+    fed.log(mean=fed.query("target")["mean"]["target"])

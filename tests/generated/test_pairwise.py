@@ -32,6 +32,7 @@ from tests.generated.pairwise_components import (
     make_columns,
     write_table,
 )
+from tests.generated.sampling import sample
 
 SAMPLED_ROWS = 30
 MIN_ACCURACY = 0.85
@@ -58,7 +59,7 @@ DEFAULTS = {
 
 def list_levels():
     return {
-        "protocol": list_names("protocols"),
+        "protocol": [name for name in list_names("protocols") if name != "driver"],  # it has a test of its own below
         "stage": list_names("stages"),
         "learner": list_names("learners"),
         "dtype": ["float32", "float64"],
@@ -298,6 +299,33 @@ def test_covering_array(tables, tmp_path):
     # The array itself is the same for every seed, so that the exhaustive run covers each row that a sample can take.
     array = shuffle(generate(list_levels()))
     check_all(array, tables, tmp_path, limit=None if EXHAUSTIVE else SAMPLED_ROWS)
+
+
+DRIVER_LEVELS = [
+    (factor, level)
+    for factor, levels in list_levels().items()
+    if factor not in ("protocol", "runtime")  # over a network, a driver needs a coordinator
+    for level in levels
+]
+REJECTED_BY_DRIVER = {"gaussian", "correlated_gaussian", "two_server_sum", "encrypted_sum", "proven_sum"}
+"""The server's own noise protects nobody from a driver, and the parties can hold it only to ``secure_sum``."""
+
+
+@pytest.mark.parametrize(("factor", "level"), sample(DRIVER_LEVELS, fast=0, slow=8))
+def test_driver_works_wherever_fedavg_does(factor, level, tables, tmp_path):
+    def find_rejection(protocol):
+        folder = tmp_path / protocol
+        folder.mkdir()
+        try:
+            return check(DEFAULTS | {"protocol": protocol, factor: level}, tables, folder)
+        except ConfigError as error:
+            return str(error)
+
+    rejection = find_rejection("driver")
+    if level in REJECTED_BY_DRIVER:
+        assert rejection
+    elif rejection:
+        assert find_rejection("fedavg"), rejection
 
 
 def test_array_covers_every_pair():

@@ -69,7 +69,7 @@ def decode_settings(encoded: bytes, learner: Learner, *, is_training: bool) -> L
     """
     try:
         settings = msgspec.json.decode(encoded, type=LocalSettings)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         known = ", ".join(LocalSettings.__struct_fields__)
         raise ConfigError(f"the driver's settings are invalid: {error}; the settings are {known}") from None
 
