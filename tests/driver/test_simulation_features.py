@@ -68,12 +68,17 @@ def test_local_tensors_give_the_personalized_models_of_fedavg(settings, tmp_path
     expected = simulate(hs.Plan(FEDAVG, learner))
     run = simulate(make_plan(learner), folder=tmp_path)
 
+    x = DATA.shard(0).test.x
     for party in DATA.names:
-        assert_same_model(run.personal(party), expected.personal(party))
-        assert_same_model(hs.read_run(tmp_path).personal(party, learner), expected.personal(party))
+        # A driver's final model includes the frozen tensors, which FedAvg's state leaves to the learner.
+        reference = expected.personal(party)
+        for model in (run.personal(party), hs.read_run(tmp_path).personal(party, learner)):
+            for name in reference.layout.names:
+                np.testing.assert_allclose(model[name], reference[name], atol=1e-5)
+        np.testing.assert_array_equal(run.predict(x, party=party), expected.predict(x, party=party))
 
     with pytest.raises(HansaError, match="party"):  # the global model lacks the trained values of those tensors
-        run.predict(DATA.shard(0).test.x)
+        run.predict(x)
 
 
 @pytest.mark.parametrize("checkpoint_every", [1, 10])

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
-from hansa.artifacts.personal_models import HoldsModel
 from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.core.party import Party
@@ -24,7 +24,7 @@ def add_personal_model(client: Role, learner: Learner) -> Role:
     if not (algorithm.may_personalize or getattr(learner, "keeps_statistics", False)):
         return client
 
-    def assemble(server: HoldsModel | None, state: ClientState) -> Params | None:
+    def assemble(server: Any, state: ClientState) -> Params | None:
         # A driver need not return a model, nor ask every party to train.
         if server is None or not server.params.size or state.training is None:
             return None
