@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -68,17 +69,18 @@ async def relay(
     if begins_training:
         await coordinator.begin_record()
 
+    seconds = float(min(seconds, coordinator.limits.deadline))
     present = [name for name in envelopes if name in me.roster["client"]]
     for name in present:
         fields = {**envelopes[name], "content": wrap_bytes(contents[envelopes[name]["content"]])}
-        await me.send(name, FlowerMessage(number, **fields))
+        await me.send(name, FlowerMessage(number, seconds=seconds, **fields))
 
     outcomes: dict[str, bytes | tuple[int, str]] = {}
 
     def take(sender: str, reply: FlowerReply) -> None:
         outcomes[sender] = reply.error or reply.content.array.tobytes()
 
-    until = me.now() + min(seconds, coordinator.limits.deadline)
+    until = me.now() + seconds
     arrived = await gather(me, FlowerReply, present, round=number, until=until, take=take, has_quorum=at_least(1))
 
     absent = {name: GONE for name in envelopes if name not in me.roster["client"]} | dict(arrived.refused)
@@ -104,18 +106,27 @@ async def _answer_message(limits: Limits, learner: Flower, me: Party) -> None:
         reply = await me.compute(partial(_deliver, learner), me.data.train, message, me.rng("flower", number))
     except Exception as error:
         # An exception's text may quote the party's data, so it leaves only a simulated party.
-        site = me.data.train.site
-        detail = str(error) if site is not None and site.run.is_simulated else "its owner finds the cause in the log"
+        detail = str(error) if _is_simulated(me.data.train) else "its owner finds the cause in the log"
         failure = (_CLIENT_APP_RAISED, f"{type(error).__name__}: {detail}")
         await me.send(server, FlowerReply(number, wrap_bytes(b""), failure))
         raise
 
-    await me.send(server, reply)
+    if reply is not None:
+        await me.send(server, reply)
 
 
-def _deliver(learner: Flower, data: Examples, message: FlowerMessage, rng: Key) -> FlowerReply:
+def _deliver(learner: Flower, data: Examples, message: FlowerMessage, rng: Key) -> FlowerReply | None:
+    """Return the app's reply; None if a simulated app is too late, which the simulator's virtual clock would not see."""
+    started = time.monotonic()
     content = message.content.array.tobytes()
     reply, error = learner.deliver(
         data, message.round, message.message_type, message.group_id, message.message_id, content, rng
     )
+
+    if _is_simulated(data) and time.monotonic() - started > message.seconds:
+        return None
     return FlowerReply(message.round, wrap_bytes(reply), error)
+
+
+def _is_simulated(data: Examples) -> bool:
+    return data.site is not None and data.site.run.is_simulated

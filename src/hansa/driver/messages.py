@@ -55,7 +55,7 @@ class SumMetrics(Numbered, frozen=True):
 
 
 class FlowerMessage(Numbered, frozen=True):
-    """A ``ServerApp``'s message. ``content`` holds the bytes of its encoded ``RecordDict``."""
+    """A ``ServerApp``'s message. ``content`` holds the bytes of its encoded ``RecordDict``, and ``seconds`` is its timeout."""
 
     tag = "hansa.driver.flower-message/1"
     discloses = "whatever the ServerApp puts into a message"
@@ -64,6 +64,7 @@ class FlowerMessage(Numbered, frozen=True):
     group_id: str
     message_id: str
     content: Tensor
+    seconds: float = 3600.0
 
 
 class FlowerReply(Numbered, frozen=True):

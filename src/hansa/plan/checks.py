@@ -87,6 +87,8 @@ def check_aggregation(protocol: Protocol, aggregation: Aggregation[Any, Any]) ->
     """Return an error if the plan has aggregation stages that its protocol would not use."""
     if "aggregation" in protocol.uses or aggregation == make_plain_mean():
         return []
+    if protocol.driver and protocol.fill_defaults(aggregation, None):  # these stages switch it to using them
+        return []
 
     protocol_name = schema.display_name(type(protocol))
     message = f"{protocol_name} uses no aggregation, so its stages would do nothing: remove [[aggregation]]"

@@ -304,7 +304,7 @@ class Session:
             name=self.plan.name,
             plan=self.plan.to_toml(),
             digest=str(self.plan.digest),
-            rounds=self.plan.protocol.terms().last,
+            rounds=None if self.plan.protocol.driver else self.plan.protocol.terms().last,  # a driver has only a limit
             parties=n_parties,
             parameters=self.params.size,
             first_round=completed_rounds,

@@ -66,6 +66,24 @@ def append(message, context):
     return Message(RecordDict({"tree": ArrayRecord({"0": Array("", (), "opaque", held)})}), reply_to=message)
 
 
+@client.query("wait")
+def wait(message, context):
+    time.sleep(0.02)
+    return Message(RecordDict(), reply_to=message)
+
+
+impatient = ServerApp()
+
+
+@impatient.main()
+def run_impatiently(grid, context):
+    def count_replies(timeout):
+        messages = [Message(RecordDict(), node, "query.wait") for node in grid.get_node_ids()]
+        return len(grid.send_and_receive(messages, timeout=timeout))
+
+    save(count_replies(0.01), count_replies(None))
+
+
 class Projected(strategies.FedAvg):
     """Averages by hand, with state and a file of its own."""
 

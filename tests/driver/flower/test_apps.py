@@ -16,7 +16,13 @@ import hansa as hs
 
 pytestmark = pytest.mark.slow
 CONFIG = {"strategy": "FedAvg", "lr": 0.1, "failing": ""}
-CLIENTS = {"phases": "client", "actions": "client", "legacy": "legacy_client", "secagg": "secagg_client"}
+CLIENTS = {
+    "impatient": "client",
+    "phases": "client",
+    "actions": "client",
+    "legacy": "legacy_client",
+    "secagg": "secagg_client",
+}
 
 
 @pytest.fixture(autouse=True)
@@ -176,6 +182,18 @@ def test_epsilon_adds_noise_and_withholds_the_clients_metrics(tmp_path):
 )
 def test_app_that_cannot_finish_fails_with_the_cause(server, config, options, words, tmp_path):
     assert words in run_on_hansa(tmp_path, server, *options, status=1, **config)
+
+
+def test_client_that_misses_the_apps_timeout_is_dropped(tmp_path):
+    run_on_hansa(tmp_path, "impatient")
+    assert read_result(tmp_path) == [0, 4]
+
+
+def test_secure_aggregation_in_the_plan_sets_the_visibility():
+    parts = hs.driver.FlowerServer(app="apps:phases"), hs.learners.Flower(app="apps:client")
+    assert hs.Plan(*parts, hs.clip(1.0) | hs.secure_sum()).protocol.visibility == "sums"
+    with pytest.raises(hs.errors.PlanError, match="uses no aggregation"):
+        hs.Plan(*parts, hs.median())
 
 
 def test_crashed_app_is_replayed_to_the_same_result(tmp_path):
