@@ -11,7 +11,7 @@ import typer
 
 from hansa.cli.output import Json, emit, show, write
 from hansa.errors import ConfigError
-from hansa.learners.flower.project import MODEL_FILE, PROGRAM, import_project
+from hansa.learners.flower.project import DEFAULT_TIMEOUT, MODEL_FILE, PROGRAM, import_project
 from hansa.learners.flower.pyproject import parse_run_config
 from hansa.plan import inline, parse
 
@@ -33,7 +33,8 @@ def flower(
         int | None, typer.Option("--parties", metavar="N", help="The number of nodes; by default num-supernodes.")
     ] = None,
     run_config: Annotated[
-        list[str] | None, typer.Option("--run-config", metavar="KEY=VALUE", help="Override the run config; repeatable.")
+        list[str] | None,
+        typer.Option("--run-config", metavar="KEY=VALUE", help="Override the run config, as for flwr run."),
     ] = None,
     python: Annotated[
         str | None, typer.Option("--python", metavar="PATH", help="The interpreter of the app's own environment.")
@@ -42,10 +43,15 @@ def flower(
         bool, typer.Option("--ignore-overrides", help="Import a subclass of a built-in strategy as that strategy.")
     ] = False,
     json: Json = False,
+    *,
+    timeout: Annotated[
+        float, typer.Option(metavar="SECONDS", help="The time for the ServerApp to start its strategy.")
+    ] = DEFAULT_TIMEOUT,
 ) -> None:
-    """Write a plan and an initial model for an unchanged Flower app.
+    """Convert a Flower app to a native plan and an initial model.
 
-    The ServerApp runs until it starts its strategy. Every difference from Flower's behaviour is printed as a note.
+    The ServerApp runs once, on a copy of the project and without training. Whatever the plan does not carry over is
+    printed as a note. To keep the app's server code, use 'hansa flower run' instead.
     """
     folder = folder.parent if folder.name == "pyproject.toml" else folder
     out = out or folder / "plan.toml"
@@ -55,7 +61,9 @@ def flower(
             raise ConfigError(f"{path} already exists; remove it, or choose another name with --out")
 
     overrides = parse_run_config(run_config or ())
-    project = import_project(folder, parties, overrides, ignore_overrides=ignore_overrides, python=python)
+    project = import_project(
+        folder, parties, overrides, ignore_overrides=ignore_overrides, python=python, timeout=timeout
+    )
     text = project.format_plan(Path(model.name))
     notes = list(project.notes)
     if python:
@@ -66,7 +74,8 @@ def flower(
     # The plan is checked before it is written. It refers to the model, which must exist by then.
     project.write_model(model)
     try:
-        parse(text, {}, str(out), out.parent)
+        plan, _ = parse(text, {}, str(out), out.parent)
+        plan.for_parties(project.tables["data"]["parties"])
         write(out, text)
     except ConfigError:
         model.unlink()

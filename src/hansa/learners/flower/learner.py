@@ -40,7 +40,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, RunError
 from hansa.learners.flower.probe import read_arrays, read_roles
-from hansa.learners.flower.project import PROGRAM, import_project
+from hansa.learners.flower.project import DEFAULT_TIMEOUT, PROGRAM, import_project
 from hansa.learners.flower.signature import pack_arrays, read_signature, unpack_arrays
 from hansa.learners.flower.state import StateFolders, open_state
 from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
@@ -86,6 +86,9 @@ class Flower:
         arrays_key, config_key, weight_key: the strategy's ``arrayrecord_key``, ``configrecord_key`` and
             ``weighted_by_key``.
         loss_key: the training metric that is reported as ``loss``.
+        skip_secagg_mod: bypass the app's ``secaggplus_mod`` or ``secagg_mod``. The plan must then aggregate securely.
+        converted_run_config: the entries of the run config that the ``ServerApp`` read when it was converted to this plan.
+            A run warns if ``run_config`` differs from them, because only the ``ClientApp`` would see the change.
 
     Raises:
         ConfigError: a setting is invalid.
@@ -106,13 +109,15 @@ class Flower:
     config_key: str = "config"
     weight_key: str = "num-examples"
     loss_key: str = "train_loss"
+    skip_secagg_mod: bool = False
+    converted_run_config: Mapping[str, Any] = field(default_factory=dict, hash=False)
     code: Code | None = field(default=None, init=False, repr=False, compare=False)
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
     _raw_metrics: bool = field(default=False, init=False, repr=False, compare=False)
     _warnings: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "program", "round_keys", "buffers")
+        coerce_fields(self, "program", "round_keys", "buffers", "skip_secagg_mod")
         check_roles("Flower.roles", self.roles)
         self._check_code_settings()
         self._check_configs()
@@ -154,10 +159,11 @@ class Flower:
         run_config: Mapping[str, Any] | None = None,
         model_file: str | Path | None = None,
         ignore_overrides: bool = False,
+        timeout: float = DEFAULT_TIMEOUT,
     ) -> Plan:
         """Return the plan of a Flower project, as ``hansa import flower`` writes it, and log what differs from Flower.
 
-        The ``ServerApp`` runs in a subprocess until it starts its strategy.
+        The ``ServerApp`` runs once, on a copy of the project and without training.
 
         Args:
             folder: the folder of the project's ``pyproject.toml``. Its modules become importable.
@@ -165,11 +171,14 @@ class Flower:
             run_config: overrides of ``[tool.flwr.app.config]``.
             model_file: where to write the initial model; by default ``initial.safetensors`` in ``folder``.
             ignore_overrides: import a subclass of a built-in strategy as that strategy.
+            timeout: the seconds within which the ``ServerApp`` must start its strategy.
 
         Raises:
             ConfigError: the project is invalid, or its strategy has no equivalent; the message says what to write.
         """
-        project = import_project(Path(folder), parties, run_config or {}, ignore_overrides=ignore_overrides)
+        project = import_project(
+            Path(folder), parties, run_config or {}, ignore_overrides=ignore_overrides, timeout=timeout
+        )
         return project.make_plan(None if model_file is None else Path(model_file))
 
     def with_code(self, code: Code | None) -> Flower:
@@ -261,6 +270,17 @@ class Flower:
             data_options=("missing", "event"),
             lazy_data="preferred",
             has_local_tensors=has_local_tensors(self),
+        )
+
+    def describe_warnings(self, params: Params, example: Examples) -> str:
+        """Return a warning if the run config has changed in entries from which the plan's other settings were derived."""
+        changed = [key for key, value in self.converted_run_config.items() if self.run_config.get(key) != value]
+        if not changed:
+            return ""
+        return (
+            f"run_config differs from converted_run_config in {', '.join(changed)}, which has no effect on the settings that"
+            " the ServerApp derived from it; change those in the plan, import again with --run-config, or use"
+            " 'hansa flower run'"
         )
 
     def init(self, rng: Key, example: Examples) -> Params:
@@ -444,6 +464,7 @@ class Flower:
             weight_key=self.weight_key,
             counters=[] if params is None else list(read_signature(params.layout).counters),
             seed=None if partition is None else seed,
+            skips_secagg=self.skip_secagg_mod,
         )
 
     def _build_config(self, kind: str, round: int) -> dict[str, Any]:
@@ -491,7 +512,7 @@ class Flower:
     def _call_in_process(self, request: Request, arrays: dict[str, Array], state: StateFolders) -> Reply:
         if importlib.util.find_spec("flwr") is None:
             raise ConfigError(
-                "Flower.app needs flwr in Hansa's environment (see docs/migrate.md); install it, or set program to run"
+                "Flower.app needs flwr in Hansa's environment (see docs/flower-conversion.md); install it, or set program to run"
                 " the app in its own environment"
             )
 

@@ -1,14 +1,16 @@
-"""Run a Flower ``ServerApp`` up to its first round, and record the strategy and initial model that it starts with.
+"""Run a Flower ``ServerApp`` without training, and record its strategy, its initial model and what it does afterwards.
 
 This file runs as a script in the app's environment, which may not have Hansa, and it patches flwr:
 
-    python probe.py EXCHANGE
+    python probe.py SCRATCH
 
-The folder ``EXCHANGE`` holds ``request.json``, and receives ``result.json`` and ``arrays.npz``. The result has the
-fields of :class:`hansa.learners.flower.strategies.Start`.
+The folder ``SCRATCH`` holds ``request.json``, and receives ``result.json`` and ``arrays.npz``. The result has the fields
+of :class:`hansa.learners.flower.observation.Observation`.
 
-The probe first patches every place where flwr would start a strategy, so that it raises :class:`Started` with its
-arguments. It then calls the app with a stand-in for the grid of nodes, and reads the strategy from that exception.
+The probe patches every place where flwr would start a strategy, so that it records its arguments and returns the initial
+model. It then calls the app with a stand-in for the grid of nodes. It never stops the app with an exception, because
+``finally`` blocks would run as if training had ended; it ends the process instead.
+
 Flower has two APIs: the Message API of ``flwr.serverapp``, and the older one of ``flwr.server``, called *legacy* here.
 """
 
@@ -20,10 +22,12 @@ import inspect
 import json
 import os
 import sys
+import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+import traceback
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 import numpy as np
 
@@ -36,14 +40,21 @@ _RUN_ID: Final = 1
 _SERVER_NODE: Final = 1
 _FIRST_CLIENT_NODE: Final = 2
 _UNLIMITED_TTL: Final = 1e9
+_DEFAULT_NODES: Final = 2
+_MAX_WAITS: Final = 1000
+_MAX_LATER_STARTS: Final = 5
+_FOLLOW_SECONDS: Final = 20.0
 
 
-class Started(BaseException):
-    """Unwinds the ``ServerApp`` when it starts a strategy. An app's ``except Exception`` does not catch it."""
+class Started(NamedTuple):
+    """A strategy that the app starts, and the arguments with which it does."""
 
-    def __init__(self, strategy: Any, **arguments: Any) -> None:
-        self.strategy = strategy
-        self.arguments = arguments
+    strategy: Any
+    arguments: dict[str, Any]
+
+
+OnStart = Callable[[Started], Any]
+"""Records a start, and returns its initial model."""
 
 
 def read_arrays(model: Any) -> Arrays:
@@ -139,98 +150,128 @@ def _walk_subclasses(kind: type) -> Iterator[type]:
         yield from _walk_subclasses(subclass)
 
 
-def _intercept_starts() -> None:
-    """Make each of Flower's three ways to start a strategy raise :class:`Started`."""
+def _intercept_starts(on_start: OnStart) -> None:
+    """Make each of Flower's three ways to start a strategy call ``on_start`` instead of training."""
     from flwr.server.workflow import DefaultWorkflow
     from flwr.serverapp import ServerApp
     from flwr.serverapp.strategy import Strategy
 
     for kind in set(_walk_subclasses(Strategy)):
         if "start" in vars(kind):
-            kind.start = _make_intercepted_start(vars(kind)["start"])  # type: ignore[attr-defined]
+            kind.start = _make_intercepted_start(vars(kind)["start"], on_start)  # type: ignore[attr-defined]
 
-    sys.modules[ServerApp.__module__].start_grid = _intercepted_start_grid  # type: ignore[attr-defined]
-    DefaultWorkflow.__call__ = _intercepted_workflow
+    vars(sys.modules[ServerApp.__module__])["start_grid"] = functools.partial(_intercepted_start_grid, on_start)
+    DefaultWorkflow.__call__ = functools.partialmethod(_intercepted_workflow, on_start)
 
 
-def _make_intercepted_start(original: Any) -> Any:
+def _make_intercepted_start(original: Any, on_start: OnStart) -> Any:
     """Return the replacement for a strategy's ``start`` method in the Message API."""
+    from flwr.serverapp.strategy import Result, Strategy
 
-    def start(self: Any, *args: Any, **kwargs: Any) -> NoReturn:
-        bound = inspect.signature(original).bind(self, *args, **kwargs)
+    # An override that takes *args passes them on to Flower's own method.
+    passes_on = inspect.getfullargspec(original).varargs is not None
+    signature = inspect.signature(Strategy.start if passes_on else original)
+
+    @functools.wraps(original)
+    def start(self: Any, *args: Any, **kwargs: Any) -> Any:
+        bound = signature.bind_partial(self, *args)
         bound.apply_defaults()
-        arguments = kwargs | bound.arguments
-        raise Started(self, **{name: arguments.get(name) for name in _START_ARGUMENTS})
+        arguments = bound.arguments | kwargs
+        return Result(arrays=on_start(Started(self, {name: arguments.get(name) for name in _START_ARGUMENTS})))
 
     return start
 
 
-def _intercepted_start_grid(*, server: Any, config: Any, strategy: Any, client_manager: Any, **_: Any) -> NoReturn:
+def _intercepted_start_grid(
+    on_start: OnStart, *, server: Any, config: Any, strategy: Any, client_manager: Any, **_: Any
+) -> None:
     """Replace ``start_grid``, with which a legacy ``ServerApp`` runs its server components."""
-    from flwr.server import ClientManager, Server, ServerConfig, SimpleClientManager
+    from flwr.server import ServerConfig
     from flwr.server.strategy import FedAvg
-
-    components = [part for part in (server, client_manager) if isinstance(part, Server | ClientManager)]
-    custom = [type(part).__name__ for part in components if type(part) not in (Server, SimpleClientManager)]
 
     if server is not None:
         strategy = server.strategy
-    elif not strategy:
-        strategy = FedAvg()
-    raise Started(strategy, config=config or ServerConfig(), custom=custom)
+        client_manager = server.client_manager()
+
+    arguments = {"config": config or ServerConfig(), "custom": _list_custom(server, client_manager)}
+    on_start(Started(strategy or FedAvg(), arguments))
 
 
-def _intercepted_workflow(self: Any, grid: Any, context: Any) -> NoReturn:
+def _intercepted_workflow(self: Any, on_start: OnStart, grid: Any, context: Any) -> None:
     """Replace the call of a ``DefaultWorkflow``, with which a legacy app runs SecAgg or workflows of its own."""
-    workflows = [self.fit_workflow, self.evaluate_workflow]
-    definitions = [workflow if inspect.isfunction(workflow) else type(workflow) for workflow in workflows]
-    custom = [definition.__name__ for definition in definitions if not definition.__module__.startswith("flwr.")]
+    from flwr.app import Array, ArrayRecord
+    from flwr.server.workflow import SecAggPlusWorkflow
 
-    max_weight = getattr(self.fit_workflow, "max_weight", None)
-    raise Started(context.strategy, config=context.config, custom=custom, secagg_max_weight=max_weight)
+    arguments = {"config": context.config, "custom": _list_custom(self.evaluate_workflow, context.client_manager)}
+    if isinstance(self.fit_workflow, SecAggPlusWorkflow):
+        arguments["secagg"] = _describe_component(self.fit_workflow)
+    else:
+        arguments["custom"] += _list_custom(self.fit_workflow)
 
-
-class _Grid:
-    """A ``Grid`` that lists nodes, and stops an app that sends messages itself."""
-
-    def __init__(self, parties: int) -> None:
-        self._parties = parties
-
-    def get_node_ids(self) -> list[int]:
-        return list(range(_FIRST_CLIENT_NODE, _FIRST_CLIENT_NODE + self._parties))
-
-    def __getattr__(self, name: str) -> NoReturn:
-        # An app that needs more of the grid than its nodes runs its own loop, so it has no strategy.
-        raise Started(None)
+    model = on_start(Started(context.strategy, arguments))
+    arrays = {str(index): Array("", (), model.tensor_type, data) for index, data in enumerate(model.tensors)}
+    context.state["parameters"] = ArrayRecord(arrays)
 
 
-def _describe_strategy(strategy: Any) -> dict[str, Any]:
-    """Return a strategy's nearest built-in class, the methods that its subclasses override, and its attributes."""
-    classes = type(strategy).__mro__
-    built_in = next((cls for cls in classes if cls.__module__.startswith("flwr.")), object)
+def _list_custom(*parts: Any) -> list[str]:
+    """Return the names of those server components that are not Flower's own, or have a replaced method."""
+    names = []
+    for part in parts:
+        if part is None or _is_flower_function(part):
+            continue
+        if not type(part).__module__.startswith("flwr.") or _list_overrides(part, type(part)):
+            names.append(getattr(part, "__name__", type(part).__name__))
+    return names
+
+
+def _is_flower_file(file: str) -> bool:
+    return Path(file).is_relative_to(sys.modules["flwr"].__path__[0])
+
+
+def _is_flower_function(function: Any) -> bool:
+    """Return whether a function is Flower's. Its ``__module__`` cannot tell, because ``functools.wraps`` copies that."""
+    code = getattr(function, "__code__", None)
+    if code is None:
+        return False
+    if code.co_filename == __file__:
+        return _is_flower_function(function.__wrapped__)
+    return _is_flower_file(code.co_filename)
+
+
+def _list_overrides(component: Any, built_in: type) -> list[str]:
+    """Return the methods of a built-in class that a subclass, or an assignment to the object or its class, replaces."""
+    classes = type(component).__mro__
     user_classes = classes[: classes.index(built_in)]
-    user_methods = {name for cls in user_classes for name in vars(cls) if callable(getattr(cls, name))}
+    defined = {name for owner in (component, *user_classes) for name in vars(owner)}
 
-    attributes = vars(strategy)
+    methods = {name for name, _ in inspect.getmembers(built_in, inspect.isfunction)} - _HARMLESS
+    return sorted(name for name in methods if name in defined or not _is_flower_function(getattr(component, name)))
+
+
+def _describe_component(component: Any) -> dict[str, Any]:
+    """Return a strategy's or workflow's nearest built-in class, its replaced methods, and its attributes."""
+    built_in = next((cls for cls in type(component).__mro__ if cls.__module__.startswith("flwr.")), object)
+    attributes = dict(vars(component))
+    inner = attributes.pop("strategy") if hasattr(attributes.get("strategy"), "configure_evaluate") else None
+
     settings = {}
-    callbacks = []
+    objects = []
     for name, value in attributes.items():
+        is_empty = value is None or (isinstance(value, list | Mapping) and not value)
         if isinstance(value, np.generic):
             settings[name] = value.item()
         elif isinstance(value, int | float | str):
             settings[name] = value
-
-        is_user_function = callable(value) and not getattr(value, "__module__", "").startswith("flwr.")
-        if is_user_function or (name == "accountant" and value is not None):
-            callbacks.append(name)
+        elif not (is_empty or _is_flower_function(value)):
+            objects.append(name)
 
     return {
-        "name": type(strategy).__name__,
+        "name": type(component).__name__,
         "base": built_in.__name__,
-        "overrides": sorted(name for name in user_methods - _HARMLESS if hasattr(built_in, name)),
+        "overrides": _list_overrides(component, built_in),
         "settings": settings,
-        "callbacks": callbacks,
-        "inner": _describe_strategy(attributes["strategy"]) if "strategy" in attributes else None,
+        "objects": objects,
+        "inner": None if inner is None else _describe_component(inner),
     }
 
 
@@ -250,7 +291,8 @@ def _ask_client_for_parameters(app: Any, request: dict[str, Any]) -> Any:
         ttl=_UNLIMITED_TTL,
         message_type="get_parameters",
     )
-    context = Context(_RUN_ID, _FIRST_CLIENT_NODE, request["node_config"], RecordDict(), request["run_config"])
+    node_config = {"partition-id": 0, "num-partitions": request["parties"] or _DEFAULT_NODES}
+    context = Context(_RUN_ID, _FIRST_CLIENT_NODE, node_config, RecordDict(), request["run_config"])
 
     reply = app(Message(content=content, metadata=metadata), context)
     (record,) = reply.content.array_records.values()
@@ -284,7 +326,7 @@ def _read_legacy_start(started: Started, client: Any, request: dict[str, Any]) -
         "train_configs": list_configs("on_fit_config_fn"),
         "evaluate_configs": list_configs("on_evaluate_config_fn"),
         "custom": started.arguments["custom"],
-        "secagg_max_weight": started.arguments.get("secagg_max_weight"),
+        "secagg": started.arguments.get("secagg"),
     }
 
 
@@ -304,67 +346,203 @@ def _reject_value(value: Any) -> NoReturn:
     raise TypeError(f"a train or evaluate config holds a {type(value).__name__} value, which a plan cannot store")
 
 
-def _run_until_start(server: Any, request: dict[str, Any]) -> Started | None:
-    """Call the ``ServerApp``, and return its start of a strategy; None if it ends or sends messages without one."""
-    from flwr.app import Context, RecordDict
+class _RunConfig(dict[str, Any]):
+    """A run config that records the keys that are read. Listing or copying it reads all of them."""
 
-    try:
-        context = Context(_RUN_ID, _SERVER_NODE, {}, RecordDict(), dict(request["run_config"]))
-        server(_Grid(request["parties"]), context)
-    except Started as started:
-        if started.strategy is not None:
-            return started
-    except RuntimeError as error:  # a new Message needs the identity that only Flower's runtime sets
-        if "TaskIdentity" not in str(error):
-            raise
-    return None
+    def __init__(self, values: Mapping[str, Any]) -> None:
+        super().__init__(values)
+        self.read: set[str] = set()
 
+    def __getitem__(self, key: str) -> Any:
+        self.read.add(key)
+        return super().__getitem__(key)
 
-def _describe_start(
-    started: Started, client: Any, modules: list[Any], request: dict[str, Any]
-) -> tuple[Arrays, dict[str, Any]]:
-    """Return the initial arrays and the result for an app that starts a strategy, with either of Flower's APIs."""
-    legacy = "config" in started.arguments
-    if legacy:
-        model, entries = _read_legacy_start(started, client, request)
-    else:
-        model, entries = _read_start(started)
+    def __iter__(self) -> Iterator[str]:
+        # With this method overridden, dict(config) and **config go through __getitem__.
+        return super().__iter__()
 
-    arrays = {} if model is None else read_arrays(model)
-    arrays, roles = _declare_roles(arrays, modules, named=not legacy)
-    mods = [getattr(mod, "__name__", type(mod).__name__) for mod in getattr(client, "_mods", ())]
-    return arrays, {
-        **entries,
-        "legacy": legacy,
-        "names": list(arrays),
-        "roles": roles,
-        "mods": mods,
-        "strategy": _describe_strategy(started.strategy),
-    }
+    def get(self, key: str, default: Any = None) -> Any:
+        self.read.add(key)
+        return super().get(key, default)
+
+    def pop(self, key: str, *default: Any) -> Any:
+        self.read.add(key)
+        return super().pop(key, *default)
+
+    def items(self) -> Any:
+        return dict(self).items()
+
+    def values(self) -> Any:
+        return dict(self).values()
 
 
-def main(exchange: Path) -> None:
-    """Write the result, which is empty if the app starts no strategy."""
-    request = json.loads((exchange / "request.json").read_text(encoding="utf-8"))
+class _Grid:
+    """A ``Grid`` that lists nodes, and stops an app that sends messages itself.
 
-    # Modules are imported from the project's folder, and not from that of this script.
-    sys.path[0] = os.getcwd()
-    importlib.import_module("flwr.app")  # fail early if flwr is missing or too old
-    server = _load(request["serverapp"])
-    client = _load(request["clientapp"])
+    Args:
+        parties: the number of nodes. With None, nodes keep connecting for as long as the app waits for them.
+        stop: ends the process, given the reason.
+    """
 
-    # The patches come after the app's imports, so that they find torch and the app's subclasses of strategies.
-    modules = _record_modules()
-    _intercept_starts()
-    started = _run_until_start(server, request)
+    def __init__(self, parties: int | None, stop: Callable[[str], NoReturn]) -> None:
+        self.shown = 0
+        self._parties = parties
+        self._stop = stop
+        self._waits = 0
+        self._has_just_listed = False
+        self._sleep = time.sleep
 
-    result: dict[str, Any] = {}
-    if started is not None:
-        arrays, result = _describe_start(started, client, modules, request)
-        np.savez(exchange / "arrays.npz", *arrays.values())
+    @property
+    def run(self) -> Any:
+        module = sys.modules.get("flwr.supercore.run") or sys.modules["flwr.common.typing"]  # the class has moved
+        return module.Run.create_empty(_RUN_ID)
 
-    (exchange / "result.json").write_text(json.dumps(result, default=_reject_value), encoding="utf-8")
+    def get_node_ids(self) -> list[int]:
+        # One pause need not be a wait for nodes, so only the later ones add a node.
+        self.shown = self._parties or _DEFAULT_NODES + max(0, self._waits - 1)
+        self._has_just_listed = True
+        return list(range(_FIRST_CLIENT_NODE, _FIRST_CLIENT_NODE + self.shown))
+
+    def get_nodes(self) -> list[Any]:
+        from flwr.proto.node_pb2 import NodeInfo
+
+        return [NodeInfo(node_id=node) for node in self.get_node_ids()]
+
+    def sleep(self, seconds: float) -> None:
+        """Replace ``time.sleep``. A pause that follows a look at the nodes takes no time."""
+        if not self._has_just_listed:
+            self._sleep(seconds)
+            return
+
+        self._has_just_listed = False
+        self._waits += 1
+        if self._waits > _MAX_WAITS:
+            self._stop(f"it waits for more than {self.shown} nodes, so raise --parties")
+
+    def create_message(self, content: Any, message_type: str, *_: Any, **__: Any) -> NoReturn:
+        self._stop(f"it sends {message_type} messages of its own, outside a strategy")
+
+    def push_messages(self, messages: Iterable[Any], **_: Any) -> list[Any]:
+        for message in messages:
+            self.create_message(message.content, message.metadata.message_type)
+        return []
+
+    send_and_receive = push_messages
+
+
+class _Probe:
+    """One run of the ``ServerApp``, and what has been observed of it so far."""
+
+    def __init__(self, scratch: Path) -> None:
+        self._scratch = scratch
+        self._request = json.loads((scratch / "request.json").read_text(encoding="utf-8"))
+        self._run_config = _RunConfig(self._request["run_config"])
+        self._grid = _Grid(self._request["parties"], self._stop)
+        self._stopping = threading.Lock()
+
+        # That module lies beside this script, which is not part of a package here.
+        self._watch = importlib.import_module("probe_watch").Watch(Path(self._request["project"]), scratch, self._stop)
+
+        self._modules: list[Any] = []
+        self._model: Any = None
+        self._start: dict[str, Any] | None = None
+        self._nodes = 0
+        self._later_starts: list[str] = []
+
+    def run(self) -> NoReturn:
+        """Call the app, write the result, and end the process. An app that fails before its start leaves no result."""
+        from flwr.app import Context, RecordDict
+
+        # Modules are imported from the project's folder, and not from that of this script.
+        sys.path[0] = os.getcwd()
+        vars(time)["sleep"] = self._grid.sleep
+        server = _load(self._request["serverapp"])
+        _load(self._request["clientapp"])
+
+        # The patches come after the app's imports, so that they find torch and the app's subclasses of strategies.
+        self._modules = _record_modules()
+        _intercept_starts(self._on_start)
+        _set_task_identity()
+
+        try:
+            server(self._grid, Context(_RUN_ID, _SERVER_NODE, {}, RecordDict(), self._run_config))
+        except BaseException as error:
+            if self._start is None:
+                _exit_with_traceback()
+            self._stop(f"it raised {type(error).__name__} without trained results and access to files")
+        self._stop("")
+
+    def _on_start(self, started: Started) -> Any:
+        if self._start is not None:
+            return self._on_later_start(started)
+
+        try:
+            self._record_start(started)
+            self._write_result("it ended its process or ran out of time")
+        except Exception:
+            _exit_with_traceback()
+
+        threading.Timer(_FOLLOW_SECONDS, self._stop, [f"it ran for more than {_FOLLOW_SECONDS:g} s"]).start()
+        callers = {frame: frame.f_code.co_filename for frame, _ in traceback.walk_stack(inspect.currentframe())}
+        self._watch.follow([frame for frame, file in callers.items() if file != __file__ and not _is_flower_file(file)])
+        return self._model
+
+    def _on_later_start(self, started: Started) -> Any:
+        arguments = started.arguments
+        rounds = arguments["config"].num_rounds if "config" in arguments else arguments["num_rounds"]
+        self._later_starts.append(f"{type(started.strategy).__name__} for {rounds} rounds")
+        if len(self._later_starts) == _MAX_LATER_STARTS:
+            self._stop("it keeps starting strategies")
+        return arguments.get("initial_arrays", self._model)
+
+    def _record_start(self, started: Started) -> None:
+        """Describe the first start, with either of Flower's APIs, and save its initial arrays."""
+        legacy = "config" in started.arguments
+        if legacy:
+            self._model, entries = _read_legacy_start(started, _load(self._request["clientapp"]), self._request)
+        else:
+            self._model, entries = _read_start(started)
+
+        arrays = {} if self._model is None else read_arrays(self._model)
+        arrays, roles = _declare_roles(arrays, self._modules, named=not legacy)
+        np.savez(self._scratch / "arrays.npz", *arrays.values())
+
+        strategy = _describe_component(started.strategy)
+        self._start = {**entries, "legacy": legacy, "names": list(arrays), "roles": roles, "strategy": strategy}
+        self._nodes = self._grid.shown
+
+    def _stop(self, reason: str) -> NoReturn:
+        with self._stopping:  # the timer's thread may get here too
+            self._watch.release()
+            self._write_result(reason)
+            os._exit(0)
+
+    def _write_result(self, stopped: str) -> None:
+        result = {
+            "start": self._start,
+            "stopped": stopped,
+            "nodes": self._nodes,
+            "config_keys": [key for key in self._request["run_config"] if key in self._run_config.read],
+            "later_starts": self._later_starts,
+            "lines": dict(self._watch.lines),
+            "files": self._watch.files,
+        }
+        (self._scratch / "result.json").write_text(json.dumps(result, default=_reject_value), encoding="utf-8")
+
+
+def _set_task_identity() -> None:
+    """Let the app create messages. In later versions of flwr, that needs an identity which Flower's runtime sets."""
+    module = sys.modules.get("flwr.supercore.task_identity")
+    if module is not None:
+        module.TaskIdentity.run_id = _RUN_ID
+        module.TaskIdentity.node_id = _SERVER_NODE
+        module.TaskIdentity.task_id = 1
+
+
+def _exit_with_traceback() -> NoReturn:
+    traceback.print_exc()
+    os._exit(1)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    _Probe(Path(sys.argv[1])).run()

@@ -13,12 +13,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, final
 
-import msgspec
-
-from hansa.core.model.roles import TensorRole
+from hansa.core.terms import PartyShare, share_of
+from hansa.crypto.secagg.thresholds import MIN_CLIENTS
 from hansa.errors import ConfigError
+from hansa.learners.flower.observation import RUN_WHOLE, Component, Start
+from hansa.learners.flower.server_code import check_overrides, list_unused_attributes
 
 _DEFAULT_TIMEOUT: Final = 3600.0
+_ANY_REPLY: Final = 1e-6
+"""A quorum that a single reply meets."""
 _SECAGG_CLIP_NORM: Final = 100.0
 _NO_CLIPPING: Final = 1e30
 """A clipping norm that no update reaches."""
@@ -30,105 +33,17 @@ _KEY_SETTINGS: Final = (
 )
 """The settings that name a key of Flower's messages: the learner's name for each, the strategy's, and the default."""
 
-_REPLACEMENTS: Final[Mapping[tuple[str, ...], str]] = {
-    ("aggregate_train", "aggregate_fit"): (
-        "write an aggregation stage, or a Synchronous protocol for a server optimizer (docs/extend.md); checkpoints,"
-        " the best model and tracking are built in"
-    ),
-    ("configure_train", "configure_fit"): "set train_schedule in [learner], and sampling in [protocol]",
-    ("configure_evaluate",): "set evaluate_schedule in [learner], and evaluation in [protocol]",
-    ("aggregate_evaluate", "evaluate"): "read the metrics from the run, or evaluate run.model() afterwards",
-    ("start",): "set stop in [protocol] for early stopping; for another loop, write a protocol (docs/extend.md)",
-}
-"""What to write in Hansa in place of each method that a custom strategy overrides."""
-_CALLBACK_NOTES: Final[Mapping[str, str]] = {
-    "evaluate_fn": "evaluate_fn does not run, because the hub runs no app code; apply it to run.model() afterwards",
-    "accountant": "the accountant is not imported; for a budget, replace the stages by a [privacy] table",
-    **dict.fromkeys(
-        (
-            "train_metrics_aggr_fn",
-            "evaluate_metrics_aggr_fn",
-            "fit_metrics_aggregation_fn",
-            "evaluate_metrics_aggregation_fn",
-        ),
-        "the metrics aggregation functions do not run; each metric is averaged, weighted by examples",
-    ),
-    **dict.fromkeys(("selection_rule", "first_aggregation_rule"), "Bulyan selects with Krum, not with the app's rule"),
-}
-"""The note for each attribute of a strategy that holds the user's code."""
-
-
-class Strategy(msgspec.Struct, frozen=True):
-    """A strategy object, as :mod:`~hansa.learners.flower.probe` describes it.
-
-    Args:
-        name: its class.
-        base: the nearest of Flower's own classes from which it derives.
-        overrides: the methods of ``base`` that the user's subclasses override.
-        settings: its attributes that are numbers or strings.
-        callbacks: the names of its attributes that hold the user's code.
-        inner: the strategy that it wraps, if any.
-    """
-
-    name: str
-    base: str
-    overrides: list[str]
-    settings: dict[str, Any]
-    callbacks: list[str]
-    inner: Strategy | None
-
-    def get(self, *names: str) -> Any:
-        """Return the setting with one of these names, which differ between Flower's two APIs."""
-        return next(self.settings[name] for name in names if name in self.settings)
-
-
-class Start(msgspec.Struct, frozen=True):
-    """The arguments with which a ``ServerApp`` starts its strategy.
-
-    Args:
-        strategy: the outermost strategy, which may be a wrapper.
-        legacy: whether the app uses the older ``flwr.server`` API.
-        rounds, timeout: the number of rounds, and the seconds that each may take.
-        train_configs, evaluate_configs: the config of each round in the older API; otherwise a single one for all.
-        names, roles: the names of the model's arrays, and their roles if a torch module declares them.
-        mods: the names of the ``ClientApp``'s mods.
-        custom: the names of the app's own server components.
-        evaluates_centrally: whether the strategy is started with an ``evaluate_fn``.
-        secagg_max_weight: the ``max_weight`` of the app's SecAgg workflow; None without one.
-    """
-
-    strategy: Strategy
-    legacy: bool
-    rounds: int
-    timeout: float | None
-    train_configs: list[dict[str, Any]]
-    evaluate_configs: list[dict[str, Any]]
-    names: list[str]
-    roles: dict[str, TensorRole] | None
-    mods: list[str]
-    custom: list[str] = []
-    evaluates_centrally: bool = False
-    secagg_max_weight: float | None = None
-
-    @property
-    def core(self) -> Strategy:
-        """The strategy inside any wrappers."""
-        strategy = self.strategy
-        while strategy.inner is not None:
-            strategy = strategy.inner
-        return strategy
-
-    @property
-    def has_statistics(self) -> bool:
-        """Whether any of the model's arrays is known to be a running statistic."""
-        return "statistic" in (self.roles or {}).values()
-
 
 @final
 @dataclass
 class Tables:
-    """A plan's tables under construction, and the notes on how it differs from the Flower app."""
+    """A plan's tables under construction, and the notes on how it differs from the Flower app.
 
+    ``parties`` is the number of nodes for which the app is converted. ``cohort`` also holds for any other number.
+    """
+
+    parties: int
+    cohort: PartyShare
     protocol: dict[str, Any]
     learner: dict[str, Any]
     stages: list[dict[str, Any]] = field(default_factory=lambda: [{"name": "mean"}])
@@ -139,42 +54,73 @@ class Tables:
         """Whether the aggregation is still the mean with which the tables start."""
         return self.stages == [{"name": "mean"}]
 
+    @property
+    def cohort_size(self) -> int:
+        """The number of clients per round, with ``parties`` nodes."""
+        return self.cohort.of(self.parties)
+
+    def raise_quorum(self, quorum: float) -> None:
+        """Skip the rounds in which less than this fraction of the cohort replies."""
+        self.protocol["quorum"] = max(self.protocol["quorum"], min(quorum, 1.0))
+
     def add_train_config(self, key: str, value: float) -> None:
         """Add an entry that Flower's strategy puts into each train message."""
         self.learner["train_config"] = self.learner.get("train_config", {}) | {key: value}
 
 
-def map_strategy(start: Start, parties: int, ignore_overrides: bool) -> Tables:
-    """Return the tables that reproduce a strategy with this many parties.
+def map_strategy(start: Start, parties: int | None, ignore_overrides: bool, *, min_parties: int = 1) -> Tables:
+    """Return the tables that reproduce a strategy.
+
+    Args:
+        start: the app's strategy and its arguments.
+        parties: the number of nodes; None for the fewest that the strategy needs, but at least ``min_parties``.
+        ignore_overrides: convert a customized component as the built-in one from which it derives.
+        min_parties: the number of nodes for which the app itself waits.
 
     Raises:
-        ConfigError: the strategy is custom or has no equivalent; the message says what to write instead.
+        ConfigError: the strategy is custom or has no equivalent; the message says what to do instead.
     """
     strategy = start.core
     wrapper = None if start.strategy is strategy else start.strategy
-    notes = _check_built_in(strategy, ignore_overrides)
-    if wrapper is not None:
-        notes += _check_built_in(wrapper, ignore_overrides)
+    components = [component for component in (strategy, wrapper, start.secagg) if component is not None]
+
+    notes = []
+    for component in components:
+        has_equivalent = component.base in _MAPPERS or component.base in _WRAPPERS or component is start.secagg
+        notes += check_overrides(component, has_equivalent=has_equivalent, ignore_overrides=ignore_overrides)
     _require_supported(start, wrapper)
 
-    tables = Tables(_map_rounds(start, parties), _map_configs(start), notes=notes)
+    cohort = _map_cohort(start)
+    if parties is None:
+        parties = max(min_parties, _count_required_parties(start, cohort))
+    if cohort.at_least > parties:
+        raise ConfigError(
+            f"the strategy trains on at least {cohort.at_least} nodes, but there are {parties}; raise --parties"
+        )
+
+    tables = Tables(parties, cohort, _map_rounds(start, cohort), _map_configs(start), notes=notes)
     _MAPPERS[strategy.base](start, tables)
+    if start.secagg is not None and not tables.is_plain_mean:
+        raise ConfigError(
+            f"{strategy.name} needs single updates, which SecAgg hides; import the app with FedAvg, then add secure_groups"
+        )
     if wrapper is not None:
         _map_dp(start, tables)
-    if start.secagg_max_weight is not None:
-        _map_secagg(start.secagg_max_weight, tables)
+    if start.secagg is not None:
+        _map_secagg(start.secagg, tables)
 
-    tables.notes += _list_app_notes(start)
+    tables.notes += _list_strategy_notes(start, tables)
+    for component in components:
+        tables.notes += list_unused_attributes(component)
     return tables
 
 
-def _require_supported(start: Start, wrapper: Strategy | None) -> None:
+def _require_supported(start: Start, wrapper: Component | None) -> None:
     """Check that the app has no server components of its own, and a known strategy inside at most one known wrapper."""
     strategy = start.core
     if start.custom:
         raise ConfigError(
-            f"the ServerApp uses its own {' and '.join(start.custom)}, which Hansa cannot run; remove it and import"
-            " again, then set sampling in [protocol] or write a protocol (docs/extend.md)"
+            f"the ServerApp uses its own {' and '.join(start.custom)}, which a plan cannot hold; {RUN_WHOLE}"
         )
     if strategy.base not in _MAPPERS:
         raise _make_unsupported_error(strategy)
@@ -182,16 +128,22 @@ def _require_supported(start: Start, wrapper: Strategy | None) -> None:
         raise _make_unsupported_error(wrapper)
 
 
-def _list_app_notes(start: Start) -> list[str]:
-    """Return the notes on the app's central evaluation, its mods and its model's running statistics."""
+def _list_strategy_notes(start: Start, tables: Tables) -> list[str]:
+    """Return the notes on the nodes for which a strategy waits, on failed evaluations, and on running statistics."""
     notes = []
-    if start.evaluates_centrally:
-        notes.append(_CALLBACK_NOTES["evaluate_fn"])
-    for mod in start.mods:
-        if mod.startswith("secagg"):
-            notes.append(
-                f"remove {mod} from the ClientApp: it expects Flower's SecAgg messages, and secure_sum replaces it"
-            )
+    awaited = _count_awaited_nodes(start.core)
+    if awaited > tables.cohort.at_least:
+        notes.append(
+            f"Flower waits for {awaited} nodes (the strategy's min_available or min_evaluate setting), whereas the plan"
+            f" can start with {tables.cohort.at_least}; to require them, submit it with --min-parties {awaited}"
+        )
+    if not start.core.get("accept_failures", default=True) and start.core.get("fraction_evaluate"):
+        notes.append(
+            "accept_failures = False applies only to training: the evaluation metrics that arrive are averaged"
+        )
+
+    if not start.timeout and (start.secagg is None or "timeout" not in start.secagg.settings):
+        notes.append(f"the app's rounds have no timeout, whereas the plan's deadline is {_DEFAULT_TIMEOUT:g} s")
 
     base = start.core.base
     if start.has_statistics and base not in _IGNORES_ROLES:
@@ -199,75 +151,78 @@ def _list_app_notes(start: Start) -> list[str]:
     return notes
 
 
-def _check_built_in(strategy: Strategy, ignore_overrides: bool) -> list[str]:
-    """Return notes on the user's code in a strategy, which does not run.
-
-    Raises:
-        ConfigError: the strategy overrides methods, and cannot be imported without them or was not asked to be.
-    """
-    notes = [_CALLBACK_NOTES[name] for name in strategy.callbacks if name in _CALLBACK_NOTES]
-    has_equivalent = strategy.base in _MAPPERS or strategy.base in _WRAPPERS
-    if not strategy.overrides:
-        return notes
-    if ignore_overrides and has_equivalent:
-        return [*notes, f"{strategy.name} runs as {strategy.base}, without its {', '.join(strategy.overrides)}"]
-
-    lines = []
-    for name in strategy.overrides:
-        lines += [f"\n  {name}: {advice}" for names, advice in _REPLACEMENTS.items() if name in names]
-    if has_equivalent:
-        remedy = f"Import it as {strategy.base} with --ignore-overrides"
-    else:
-        remedy = "Start FedAvg in its place and import again"
-
-    raise ConfigError(
-        f"the strategy {strategy.name} is custom: it overrides {', '.join(strategy.overrides)}. The ClientApp can stay"
-        f" unchanged. {remedy}, then replace its methods:{''.join(lines)}"
-    )
-
-
-def _make_unsupported_error(strategy: Strategy) -> ConfigError:
+def _make_unsupported_error(strategy: Component) -> ConfigError:
     if strategy.base.startswith("FedXgb"):
         advice = "use the protocol boosting with the XGBoost learner (docs/migrate.md)"
     elif strategy.base.startswith("DPFedAvg"):
         advice = "import the strategy that it wraps, then add a [privacy] table"
     else:
         advice = "import the app with FedAvg, then choose from 'hansa list protocols' or write one (docs/extend.md)"
-    return ConfigError(f"the strategy {strategy.name} has no equivalent for a ClientApp; {advice}")
+    return ConfigError(f"the strategy {strategy.name} cannot be converted. {RUN_WHOLE}. For a native plan, {advice}")
 
 
-def _map_rounds(start: Start, parties: int) -> dict[str, Any]:
-    """Return the ``[protocol]`` table of FedAvg, with the strategy's sampling, quorum and evaluation."""
+def _make_share(fraction: float, minimum: int) -> PartyShare:
+    return PartyShare(fraction, at_least=max(minimum, 1))
+
+
+def _map_cohort(start: Start) -> PartyShare:
+    fraction = start.core.get("fraction_train", "fraction_fit")
+    minimum = start.core.get("min_train_nodes", "min_fit_clients")
+    if not fraction and not (start.legacy and minimum):
+        raise ConfigError(
+            f"the strategy has fraction_train = 0 and trains nothing, so use the protocol cross_site; {RUN_WHOLE}"
+        )
+    return _make_share(fraction, minimum)
+
+
+def _count_awaited_nodes(strategy: Component) -> int:
+    available: int = strategy.get("min_available_nodes", "min_available_clients")
+    evaluating: int = strategy.get("min_evaluate_nodes", "min_evaluate_clients")
+    return max(available, evaluating) if strategy.get("fraction_evaluate") else available
+
+
+def _count_required_parties(start: Start, cohort: PartyShare) -> int:
+    """Return the fewest nodes that meet the strategy's minimums, and give the cohort that its other settings assume."""
+    if start.core.base == "FedTrimmedAvg":
+        raise ConfigError(
+            "the number of updates that FedTrimmedAvg trims depends on the number of nodes; pass --parties"
+        )
+
+    sizes = [_count_robust_minimum(start.core), start.strategy.get("num_sampled_clients", default=1)]
+    if start.secagg is not None:
+        sizes += [MIN_CLIENTS, start.secagg.get("num_shares"), start.secagg.get("reconstruction_threshold")]
+
+    parties = max(cohort.at_least, _count_awaited_nodes(start.core))
+    if cohort.fraction and cohort.of(parties) < max(sizes):
+        return share_of(max(sizes), 1 / cohort.fraction)
+    return parties
+
+
+def _map_rounds(start: Start, cohort: PartyShare) -> dict[str, Any]:
+    """Return the ``[protocol]`` table of FedAvg, with the strategy's sampling, failure rule and evaluation."""
     strategy = start.core
-    train_fraction = strategy.get("fraction_train", "fraction_fit")
-    evaluate_fraction = strategy.get("fraction_evaluate")
-    if not train_fraction and not start.legacy:
-        raise ConfigError("the strategy has fraction_train = 0 and trains nothing; use the protocol cross_site")
 
-    cohort = max(int(parties * train_fraction), strategy.get("min_train_nodes", "min_fit_clients"))
-    evaluators = max(int(parties * evaluate_fraction), strategy.get("min_evaluate_nodes", "min_evaluate_clients"))
-    if cohort > parties:
-        raise ConfigError(f"the strategy trains on at least {cohort} nodes, but there are {parties}; raise --parties")
-
-    protocol = {
-        "name": "fedavg",
-        "rounds": start.rounds,
-        "cohort": cohort,
-        "deadline": float(start.timeout or _DEFAULT_TIMEOUT),
-    }
-
-    # A quorum of 0 stands for a strategy that accepts any number of failures, and leaves the protocol's default.
-    default_quorum = 0 if strategy.settings.get("accept_failures", True) else 1
-    quorum = strategy.settings.get("completion_rate_fit", default_quorum)
-    if quorum:
-        protocol["quorum"] = float(quorum)
+    # Flower aggregates whatever arrives, unless the strategy asks for more. With too little, it keeps its model.
+    quorum = _ANY_REPLY if strategy.get("accept_failures", default=True) else 1.0
+    quorum = max(quorum, strategy.get("completion_rate_fit", default=0.0))
 
     # `every` = 0 switches off the evaluation on a central test set. Flower's clients evaluate after every round.
-    if evaluate_fraction:
-        protocol["evaluation"] = {"every": 0, "parties": evaluators, "parties_every": 1}
-    else:
-        protocol["evaluation"] = {"every": 0, "parties": 0}
-    return protocol
+    evaluation: dict[str, Any] = {"every": 0, "parties": 0}
+    if strategy.get("fraction_evaluate"):
+        evaluators = _make_share(
+            strategy.get("fraction_evaluate"), strategy.get("min_evaluate_nodes", "min_evaluate_clients")
+        )
+        evaluation |= {"parties": evaluators.to_plain(), "parties_every": 1}
+
+    return {
+        "name": "fedavg",
+        "rounds": start.rounds,
+        "cohort": cohort.to_plain(),
+        "deadline": float(start.timeout or _DEFAULT_TIMEOUT),
+        "quorum": float(quorum),
+        "missed_quorum": "skip",
+        "evaluation": evaluation,
+    }
 
 
 def _map_configs(start: Start) -> dict[str, Any]:
@@ -292,7 +247,7 @@ def _map_configs(start: Start) -> dict[str, Any]:
     if round_keys != ["server-round"]:
         learner["round_keys"] = list(dict.fromkeys(round_keys))
     for setting, flower_setting, default in _KEY_SETTINGS:
-        value = start.core.settings.get(flower_setting, default)
+        value = start.core.get(flower_setting, default=default)
         if value != default:
             learner[setting] = value
 
@@ -320,6 +275,9 @@ def _map_fedopt(start: Start, tables: Tables) -> None:
     tables.protocol |= {"name": strategy.base.lower(), "server_learning_rate": float(strategy.get("eta"))}
     tables.protocol |= {name: float(strategy.get(name)) for name in names} | {"variant": "flower"}
 
+    if strategy.base == "FedAdagrad" and any([strategy.get("beta_1"), strategy.get("beta_2")]):
+        tables.notes.append("FedAdagrad's beta_1 and beta_2 are not carried over")
+
 
 def _map_fedprox(start: Start, tables: Tables) -> None:
     # The app adds the proximal term itself, so Hansa's FedProx would add it twice.
@@ -340,26 +298,33 @@ def _map_qfedavg(start: Start, tables: Tables) -> None:
 
 def _map_median(start: Start, tables: Tables) -> None:
     tables.stages = [{"name": "median"}]
+    _require_replies(_count_robust_minimum(start.core), tables)
 
 
 def _map_trimmed_mean(start: Start, tables: Tables) -> None:
     # Flower rounds the trimmed fraction down and Hansa rounds it up, so the plan states a count.
-    count = int(start.core.get("beta") * tables.protocol["cohort"])
+    count = int(start.core.get("beta") * tables.cohort_size)
     if count:
         tables.stages = [{"name": "trimmed_mean", "byzantine": count}]
+        _require_replies(2 * count + 1, tables)
     else:
         tables.stages = [{"name": "mean", "weights": "uniform"}]
+
+    tables.notes.append(
+        f"the plan always trims {count} updates at each end, as beta does in a cohort of {tables.cohort_size}; Flower"
+        " trims fewer after failures, and more with more nodes, so import again if their number changes"
+    )
 
 
 def _map_krum(start: Start, tables: Tables) -> None:
     strategy = start.core
-    cohort = tables.protocol["cohort"]
+    cohort = tables.cohort_size
     byzantine = strategy.get("num_malicious_nodes", "num_malicious_clients")
     if not byzantine:
         raise ConfigError(f"{strategy.name} is set to tolerate 0 malicious nodes; set at least 1, or use FedAvg")
 
     # The number of updates that Krum keeps has a different name in each API.
-    selected = strategy.settings.get("num_nodes_to_select", strategy.settings.get("num_clients_to_keep", 0))
+    selected = strategy.get("num_nodes_to_select", "num_clients_to_keep", default=0)
     if strategy.base == "Bulyan":
         name = "bulyan"
     elif selected > 1:
@@ -368,7 +333,6 @@ def _map_krum(start: Start, tables: Tables) -> None:
         name = "krum"
 
     tables.stages = [{"name": name, "byzantine": byzantine}]
-    tables.protocol["quorum"] = 1.0
 
     if name == "multi_krum":
         tables.notes.append(
@@ -377,12 +341,29 @@ def _map_krum(start: Start, tables: Tables) -> None:
         )
     if name == "bulyan":
         tables.notes.append("bulyan selects by iterated Krum, as the paper does; Flower's may select other updates")
+    _require_replies(_count_robust_minimum(strategy), tables)
+
+
+def _count_robust_minimum(strategy: Component) -> int:
+    """Return the fewest updates with which a strategy tolerates its Byzantine clients; 1 if it assumes none."""
+    byzantine: int = strategy.get("num_malicious_nodes", "num_malicious_clients", default=0)
+    krum = 2 * byzantine + 3
+    return {"FedMedian": 3, "Krum": krum, "MultiKrum": krum, "Bulyan": 4 * byzantine + 3}.get(strategy.base, 1)
+
+
+def _require_replies(count: int, tables: Tables) -> None:
+    """Raise the quorum to what a robust rule needs."""
+    tables.raise_quorum(count / tables.cohort_size)
+    tables.notes.append(
+        f"{tables.stages[0]['name']} needs {count} updates to be robust, so the plan has a quorum of {count} in"
+        f" {tables.cohort_size} and skips a round with fewer; Flower may aggregate them"
+    )
 
 
 def _map_dp(start: Start, tables: Tables) -> None:
     """Replace the mean by the clipping, uniform mean and Gaussian noise of one of Flower's DP wrappers."""
     wrapper = start.strategy
-    cohort = tables.protocol["cohort"]
+    cohort = tables.cohort_size
     if not tables.is_plain_mean:
         raise ConfigError(
             f"{wrapper.name} around {start.core.name} has no DP guarantee; wrap FedAvg or a FedOpt strategy"
@@ -392,6 +373,13 @@ def _map_dp(start: Start, tables: Tables) -> None:
     tables.stages = [_make_clip_stage(wrapper), {"name": "mean", "weights": "uniform"}]
     if noise_multiplier:
         tables.stages.append({"name": "gaussian", "noise_multiplier": noise_multiplier})
+
+    tables.raise_quorum(1.0)  # Flower's wrappers skip a round in which any client fails
+    if "Adaptive" in wrapper.base:
+        tables.notes.append(
+            f"clipped_count_stddev = {wrapper.get('clipped_count_stddev'):g} is not carried over: adaptive_clip divides"
+            " the same total noise between the updates and the count by its own rule"
+        )
 
     # The app's clipping mod needs this key, but only Hansa's stage knows an adaptive norm, so that stage clips instead.
     if "ClientSide" in wrapper.base:
@@ -408,7 +396,7 @@ def _map_dp(start: Start, tables: Tables) -> None:
         tables.notes.append("running statistics stay with each party, because noise could make a variance negative")
 
 
-def _make_clip_stage(wrapper: Strategy) -> dict[str, Any]:
+def _make_clip_stage(wrapper: Component) -> dict[str, Any]:
     """Return the table of the stage that clips as a DP wrapper does, to a fixed or an adaptive norm."""
     clip_norm = float(wrapper.get("clipping_norm"))
     if "Adaptive" not in wrapper.base:
@@ -421,7 +409,7 @@ def _make_clip_stage(wrapper: Strategy) -> dict[str, Any]:
     }
 
 
-def _get_total_noise_multiplier(wrapper: Strategy) -> float:
+def _get_total_noise_multiplier(wrapper: Component) -> float:
     """Return the noise multiplier z of a DP wrapper's whole release.
 
     With adaptive clipping, Flower stores only the updates' multiplier z_delta. The count of clipped updates has noise
@@ -437,18 +425,58 @@ def _get_total_noise_multiplier(wrapper: Strategy) -> float:
     return round(z, 9)
 
 
-def _map_secagg(max_weight: float, tables: Tables) -> None:
-    """Replace the mean by the clipping and secure sum that correspond to Flower's SecAgg workflow."""
-    if not tables.is_plain_mean:
+def _map_secagg(workflow: Component, tables: Tables) -> None:
+    """Replace the mean by the secure sum that corresponds to Flower's SecAgg workflow."""
+    max_weight = float(workflow.get("max_weight"))
+    if tables.is_plain_mean:
+        secure_sum = {"name": "secure_sum", "weights": "examples", "max_weight": max_weight}
+        tables.stages = [{"name": "clip", "clip_norm": _SECAGG_CLIP_NORM}, secure_sum]
+    else:  # a DP wrapper has already chosen the clipping, and uniform weights
+        tables.stages = [{"name": "secure_sum"} if stage["name"] == "mean" else stage for stage in tables.stages]
+
+    tables.learner["skip_secagg_mod"] = True
+    tables.protocol["deadline"] = float(workflow.get("timeout", default=tables.protocol["deadline"]))
+    _map_threshold(workflow, tables)
+
+    ranges = [f"{name} = {workflow.get(name)}" for name in ("clipping_range", "quantization_range", "modulus_range")]
+    tables.notes.append(
+        f"secure_sum replaces {workflow.base} and its mod. In place of {', '.join(ranges)}, the plan clips the L2 norm of"
+        " each update, so check that bound. Of the training metrics, it sums only the loss"
+    )
+
+
+def _map_threshold(workflow: Component, tables: Tables) -> None:
+    """Turn the reconstruction threshold into a quorum, so that no sum is opened that is too small for Flower.
+
+    Flower opens a sum if t of the k clients in each neighbourhood remain. The neighbourhoods cover the cohort evenly, so
+    at least the fraction t / k of it remains. If k is the whole cohort, the two conditions are the same.
+    """
+    cohort = tables.cohort_size
+    num_shares = workflow.get("num_shares")
+    threshold = workflow.get("reconstruction_threshold")
+
+    # A float is a fraction. A neighbourhood is a client with equally many others on each side, so its size is odd.
+    k = num_shares
+    if isinstance(num_shares, float):
+        k = round(num_shares * cohort)
+        k = k | 1 if 2 <= k < cohort else cohort
+    t = max(2, round(threshold * k)) if isinstance(threshold, float) else threshold
+    k = min(k | 1, cohort)
+    if t > k:
         raise ConfigError(
-            "the app combines SecAgg with a robust strategy or a DP wrapper; import it with FedAvg, then add"
-            " secure_groups or a [privacy] table"
+            f"reconstruction_threshold needs {t} shares, but a cohort of {cohort} gives only {k}; raise --parties"
         )
 
-    secure_sum = {"name": "secure_sum", "weights": "examples", "max_weight": float(max_weight)}
-    tables.stages = [{"name": "clip", "clip_norm": _SECAGG_CLIP_NORM}, secure_sum]
+    tables.raise_quorum(t / k)
+    if isinstance(num_shares, float) and isinstance(threshold, float):
+        tables.raise_quorum(threshold)  # rounding for this cohort must not weaken the rule for a larger one
+
+    # With fewer parties, the same quorum would be fewer than t clients.
+    tables.cohort = _make_share(tables.cohort.fraction, max(tables.cohort.at_least, k))
+    tables.protocol["cohort"] = tables.cohort.to_plain()
     tables.notes.append(
-        f"secure_sum clips the L2 norm of updates, not each weight; check the bound {_SECAGG_CLIP_NORM}"
+        f"reconstruction_threshold, {t} of {k} shares, becomes a quorum of {tables.protocol['quorum']:.0%} of the whole"
+        f" cohort. secure_sum itself also needs about 60% of it, and at least {MIN_CLIENTS} clients"
     )
 
 

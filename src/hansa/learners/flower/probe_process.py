@@ -1,0 +1,164 @@
+"""Run :mod:`~hansa.learners.flower.probe` in a subprocess, on a temporary copy of the project."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections import deque
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import numpy as np
+
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError
+from hansa.learners.flower import probe
+from hansa.learners.flower.observation import RUN_WHOLE, Observation
+from hansa.learners.flower.pyproject import Pyproject
+
+_QUOTED_LINES: Final = 8
+_MAX_COPIED_BYTES: Final = 10**9
+_MAX_COPIED_FILES: Final = 20_000
+
+
+def run_probe(
+    project: Pyproject, parties: int | None, python: str, timeout: float
+) -> tuple[Observation, dict[str, Array]]:
+    """Return what the project's ``ServerApp`` does, and its initial arrays.
+
+    Raises:
+        ConfigError: the app fails, ends or times out before it starts a strategy.
+    """
+    original = project.folder.resolve()
+    request = {
+        "project": str(original),
+        "serverapp": project.server_app,
+        "clientapp": project.client_app,
+        "run_config": project.run_config,
+        "parties": parties,
+    }
+
+    with tempfile.TemporaryDirectory(prefix="hansa-", ignore_cleanup_errors=True) as name:
+        scratch = Path(name).resolve()
+        copy = _copy_project(original, scratch)
+        (scratch / "request.json").write_text(json.dumps(request), encoding="utf-8")
+        has_ended = _run_script(python, copy, scratch, timeout)
+
+        subject = f"the ServerApp {project.server_app}"
+        if not (scratch / "result.json").exists():
+            output = _summarize_output(scratch / "output.log").replace(str(copy), str(original))
+            if has_ended:
+                raise ConfigError(f"{subject} failed before it started a strategy:\n{output}")
+            raise ConfigError(
+                f"{subject} started no strategy within {timeout:g} s; raise --timeout, or --parties if it waits for"
+                f" nodes. Its last output:\n{output}"
+            )
+
+        # A config may hold a path that the app derived from its own location.
+        text = (scratch / "result.json").read_text(encoding="utf-8")
+        text = text.replace(_escape(copy.parent), _escape(original.parent))
+        observation = msgspec.convert(json.loads(text), Observation)
+        if observation.start is None:
+            reason = observation.stopped or "it starts no strategy"
+            raise ConfigError(f"{subject} cannot be converted to a plan: {reason}; {RUN_WHOLE}")
+
+        with np.load(scratch / "arrays.npz", allow_pickle=False) as file:
+            return observation, {name: file[f"arr_{index}"] for index, name in enumerate(observation.start.names)}
+
+
+def _escape(path: Path) -> str:
+    """Return a path as it appears inside a JSON string."""
+    return json.dumps(str(path))[1:-1]
+
+
+def _copy_project(original: Path, scratch: Path) -> Path:
+    """Copy a project into ``scratch``, and return the copy.
+
+    A project may hold a virtual environment or a large dataset. Those are linked instead, and so are the project's
+    neighbours, so that a path such as ``../data`` can still be read.
+    """
+    copy = scratch / "copy" / original.name
+    copy.mkdir(parents=True)
+    with contextlib.suppress(OSError):
+        for neighbour in original.parent.iterdir():
+            if neighbour != original:
+                (copy.parent / neighbour.name).symlink_to(neighbour)
+
+    bytes_left = _MAX_COPIED_BYTES
+    files_left = _MAX_COPIED_FILES
+    pending = deque(sorted(original.iterdir()))  # breadth first, because code lies nearer to the top than data
+    while pending:
+        source = pending.popleft()
+        target = copy / source.relative_to(original)
+
+        # If the app needs an entry that cannot be copied, its own error names it.
+        with contextlib.suppress(OSError):
+            if files_left and source.is_file() and source.stat().st_size <= bytes_left:
+                shutil.copy(source, target)
+                bytes_left -= source.stat().st_size
+                files_left -= 1
+            elif files_left and source != scratch and _is_project_folder(source):
+                target.mkdir()
+                pending.extend(sorted(source.iterdir()))
+            else:
+                target.symlink_to(source)
+
+    return copy
+
+
+def _is_project_folder(path: Path) -> bool:
+    return path.is_dir() and not (path.is_symlink() or path.name == ".git" or (path / "pyvenv.cfg").exists())
+
+
+def _run_script(python: str, copy: Path, scratch: Path, timeout: float) -> bool:
+    """Run the probe in the copy, and return whether it ended in time. No process that the app started outlives it."""
+    environment = {"FLWR_TELEMETRY_ENABLED": "0", **os.environ}
+
+    # Relative paths would break in the copy. Path.resolve() would follow a venv's link to its base.
+    if os.sep in python:
+        python = os.path.abspath(python)
+    paths = environment.get("PYTHONPATH")
+    if paths:
+        environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
+
+    try:
+        with (scratch / "output.log").open("wb") as log:
+            process = subprocess.Popen(  # noqa: S603 - the user's own interpreter and project
+                [python, "-u", "-B", probe.__file__, str(scratch)],
+                cwd=copy,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+    except OSError as error:
+        raise ConfigError(f"{python} cannot be run: {error.strerror}") from None
+
+    try:
+        process.wait(timeout)
+        return True
+    except subprocess.TimeoutExpired:
+        return False
+    finally:
+        if sys.platform != "win32":
+            with contextlib.suppress(OSError):
+                os.killpg(process.pid, signal.SIGKILL)
+        process.kill()
+        process.wait()
+
+
+def _summarize_output(log: Path) -> str:
+    """Return the end of the probe's output, with advice if a module is missing."""
+    with log.open(encoding="utf-8", errors="replace") as lines:
+        summary = "".join(deque(lines, _QUOTED_LINES)).strip()
+    if "ModuleNotFoundError" in summary:
+        summary += "\nInstall the app's dependencies and flwr 1.21 or later, or name its interpreter with --python"
+    return summary
