@@ -66,6 +66,7 @@ nav:
       - Submit code with a plan: bundles.md
       - Concepts: concepts.md
       - Migrating from other frameworks: migrate.md
+      - Converting a Flower app: flower-conversion.md
   - User guide:
       - Data and non-IID partitioning: data.md
       - Models and LoRA fine-tuning: models.md

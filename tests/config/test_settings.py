@@ -16,7 +16,7 @@ from hansa.learners import Softmax
 
 WRONG_TYPES: dict[str, tuple[Any, str]] = {
     "fractional cohort": (lambda: hs.FedAvg(rounds=1, cohort=0.5), "cohort must be an integer, not 0.5"),  # type: ignore[arg-type]
-    "all as the cohort": (lambda: hs.FedAvg(rounds=1, cohort="all"), "not 'all' .the number of clients per round"),  # type: ignore[arg-type]
+    "a word as the cohort": (lambda: hs.FedAvg(rounds=1, cohort="half"), "not 'half' .the number of clients per round"),  # type: ignore[arg-type]
     "half a round": (lambda: hs.FedProx(rounds=2.5, cohort=1, mu=0.1), "FedProx.rounds must be an integer"),  # type: ignore[arg-type]
     "bool as integer": (lambda: hs.Evaluation(every=True), "Evaluation.every must be an integer, not True"),
     "string as number": (lambda: hs.FedAvg(rounds=1, cohort=1, deadline="10"), "FedAvg.deadline must be a number"),  # type: ignore[arg-type]

@@ -120,6 +120,7 @@ def audit_run(
         ConfigError: the plan adds no noise, has no fixed number of rounds or cannot run, or there are too few canaries.
         MissingExtra: the ``privacy`` extra is not installed.
     """
+    plan = plan.for_parties(len(data))
     terms = plan.protocol.terms()
     canaries = CanaryStage(seed, share)
     names = [name for name in data.names if canaries.is_canary(name)]

@@ -151,6 +151,7 @@ def audit_end_to_end(
             empirical epsilon exceeds the claim.
         ConfigError: the plan has no DP claim or rejects a dataset, or the parties' sizes rule out that they are neighbours.
     """
+    plan = plan.for_parties(len(data))
     if runs < _MIN_RUNS or not 0 < confidence < 1:
         raise ConfigError(f"audit_end_to_end: runs must be at least {_MIN_RUNS}, and confidence between 0 and 1")
 

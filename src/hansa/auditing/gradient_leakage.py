@@ -214,6 +214,7 @@ def audit_leak(
     Raises:
         ConfigError: the plan cannot run or has no synchronous server rounds, or the model does not admit an imprint.
     """
+    plan = plan.for_parties(len(data))
     data = split_for_audit(plan, data)
     if altered:
         model = _build_imprinted_model(plan, data)

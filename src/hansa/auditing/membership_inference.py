@@ -154,6 +154,7 @@ def audit_membership(
         ConfigError: the plan cannot run or has no synchronous server rounds.
         MissingExtra: the plan adds noise, and the ``privacy`` extra is not installed.
     """
+    plan = plan.for_parties(len(data))
     data = split_for_audit(plan, data)
     if runs < _MIN_RUNS:
         raise ConfigError(f"audit_membership: runs must be at least {_MIN_RUNS}, not {runs}")

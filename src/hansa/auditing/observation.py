@@ -34,6 +34,7 @@ _METRIC_MESSAGES: Final = ("hansa.scores", "hansa.examined", "hansa.peer-scores"
 
 def observe_run(plan: Plan, data: FederatedData, claim: DPClaim) -> Observation:
     """Run the plan once, and return the attacker's view without the outputs that ``claim`` excludes."""
+    plan = plan.for_parties(len(data))
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     servers = [name for name, role in roles.items() if not role.multi_party]
     run = simulate(plan, data, record=(*servers, *data.names), progress=False)

@@ -93,6 +93,7 @@ def audit_property(plan: Plan, data: FederatedData, *, runs: int = 16, seed: int
         ConfigError: the plan cannot run or has no synchronous server rounds, or the data have no classes or no label
             skew.
     """
+    plan = plan.for_parties(len(data))
     data = split_for_audit(plan, data)
     protocol = require_synchronous(plan)
     if runs < 2 * _MIN_PER_SIDE or len(data) < 2 * _MIN_PER_SIDE:

@@ -132,6 +132,7 @@ def audit_attacks(
     Raises:
         ConfigError: the plan cannot run or has no synchronous server rounds.
     """
+    plan = plan.for_parties(len(data))
     data = split_for_audit(plan, data)
     require_synchronous(plan)
     defences = select_defences(plan) if defences is None else defences

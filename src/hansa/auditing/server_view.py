@@ -76,6 +76,7 @@ def observe_first_round(plan: Plan, data: FederatedData, model: Params | None = 
     Raises:
         ConfigError: the plan cannot run, has no synchronous server rounds, or no party contributed.
     """
+    plan = plan.for_parties(len(data))
     protocol = require_synchronous(plan)
     aggregation = plan.aggregation
     size = aggregation.group_size

@@ -26,7 +26,13 @@ from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.query_text import format_driver_queries
 from hansa.privacy.statement import Disclosure, Statement, models_in, statement
 from hansa.simulation.loader_settings import list_loader_warnings
-from hansa.simulation.plan_data import load_data, require_stable_preprocessing, select_form, split_for_plan
+from hansa.simulation.plan_data import (
+    count_parties,
+    load_data,
+    require_stable_preprocessing,
+    select_form,
+    split_for_plan,
+)
 from hansa.simulation.provenance import fingerprint_data
 from hansa.simulation.simulate import check
 from hansa.simulation.unused_settings import list_size_warnings
@@ -189,13 +195,22 @@ def explanation(plan: Plan) -> Explanation:
     Raises:
         ConfigError: the plan's data configuration invalidates the guarantee.
     """
+    share_remarks = []
+    if plan.shares:
+        parties = count_parties(plan)
+        share_remarks.append(
+            f"{', '.join(plan.shares)}: resolved for the {parties} parties of [data]; a run with another number of"
+            " parties has other settings, and so another digest"
+        )
+        plan = plan.for_parties(parties)
+
     measured = _measure(plan)
     datasets = []
     if measured.data is not None:
         require_stable_preprocessing(plan, measured.data)
         datasets.append(measured.data)
 
-    remarks = [*measured.remarks, *_check_device_export(plan, measured.data)]
+    remarks = [*share_remarks, *measured.remarks, *_check_device_export(plan, measured.data)]
     if not plan.bundles_learner:
         for program in list_programs(plan.learner):
             remarks.append(

@@ -21,6 +21,7 @@ from typing import Annotated, Any, Final, Literal, Union, final, get_args, get_o
 import msgspec
 
 from hansa.config import registry, spellings
+from hansa.core.terms import PartyCount, PartyShare, Quorum
 from hansa.errors import ConfigError, nearest
 
 Note = Callable[[str, str], None]
@@ -31,6 +32,8 @@ ASIDE: Final = "aside"
 
 MISSING: Final = object()
 """The sentinel returned for an invalid value, after its error has been reported."""
+
+_SHARE_HINT: Final = 'a share of the parties is "all", or a table such as { fraction = 0.5, at_least = 2 }'
 
 
 @final
@@ -68,6 +71,8 @@ def read(hint: Any, data: Any, place: str, note: Note) -> Any:
     arguments = get_args(hint)
     if hint in (Any, object) or origin is Callable or hint is Callable:
         return data
+    if hint in (PartyCount, Quorum):
+        return _read_number_or_share(arguments[0], data, place, note)
     if origin is Annotated:
         return _read_annotated(arguments, data, place, note)
     if origin in (Union, types.UnionType):
@@ -107,6 +112,8 @@ def write(value: Any, defaults: bool = False, *, spelling: spellings.Spelling = 
         return {str(key): write(item, defaults, spelling=spelling) for key, item in value.items()}
     if isinstance(value, tuple | list):
         return [write(item, defaults, spelling=spelling) for item in value]
+    if isinstance(value, PartyShare):
+        return value.to_plain()
     if value is None or isinstance(value, str | int | float | bool):
         return value
     if callable(value) and getattr(value, "__qualname__", None):
@@ -175,7 +182,7 @@ def _type_name(kind: Hashable) -> str | None:
 
 def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
     """Construct the dataclass ``kind`` from ``table``, whose keys may use standard or former spellings."""
-    hints = _hints(kind)
+    hints = resolve_hints(kind)
     renames = spellings.renames_of(kind)
     fields = {field.name: field for field in list_setting_fields(kind)}
 
@@ -216,9 +223,16 @@ def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
 
 
 @lru_cache(maxsize=1024)
-def _hints(kind: Hashable) -> Mapping[str, Any]:
+def resolve_hints(kind: Hashable) -> Mapping[str, Any]:
     """Return a dataclass's type hints. Cached, because resolving them dominates the parsing time of a small plan."""
-    return typing.get_type_hints(kind, include_extras=True)
+    hints = typing.get_type_hints(kind, include_extras=True)
+
+    # The cohort of any protocol may be a share of the parties, including that of another package's.
+    if hints.get("cohort") is int:
+        hints["cohort"] = PartyCount
+    elif hints.get("cohort") == int | None:
+        hints["cohort"] = PartyCount | None
+    return hints
 
 
 def _read_plain(hint: Any, data: Any, path: str, note: Note) -> Any:
@@ -233,6 +247,18 @@ def _read_plain(hint: Any, data: Any, path: str, note: Note) -> Any:
     except (msgspec.ValidationError, TypeError) as error:
         note(path, str(error).replace("`", "'").replace("Expected", "expected"))
         return MISSING
+
+
+def _read_number_or_share(number_type: type, data: Any, path: str, note: Note) -> Any:
+    try:
+        share = PartyShare.from_plain(data)
+    except ConfigError as error:
+        note(path, str(error))
+        return MISSING
+
+    if share is not None:
+        return share
+    return _read_plain(number_type, data, path, lambda _, message: note(path, f"{message}; {_SHARE_HINT}"))
 
 
 def _read_mapping(value_hint: Any, data: Any, path: str, note: Note) -> Any:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import types
-import typing
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
@@ -19,9 +18,10 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, Union, final, get
 import numpy as np
 
 from hansa.config.docstrings import parse_descriptions
-from hansa.config.schema import list_setting_fields
+from hansa.config.schema import list_setting_fields, resolve_hints
 from hansa.config.spellings import renames_of
 from hansa.core.capabilities import TrainingSetting
+from hansa.core.terms import PartyCount, PartyShare, Quorum
 from hansa.errors import ConfigError
 
 REQUIRED: Final = dataclasses.MISSING
@@ -159,6 +159,8 @@ def _coerce(hint: Any, value: Any) -> Any:
     """
     if hint in _SCALARS:
         return _coerce_scalar(hint, value)
+    if hint in (PartyCount, Quorum):
+        return PartyShare.from_plain(value) or _coerce_scalar(get_args(hint)[0], value)
 
     origin = get_origin(hint)
     arguments = get_args(hint)
@@ -259,7 +261,7 @@ def _coerce_tuple(hints: tuple[Any, ...], value: Any) -> Any:
 def _hints(kind: Hashable) -> tuple[tuple[str, Any], ...]:
     """Return the standard name and the annotated type of each setting of a dataclass."""
     assert isinstance(kind, type) and dataclasses.is_dataclass(kind)
-    hints = typing.get_type_hints(kind, include_extras=True)
+    hints = resolve_hints(kind)
     fields = [field.name for field in list_setting_fields(kind)]
     return tuple((renames_of(kind).standard(name), hints[name]) for name in fields)
 

@@ -6,9 +6,9 @@ Policies, ``hansa explain``, the runtimes and the privacy accountant read them.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
-from typing import Final, Literal, TypeAlias
+from typing import Annotated, Any, Final, Literal, TypeAlias, final
 
 import msgspec
 
@@ -25,6 +25,7 @@ from hansa.core.privacy.events import (
 )
 from hansa.core.renames.structs import RenamedStruct
 from hansa.core.renames.table import TERMS
+from hansa.errors import ConfigError
 
 UNCOUNTED: Final = 1 << 62
 """The :attr:`Terms.rows_a_day` of a protocol whose parties answer every inference request without a quota."""
@@ -40,6 +41,98 @@ by any other rule.
 
 _CLIENT_SIDE_NOISE: Final = (LocalDPEvent, DPSGDEvent, SkellamEvent, DiscreteGaussianEvent)
 """The events whose noise the parties add themselves."""
+
+
+@final
+class PartyShare(int):
+    """A number of parties that depends on the run: ``max(at_least, floor(fraction * parties))``.
+
+    A plan file writes it as ``{ fraction = 0.1, at_least = 3 }``. Both there and in Python, ``"all"`` is the fraction 1.
+
+    >>> [PartyShare(0.1, at_least=3).of(parties) for parties in (10, 45, 100)]
+    [3, 4, 10]
+
+    It is an integer with the value ``at_least``, so that a protocol validates it as it does any count.
+    ``Plan.for_parties`` replaces it by the real number before a run.
+
+    Args:
+        fraction: the fraction of the parties, in [0, 1].
+        at_least: the minimum; at least 1.
+
+    Raises:
+        ConfigError: either is out of range.
+    """
+
+    _fraction: float
+
+    def __new__(cls, fraction: float = 1.0, at_least: int = 1) -> PartyShare:
+        if isinstance(fraction, bool) or not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
+            raise ConfigError(f"fraction must be a number in [0, 1], not {fraction!r}")
+        if type(at_least) is not int or at_least < 1:
+            raise ConfigError(f"at_least must be an integer of at least 1, not {at_least!r}")
+
+        share = super().__new__(cls, at_least)
+        share._fraction = float(fraction)
+        return share
+
+    @property
+    def fraction(self) -> float:
+        """The fraction of the parties."""
+        return self._fraction
+
+    @property
+    def at_least(self) -> int:
+        """The minimum number."""
+        return int(self)
+
+    def of(self, parties: int) -> int:
+        """Return the number for a run with this many parties."""
+        # Rounding first keeps floating-point error, as in 0.29 * 100, from taking one away.
+        return max(self.at_least, math.floor(round(self.fraction * parties, 9)))
+
+    @staticmethod
+    def from_plain(value: object) -> PartyShare | None:
+        """Return the share that a setting's value spells; None if it is neither ``"all"``, a table nor a share.
+
+        Raises:
+            ConfigError: the table is invalid.
+        """
+        if isinstance(value, PartyShare):
+            return value
+        if isinstance(value, str) and value == "all":
+            return PartyShare()
+        if not isinstance(value, Mapping):
+            return None
+
+        if set(value) - {"at_least"} != {"fraction"}:
+            raise ConfigError(f"a share of the parties takes fraction and optionally at_least, not {sorted(value)}")
+        return PartyShare(**value)
+
+    def to_plain(self) -> str | dict[str, float]:
+        """Return the share as a plan file spells it."""
+        return "all" if self == PartyShare() else {"fraction": self.fraction, "at_least": self.at_least}
+
+    def __getnewargs__(self) -> Any:
+        return self.fraction, self.at_least
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, PartyShare) and (self.fraction, self.at_least) == (other.fraction, other.at_least)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash((self.fraction, self.at_least))
+
+    def __repr__(self) -> str:
+        return f"PartyShare({self.fraction}, at_least={self.at_least})"
+
+
+PartyCount: TypeAlias = Annotated[int, PartyShare]
+"""The type of a setting that may be a :class:`PartyShare`. A setting named ``cohort`` has it without saying so."""
+
+Quorum: TypeAlias = Annotated[float, PartyShare]
+"""The type of a fraction of the cohort that may also be a :class:`PartyShare` of it, to give it a minimum."""
 
 
 class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=True, forbid_unknown_fields=True):
@@ -89,6 +182,8 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
 
     def target_contributions(self, parties: Collection[str]) -> int:
         """Return the target number of contributions per aggregate, given the distinct ``parties``."""
+        if isinstance(self.cohort, PartyShare):
+            return min(self.cohort.of(len(parties)), len(parties))
         if self.named is not None:
             return sum(name in parties for name in self.named)
         if self.has_devices and self.cohort is not None:
@@ -119,6 +214,9 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
         >>> print(Terms(50, 600.0, cohort=10, sampling="uniform").event(GaussianEvent(1.1), 100))
         Gaussian noise with multiplier 1.1, on 10 of 100 parties drawn without replacement, 50 times
         """
+        if isinstance(self.cohort, PartyShare):  # its minimum would overstate the amplification
+            return msgspec.structs.replace(self, cohort=self.cohort.of(population)).event(release, population)
+
         separation = self.separation(population)
         if isinstance(release, Correlated):
             # Correlated noise (DP-FTRL) accounts for the separation in its own sensitivity, so every round is composed.

@@ -8,6 +8,7 @@ from math import isfinite
 from typing import final
 
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.terms import PartyCount
 from hansa.errors import ConfigError
 
 
@@ -46,7 +47,7 @@ class Deployment:
 
     data: str = ""
     parties: tuple[str, ...] = ()
-    min_parties: int = 0
+    min_parties: PartyCount = 0
     server: str = "hub"
     join_timeout: float = 0.0
     roles: Mapping[str, Placement] = field(default_factory=dict)

@@ -38,6 +38,7 @@ from hansa.plan.bundled_code import bind_learner, names_user_code, resolve_code
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults import NoLearner, make_plain_mean
 from hansa.plan.parsing import parse_file
+from hansa.plan.party_counts import list_shares, resolve_shares
 
 _BUNDLE_LIMITS: Final = " (a model from a code bundle supports only plain local training, and no DP-SGD)"
 
@@ -114,9 +115,15 @@ class Plan:
         if errors:
             raise PlanError(errors)
 
-        errors = self._adapt_and_check_parts()
+        # Noise and thresholds depend on the cohort, so a plan with shares is adapted by `for_parties`.
+        errors = self._check_shares() if self.shares else self._adapt_and_check_parts()
         if errors:
             raise PlanError(errors)
+
+    def _check_shares(self) -> list[str]:
+        if self.protocol.terms().has_devices:
+            return [f"{self.shares[0]} must be a number, because nobody knows how many devices a fleet has"]
+        return []
 
     def _adapt_and_check_parts(self) -> list[str]:
         """Adapt the parts and check the result. Return the plan's own errors, and raise the parts' as ``PlanError``."""
@@ -226,6 +233,12 @@ class Plan:
         if files_of(self.inputs) and not starts_from_model:
             errors.append("[inputs] names a model file, but no party in this protocol starts from a model")
 
+        if getattr(self.learner, "skip_secagg_mod", False) and not self.aggregation.is_secure:
+            errors.append(
+                "skip_secagg_mod would reveal the updates that the app's mod hides; aggregate with secure_sum, or remove"
+                " both the setting and the mod"
+            )
+
         self.protocol.check_inputs(self.inputs)
         terms = self.protocol.terms()
         self.aggregation.check(terms)
@@ -283,6 +296,9 @@ class Plan:
     @property
     def hides_rows(self) -> bool:
         """Whether the plan gives row-level DP, which requires that no row affects the features of another."""
+        if self._pending_dp_unit == "example":
+            return True
+
         has_record_level_dp = bool(self.protocol.promise)  # the protocol's own DP guarantee, in prose
         return has_record_level_dp or ("learner" in self.protocol.uses and uses_dp_sgd(self.learner))
 
@@ -292,7 +308,13 @@ class Plan:
         if self.hides_rows:
             return "example"
         parts = stages(self.aggregation) if "aggregation" in self.protocol.uses else []
-        return "client" if any(isinstance(stage, Mechanism) for stage in parts) else ""
+        return "client" if any(isinstance(stage, Mechanism) for stage in parts) else self._pending_dp_unit
+
+    @property
+    def _pending_dp_unit(self) -> str:
+        """The unit of a budget whose noise awaits :meth:`for_parties`. The data is split for that unit before then."""
+        unit: str = getattr(self.privacy, "unit", "")
+        return unit if unit and self.shares else ""
 
     @property
     def sends_histograms(self) -> bool:
@@ -308,6 +330,32 @@ class Plan:
         personal = self.protocol.list_personal_layers(self.learner, params.layout)
         specs = list_tensors(self.learner, params)
         return [replace(spec, role="local") if spec.name in personal else spec for spec in specs]
+
+    @property
+    def shares(self) -> tuple[str, ...]:
+        """The names of the protocol's settings that are a :class:`~hansa.PartyShare`, such as ``cohort="all"``."""
+        return tuple(list_shares(self.protocol))
+
+    def for_parties(self, parties: int | None = None) -> Plan:
+        """Return the plan of a run with this many parties, in which each share is a number. Its parties agree on that plan.
+
+        Args:
+            parties: the number of parties; None for the number that the plan's ``data`` states.
+
+        Raises:
+            ConfigError: the plan has shares, and that number is unknown or makes it invalid.
+        """
+        if not self.shares:
+            return self
+
+        if parties is None and self.data is not None:
+            parties = self.data.population
+        if parties is None:
+            raise ConfigError(
+                f"{self.shares[0]} is a share of the parties, whose number is not known; add a [data] table, such as"
+                ' source = "site:" with parties = 10, or call plan.for_parties(10)'
+            )
+        return replace(self, protocol=resolve_shares(self.protocol, parties))
 
     def with_seed(self, seed: int) -> Plan:
         """Return the same plan with another seed."""

@@ -85,6 +85,7 @@ def list_claims(plan: Plan, population: int | None = None, sizes: Collection[int
         population: the number of parties that own data, if known.
         sizes: each party's number of training examples, if known.
     """
+    plan = plan.for_parties(population)
     terms = accounting_terms(plan.protocol.terms(), plan.aggregation)
     claims = (
         *plan.protocol.dp_claims,

@@ -336,6 +336,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     >>> first.receiver, first.discloses
     ('server', "one party's model update, its number of examples and its training metrics")
     """
+    plan = plan.for_parties(population)
     terms = accounting_terms(plan.protocol.terms(), plan.aggregation)
     pipeline = _list_stages(plan)
     claims = list_claims(plan, population, sizes)

@@ -28,6 +28,7 @@ from hansa.plan import Plan
 from hansa.remote import job as jobs
 from hansa.remote.job import Job, notify
 from hansa.remote.plan_source import PlanSource, Roles, read_source
+from hansa.remote.roster import fix_roster
 from hansa.remote.run import RemoteRun
 from hansa.remote.submission import check_source, list_plan_warnings, submit_source
 from hansa.reporting.svg_charts import text
@@ -196,6 +197,7 @@ class Federation:
                 join_timeout=join_timeout,
                 roles=roles,
             )
+            source = fix_roster(credentials, source, notify)  # the job must hold the plan that runs
             plan_warnings = check_source(credentials, source) if check else list_plan_warnings(source)
             for plan_warning in plan_warnings:
                 warnings.warn(plan_warning, stacklevel=2)

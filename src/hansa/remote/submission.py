@@ -18,6 +18,7 @@ from hansa.remote.coordinator import runs as coordinated_runs
 from hansa.remote.download import download
 from hansa.remote.plan_check import check_plan
 from hansa.remote.plan_source import Notify, PlanSource, pack
+from hansa.remote.roster import fix_roster
 
 
 def list_plan_warnings(source: PlanSource) -> list[str]:
@@ -31,6 +32,7 @@ def check_source(credentials: Credentials, source: PlanSource) -> list[str]:
     Raises:
         PlanError: nodes would refuse the plan, or fail on it.
     """
+    source = fix_roster(credentials, source, notify=lambda _: None)
     nodes = _list_nodes(credentials)
     request = _build_request(source, source.text, nodes=nodes)
     is_default_data = not source.deployment.data
@@ -54,6 +56,7 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
     Raises:
         HansaError: the plan's files are invalid, or the hub rejects it.
     """
+    source = fix_roster(credentials, source, notify)
     with TemporaryDirectory(prefix="hansa-") as scratch:
         if source.population:
             client.require_hub_of_0_4(credentials, "a fleet of devices")

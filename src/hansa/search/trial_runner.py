@@ -27,6 +27,7 @@ from hansa.search.plan_warnings import hide_shown_warnings
 from hansa.search.pruner import MedianPruner
 from hansa.search.settings import Search
 from hansa.search.trial import Trial
+from hansa.simulation.plan_data import resolve_for_own_data
 from hansa.simulation.run import Run
 from hansa.simulation.settings import TABLES, build_settings
 from hansa.simulation.simulate import simulate
@@ -161,6 +162,7 @@ def get_trial_budget(plan: Plan, search: Search) -> tuple[float, float]:
     Raises:
         ConfigError: the search's privacy loss would be unaccounted or unbounded, or its budget is below one trial's.
     """
+    plan = resolve_for_own_data(plan)
     claim = _find_charged_claim(plan)
     has_privacy_table = plan.protocol.allowance is not None
     if not has_privacy_table and any(claim.unit != "label" for claim in list_claims(plan)):

@@ -131,6 +131,15 @@ def _make_roster(name: str, role: Role, data: Mapping[str, FederatedData]) -> Se
     return [name]
 
 
+def resolve_for_data(plan: Plan, data: FederatedData | Dataset | Mapping[str, FederatedData | Dataset]) -> Plan:
+    """Return the plan for the parties of this data; see :meth:`~hansa.plan.Plan.for_parties`."""
+    if not plan.shares:
+        return plan
+    if isinstance(data, FederatedData):
+        return plan.for_parties(len(data))
+    return plan.for_parties(max(map(len, assign_for_plan(plan, data).values())))
+
+
 def assign_for_plan(
     plan: Plan, data: FederatedData | Dataset | Mapping[str, FederatedData | Dataset]
 ) -> dict[str, FederatedData]:

@@ -81,6 +81,18 @@ def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
     return data
 
 
+def count_parties(plan: Plan) -> int | None:
+    """Return the number of parties in a plan's ``[data]``, which is loaded unless it states them; None without the table."""
+    if plan.data is None:
+        return None
+    return plan.data.population or len(load_data(plan))
+
+
+def resolve_for_own_data(plan: Plan) -> Plan:
+    """Return the plan for the parties of its ``[data]`` table; see :meth:`~hansa.plan.Plan.for_parties`."""
+    return plan.for_parties(count_parties(plan)) if plan.shares else plan
+
+
 def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
     """Read and partition the plan's source; see :func:`load_data`."""
     spec = plan.data

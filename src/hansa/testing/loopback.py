@@ -51,6 +51,7 @@ from hansa.deployment.worker.binding import DP_UNIT, FORM, WITH_TABLE, Binding
 from hansa.deployment.worker.inline import InlineWorker, InlineWorkers
 from hansa.errors import ConfigError, RunError
 from hansa.plan import Plan
+from hansa.simulation.parties import resolve_for_data
 
 TIMEOUT: Final = 60.0
 """Timeout for a run, in seconds."""
@@ -107,6 +108,10 @@ def run(
         RunError: the run did not complete.
         TimeoutError: the run took longer than :data:`TIMEOUT` seconds.
     """
+    plan = resolve_for_data(plan, data)
+    if earlier is not None:
+        earlier = resolve_for_data(earlier, data)
+
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     role_data = data if isinstance(data, Mapping) else {name: data for name, role in roles.items() if role.owns_data}
     plans = [plan] if earlier is None else [earlier, plan]

@@ -248,6 +248,7 @@ OTHER_LEARNERS = {
     "learners:flower:evaluate_config": Change({"extra": 1.0}, "records"),
     "learners:flower:evaluate_schedule": Change({"extra": (1.0, 2.0)}, "records"),
     "learners:flower:round_keys": Change(("other-round",)),
+    "learners:flower:converted_run_config": Change({"extra": 1.0}, "course"),
     "learners:flower:buffers": Change(given={".roles": {"head": "statistic"}}),
     "learners:flower:arrays_key|config_key": Change("unknown", "course"),
     "learners:flower:weight_key|loss_key": Change("other", "records"),

@@ -7,11 +7,13 @@ import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+import hansa
 from hansa.cli import main
 from hansa.deployment.node import owner_socket
 from tests.deployment.faults.process_cluster import free_port
@@ -48,7 +50,8 @@ class Machines(contextlib.ExitStack):
         self.folder, self.project, self.processes = folder, project, {}
 
     def start(self, name, *flags):
-        path = "" if name == "hub" else os.pathsep.join([os.environ.get("PYTHONPATH", ""), str(self.project)])
+        source = str(Path(hansa.__file__).parents[1])
+        path = source if name == "hub" else os.pathsep.join([os.environ.get("PYTHONPATH", ""), str(self.project)])
         ready = self.folder / f"{name}.ready"
         ready.unlink(missing_ok=True)
         command = ["-m", "hansa", "hub" if name == "hub" else "node", "--home", name, "--ready-file", ready, *flags]

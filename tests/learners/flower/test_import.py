@@ -81,7 +81,7 @@ def test_fractions_and_overrides_reach_plan(tmp_path):
     folder = write_project(
         tmp_path, "FedAvg(fraction_train=0.35, fraction_evaluate=0.1, weighted_by_key='n')", parties=10
     )
-    plan = hs.learners.Flower.from_project(folder, run_config={"rounds": 7, "sgd": {"scale": 0.5}})
+    plan = hs.learners.Flower.from_project(folder, run_config={"rounds": 7, "sgd": {"scale": 0.5}}).for_parties()
     assert (plan.protocol.rounds, plan.protocol.cohort, plan.protocol.evaluation.parties) == (7, 3, 2)
     assert (plan.learner.run_config, plan.learner.weight_key) == ({"rounds": 7, "sgd.scale": 0.5}, "n")
     with pytest.raises(ConfigError, match="no 'round' to override; did you mean 'rounds'"):
@@ -96,7 +96,7 @@ def test_fractions_and_overrides_reach_plan(tmp_path):
     ],
 )
 def test_dp_wrapper_becomes_stages(tmp_path, strategy, clip):
-    plan = hs.learners.Flower.from_project(write_project(tmp_path, strategy, parties=40))
+    plan = hs.learners.Flower.from_project(write_project(tmp_path, strategy, parties=40)).for_parties()
     expected = hs.Plan(plan.protocol, plan.learner, clip | hs.mean("uniform") | hs.gaussian(0.8))
     assert plan.aggregation == expected.aggregation
 
@@ -154,19 +154,14 @@ def test_custom_strategy_is_rejected_with_advice(tmp_path):
     assert "without its configure_train" in import_project(folder, None, {}, ignore_overrides=True).notes[0]
 
 
-def test_server_app_without_strategy_is_rejected_with_advice(tmp_path):
-    folder = write_project(tmp_path, prelude="from flwr.app import *", arrays="Message(RecordDict(), 2, 'query')")
-    with pytest.raises(ConfigError, match=r'starts no strategy.*app = "tiny_app:app"'):
-        import_project(folder, None, {})
-
-
-def test_roles_come_from_module_that_server_app_builds(tmp_path):
+@pytest.mark.parametrize(("strategy", "role"), [("FedAvg()", "frozen"), ("FedAdam()", "trainable")])
+def test_roles_come_from_module_that_server_app_builds(tmp_path, strategy, role):
     prelude = """
         from torch import nn
         net = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.BatchNorm1d(2))
     """
-    folder = write_project(tmp_path, prelude=prelude, arrays="ArrayRecord(net.to_numpy())")
+    folder = write_project(tmp_path, strategy, prelude=prelude, arrays="ArrayRecord(net.to_numpy())")
     server = folder / "tiny_server.py"
     server.write_text(server.read_text().replace("net.to_numpy()", "[v.numpy() for v in net.state_dict().values()]"))
     specs = hs.learners.Flower(program="app").list_tensors(import_project(folder, None, {}).params)
-    assert [spec.role for spec in specs] == [*["frozen"] * 2, *["trainable"] * 2, *["statistic"] * 2, "counter"]
+    assert [spec.role for spec in specs] == [*[role] * 2, *["trainable"] * 2, *["statistic"] * 2, "counter"]

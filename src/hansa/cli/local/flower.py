@@ -146,6 +146,8 @@ def _describe_app(project: Pyproject, secure: bool, epsilon: float | None, round
     if secure or epsilon is not None:
         protocol["visibility"] = "sums" if epsilon is None else "noised"
         learner["round_keys"] = []  # the ServerApp writes the whole config
+    if secure:
+        learner["skip_secagg_mod"] = True
     if epsilon is not None:
         tables["privacy"] = {"epsilon": epsilon}
         learner["buffers"] = "local"  # no clipping bounds running statistics

@@ -75,7 +75,7 @@ def flower(
     project.write_model(model)
     try:
         plan, _ = parse(text, {}, str(out), out.parent)
-        plan.for_parties(project.tables["data"]["parties"])
+        plan.for_parties()
         write(out, text)
     except ConfigError:
         model.unlink()

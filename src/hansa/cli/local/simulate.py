@@ -122,6 +122,7 @@ def _check_data(plan: Plan, data: FederatedData) -> None:
     for line in describe_record(data.recipe):
         hint(f"detected in {line}")
 
+    plan = plan.for_parties(len(data))
     simulating.check(plan, data)
     forecast = plan.protocol.forecast(len(data))
     if forecast:

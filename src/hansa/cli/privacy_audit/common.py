@@ -24,11 +24,12 @@ PlanFile = Annotated[Path, typer.Argument(metavar="PLAN", help="The plan file (T
 
 def load_audited_plan(file: Path, *needs: Need) -> Plan:
     """Load a plan, after checking the extras that it and the audit need."""
+    from hansa.simulation.plan_data import resolve_for_own_data
     from hansa.simulation.settings import Simulation
 
     require_for_plan(file, *needs)
     plan, _ = planning.load(file, {"simulation": Simulation})
-    return plan
+    return resolve_for_own_data(plan)
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from hansa.core.protocol.role import Role
 from hansa.core.protocol.round_context import (
     LocalStep,
 )
-from hansa.core.terms import Terms
+from hansa.core.terms import PartyShare, Terms
 from hansa.errors import ConfigError
 
 
@@ -150,6 +150,14 @@ class Protocol(ABC):
         The simulator calls it to compute the honest updates that a Byzantine party knows.
         """
         return None
+
+    def resolve_share(self, share: PartyShare, parties: int) -> int:
+        """Return the number for one of the protocol's settings that is a share, if this many parties can train.
+
+        Raises:
+            ConfigError: the share has no single value for them.
+        """
+        return share.of(parties)
 
     def forecast(self, parties: int) -> str:
         """Return a human-readable note on what to expect of a run with this many parties; empty if there is none.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Final
 
 from hansa import plan as plans
 from hansa.config import registry
@@ -17,6 +18,9 @@ from hansa.deployment.load_checks import try_import, try_load, try_publish
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.worker.binding import Binding
 
+_NOMINAL_PARTIES: Final = 120
+"""Stands in for the roster of a plan with shares. The code that a plan references does not depend on it."""
+
 
 def examine_plan(file: Path) -> Iterator[Diagnostic]:
     """Check the custom code that a plan references, and report what node owners must do to allow it.
@@ -25,7 +29,7 @@ def examine_plan(file: Path) -> Iterator[Diagnostic]:
         HansaError: the plan cannot be read.
     """
     plan, _ = plans.load(file, {})
-    references = summary_of(plan).code
+    references = summary_of(plan.for_parties(_NOMINAL_PARTIES)).code
     if plan.bundles_learner:
         yield Diagnostic(
             "ok", "code", f"the learner's code is the bundle {plan.code}; each node needs [bundles] enabled"

@@ -22,6 +22,7 @@ from hansa.core.party import Party
 from hansa.core.patterns.progress import attach_codes
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Progress, Verdict
 from hansa.core.tensor import Tensor
+from hansa.core.terms import PartyCount
 from hansa.core.update import Credit
 from hansa.errors import ConfigError, RunError, nearest
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
@@ -59,9 +60,9 @@ class Evaluation:
     """
 
     every: int = 1
-    parties: int = 100
+    parties: PartyCount = 100
     parties_every: int = 0
-    held_out_clients: int = 0
+    held_out_clients: PartyCount = 0
     keep_best: bool = True
     compare: PersonalizationBaselines | None = None
 

@@ -47,7 +47,7 @@ from hansa.core.protocol import (
     sent_by,
 )
 from hansa.core.rng import Key
-from hansa.core.terms import Drawing, Terms, share_of
+from hansa.core.terms import Drawing, PartyShare, Quorum, Terms, share_of
 from hansa.errors import ConfigError, QuorumNotReached, RunError
 from hansa.horizontal.engine import roster_change
 from hansa.horizontal.engine.algorithm import Algorithm, unwrap_mean
@@ -93,7 +93,7 @@ class Synchronous(Protocol):
         over_selection: invite this multiple of ``cohort`` and aggregate the first ``cohort`` that answer; at least 1.
         deadline: the round timeout in seconds, after which the server proceeds with the contributions that have
             arrived. All inner timeouts derive from it.
-        quorum: the minimum fraction of the cohort that must contribute, in (0, 1].
+        quorum: the minimum fraction of the cohort that must contribute, in (0, 1]; or a ``PartyShare`` of it.
         missed_quorum: ``"stop"`` ends the run; ``"skip"`` keeps the model and continues with the next round. If the
             privacy accounting relies on secret cohorts, ``"skip"`` still steps with the available contributions and
             noise.
@@ -117,7 +117,7 @@ class Synchronous(Protocol):
     sampling: Sampling = field(default_factory=Uniform)
     over_selection: float = 1.0
     deadline: float = 600.0
-    quorum: float = 0.5
+    quorum: Quorum = 0.5
     missed_quorum: Literal["stop", "skip"] = "stop"
     evaluation: Evaluation = field(default_factory=Evaluation)
     stop: EarlyStopping = field(default_factory=EarlyStopping)
@@ -155,7 +155,7 @@ class Synchronous(Protocol):
 
         if not 1 <= self.over_selection < math.inf:
             raise ConfigError(f"{name}: over_selection must be at least 1, not {self.over_selection}")
-        if not 0 < self.quorum <= 1:
+        if not isinstance(self.quorum, PartyShare) and not 0 < self.quorum <= 1:
             raise ConfigError(f"{name}: quorum must be a fraction of the cohort in (0, 1], not {self.quorum}")
         if not 0 < self.deadline < math.inf:
             raise ConfigError(f"{name}: deadline must be a positive number of seconds, not {self.deadline}")

@@ -33,7 +33,7 @@ from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import NOTHING, Aggregation, Protocol, Role, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
-from hansa.core.terms import Terms
+from hansa.core.terms import PartyShare, Terms
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError, QuorumNotReached
 from hansa.horizontal.engine.algorithm import Algorithm, unwrap_mean
@@ -123,6 +123,21 @@ class Hierarchical(Protocol):
         # Building the FedAvg protocol of the server and of each edge validates the remaining settings.
         for name in (SERVER, *self.tree.depths):
             self.collecting(name, self._min_cohort)
+
+    def resolve_share(self, share: PartyShare, parties: int) -> int:
+        """Return the share of the smallest region, because all leaf edges have the same cohort size."""
+        if self._fan_outs:
+            n_regions = len(self.tree.leaves)
+            sizes = {parties // n_regions, (parties + n_regions - 1) // n_regions}
+        else:
+            sizes = {len(names) for names in self.tree.regions.values()}
+
+        if share.fraction == 1 and len(sizes) > 1:
+            raise ConfigError(
+                f"Hierarchical: the regions have {min(sizes)} to {max(sizes)} parties, so no cohort is all of each;"
+                " name each edge's parties in edges, and remove cohort"
+            )
+        return share.of(min(sizes))
 
     def _check_counts(self) -> None:
         """Check that every number in ``edges`` and ``edge_rounds`` is a positive integer."""

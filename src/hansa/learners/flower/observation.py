@@ -98,6 +98,7 @@ class Observation(msgspec.Struct, frozen=True):
         nodes: the number of nodes that it was last shown; 0 if it did not ask before the start.
         config_keys: the keys of the run config that it read.
         later_starts: descriptions of the strategies that it started after the first.
+        starts_ahead: the places where its source seems to start further ones, in case it was stopped before them.
         lines, files: the lines that it ran after the first start, by their places, and the files that it wrote.
     """
 
@@ -106,5 +107,6 @@ class Observation(msgspec.Struct, frozen=True):
     nodes: int
     config_keys: list[str]
     later_starts: list[str]
+    starts_ahead: list[str]
     lines: dict[str, str]
     files: list[str]

@@ -245,7 +245,13 @@ def _list_overrides(component: Any, built_in: type) -> list[str]:
     defined = {name for owner in (component, *user_classes) for name in vars(owner)}
 
     methods = {name for name, _ in inspect.getmembers(built_in, inspect.isfunction)} - _HARMLESS
-    return sorted(name for name in methods if name in defined or not _is_flower_function(getattr(component, name)))
+
+    # A base class's method counts too, because Flower's own subclasses call it.
+    for owner in built_in.__mro__:
+        for name in methods & set(vars(owner)):
+            if not _is_flower_function(getattr(owner, name)):
+                defined.add(name)
+    return sorted(methods & defined)
 
 
 def _describe_component(component: Any) -> dict[str, Any]:
@@ -469,7 +475,7 @@ class _Probe:
         except BaseException as error:
             if self._start is None:
                 _exit_with_traceback()
-            self._stop(f"it raised {type(error).__name__} without trained results and access to files")
+            self._stop(f"it needs trained results or access to files ({type(error).__name__})")
         self._stop("")
 
     def _on_start(self, started: Started) -> Any:
@@ -524,6 +530,7 @@ class _Probe:
             "nodes": self._nodes,
             "config_keys": [key for key in self._request["run_config"] if key in self._run_config.read],
             "later_starts": self._later_starts,
+            "starts_ahead": self._watch.starts_ahead,
             "lines": dict(self._watch.lines),
             "files": self._watch.files,
         }

@@ -44,11 +44,13 @@ class Watch:
     Attributes:
         lines: the source of each line of the app that has run since, by its place.
         files: the files that the app has written since, or has tried to.
+        starts_ahead: the places of further calls of a ``start`` method in the source of the functions that it returned to.
     """
 
     def __init__(self, project: Path, scratch: Path, stop: Callable[[str], None]) -> None:
         self.lines: dict[str, str] = {}
         self.files: list[str] = []
+        self.starts_ahead: list[str] = []
         self._project = project.resolve()
         self._scratch = scratch.resolve()
         self._copy = Path.cwd()
@@ -60,6 +62,8 @@ class Watch:
 
     def follow(self, frames: Sequence[FrameType]) -> None:
         """Confine the process, and record the lines that run in these frames of the app or elsewhere in the project."""
+        for frame in frames:
+            self.starts_ahead += _find_starts_ahead(frame)
         if sys.platform == "win32":
             self._stop("on Windows, its writes cannot be confined")
 
@@ -113,6 +117,12 @@ class Watch:
         else:
             self.files.append(str(path))
             self._stop(f"it would change {path}")
+
+
+def _find_starts_ahead(frame: FrameType) -> list[str]:
+    file = frame.f_code.co_filename
+    later = sorted({line for _, _, line in frame.f_code.co_lines() if line is not None and line > frame.f_lineno})
+    return [f"{os.path.basename(file)}:{line}" for line in later if ".start(" in linecache.getline(file, line)]
 
 
 def _list_changed_paths(event: str, arguments: tuple[Any, ...]) -> list[Path]:

@@ -83,7 +83,7 @@ class Project:
             _log.warning("%s", note)
 
         plan, _ = parse(self.format_plan(path), {}, str(self.folder), self.folder)
-        plan.for_parties(self.tables["data"]["parties"])  # this checks the parts that depend on their number
+        plan.for_parties()  # this checks the parts that depend on the number of parties
         return plan
 
 

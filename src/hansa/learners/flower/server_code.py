@@ -94,6 +94,11 @@ def list_program_notes(observation: Observation) -> list[str]:
             "the plan has only the first strategy, so its model will differ from Flower's: the ServerApp then starts"
             f" {', '.join(observation.later_starts)}; {RUN_WHOLE}"
         )
+    elif observation.stopped and observation.starts_ahead:
+        notes.append(
+            "the plan has only the first strategy, but the ServerApp seems to start another at"
+            f" {', '.join(observation.starts_ahead)}; {RUN_WHOLE}"
+        )
     if observation.lines or observation.files or observation.stopped:
         notes.append(_describe_later_code(observation))
     if observation.config_keys:

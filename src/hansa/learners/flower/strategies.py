@@ -20,8 +20,8 @@ from hansa.learners.flower.observation import RUN_WHOLE, Component, Start
 from hansa.learners.flower.server_code import check_overrides, list_unused_attributes
 
 _DEFAULT_TIMEOUT: Final = 3600.0
-_ANY_REPLY: Final = 1e-6
-"""A quorum that a single reply meets."""
+_MIN_AGGREGATE: Final = 2
+"""The fewest updates in an aggregate that a node's default policy allows."""
 _SECAGG_CLIP_NORM: Final = 100.0
 _NO_CLIPPING: Final = 1e30
 """A clipping norm that no update reaches."""
@@ -48,6 +48,7 @@ class Tables:
     learner: dict[str, Any]
     stages: list[dict[str, Any]] = field(default_factory=lambda: [{"name": "mean"}])
     notes: list[str] = field(default_factory=list)
+    quorum: PartyShare = field(default_factory=lambda: PartyShare(0.0))
 
     @property
     def is_plain_mean(self) -> bool:
@@ -59,9 +60,9 @@ class Tables:
         """The number of clients per round, with ``parties`` nodes."""
         return self.cohort.of(self.parties)
 
-    def raise_quorum(self, quorum: float) -> None:
-        """Skip the rounds in which less than this fraction of the cohort replies."""
-        self.protocol["quorum"] = max(self.protocol["quorum"], min(quorum, 1.0))
+    def raise_quorum(self, fraction: float = 0.0, at_least: int = 1) -> None:
+        """Also skip the rounds with replies from less than this fraction of the cohort, or from fewer clients."""
+        self.quorum = PartyShare(max(self.quorum.fraction, fraction), max(self.quorum.at_least, at_least))
 
     def add_train_config(self, key: str, value: float) -> None:
         """Add an entry that Flower's strategy puts into each train message."""
@@ -108,6 +109,7 @@ def map_strategy(start: Start, parties: int | None, ignore_overrides: bool, *, m
         _map_dp(start, tables)
     if start.secagg is not None:
         _map_secagg(start.secagg, tables)
+    _map_failures(strategy, tables)
 
     tables.notes += _list_strategy_notes(start, tables)
     for component in components:
@@ -199,12 +201,8 @@ def _count_required_parties(start: Start, cohort: PartyShare) -> int:
 
 
 def _map_rounds(start: Start, cohort: PartyShare) -> dict[str, Any]:
-    """Return the ``[protocol]`` table of FedAvg, with the strategy's sampling, failure rule and evaluation."""
+    """Return the ``[protocol]`` table of FedAvg, with the strategy's sampling and evaluation."""
     strategy = start.core
-
-    # Flower aggregates whatever arrives, unless the strategy asks for more. With too little, it keeps its model.
-    quorum = _ANY_REPLY if strategy.get("accept_failures", default=True) else 1.0
-    quorum = max(quorum, strategy.get("completion_rate_fit", default=0.0))
 
     # `every` = 0 switches off the evaluation on a central test set. Flower's clients evaluate after every round.
     evaluation: dict[str, Any] = {"every": 0, "parties": 0}
@@ -219,10 +217,25 @@ def _map_rounds(start: Start, cohort: PartyShare) -> dict[str, Any]:
         "rounds": start.rounds,
         "cohort": cohort.to_plain(),
         "deadline": float(start.timeout or _DEFAULT_TIMEOUT),
-        "quorum": float(quorum),
-        "missed_quorum": "skip",
         "evaluation": evaluation,
     }
+
+
+def _map_failures(strategy: Component, tables: Tables) -> None:
+    """Set the quorum. Flower aggregates whatever arrives unless the app asks for more, and otherwise keeps its model."""
+    tables.raise_quorum(strategy.get("completion_rate_fit", default=0.0))
+    if not strategy.get("accept_failures", default=True):
+        tables.raise_quorum(1.0)
+
+    allows_single_reply = tables.quorum.at_least == 1 and share_of(tables.cohort_size, tables.quorum.fraction) == 1
+    if allows_single_reply and tables.cohort_size >= _MIN_AGGREGATE:
+        tables.raise_quorum(at_least=_MIN_AGGREGATE)
+        tables.notes.append(
+            "Flower would aggregate a single reply, but the plan skips such a round, because nodes refuse it by default;"
+            " to allow it, set at_least = 1 in the quorum"
+        )
+
+    tables.protocol |= {"quorum": tables.quorum.to_plain(), "missed_quorum": "skip"}
 
 
 def _map_configs(start: Start) -> dict[str, Any]:
@@ -298,7 +311,6 @@ def _map_qfedavg(start: Start, tables: Tables) -> None:
 
 def _map_median(start: Start, tables: Tables) -> None:
     tables.stages = [{"name": "median"}]
-    _require_replies(_count_robust_minimum(start.core), tables)
 
 
 def _map_trimmed_mean(start: Start, tables: Tables) -> None:
@@ -348,15 +360,15 @@ def _count_robust_minimum(strategy: Component) -> int:
     """Return the fewest updates with which a strategy tolerates its Byzantine clients; 1 if it assumes none."""
     byzantine: int = strategy.get("num_malicious_nodes", "num_malicious_clients", default=0)
     krum = 2 * byzantine + 3
-    return {"FedMedian": 3, "Krum": krum, "MultiKrum": krum, "Bulyan": 4 * byzantine + 3}.get(strategy.base, 1)
+    return {"Krum": krum, "MultiKrum": krum, "Bulyan": 4 * byzantine + 3}.get(strategy.base, 1)
 
 
 def _require_replies(count: int, tables: Tables) -> None:
     """Raise the quorum to what a robust rule needs."""
-    tables.raise_quorum(count / tables.cohort_size)
+    tables.raise_quorum(at_least=count)
     tables.notes.append(
-        f"{tables.stages[0]['name']} needs {count} updates to be robust, so the plan has a quorum of {count} in"
-        f" {tables.cohort_size} and skips a round with fewer; Flower may aggregate them"
+        f"{tables.stages[0]['name']} needs {count} updates to be robust, so the plan's quorum"
+        " skips a round with fewer; Flower may aggregate them"
     )
 
 
@@ -467,15 +479,12 @@ def _map_threshold(workflow: Component, tables: Tables) -> None:
             f"reconstruction_threshold needs {t} shares, but a cohort of {cohort} gives only {k}; raise --parties"
         )
 
-    tables.raise_quorum(t / k)
+    tables.raise_quorum(t / k, at_least=t)
     if isinstance(num_shares, float) and isinstance(threshold, float):
         tables.raise_quorum(threshold)  # rounding for this cohort must not weaken the rule for a larger one
 
-    # With fewer parties, the same quorum would be fewer than t clients.
-    tables.cohort = _make_share(tables.cohort.fraction, max(tables.cohort.at_least, k))
-    tables.protocol["cohort"] = tables.cohort.to_plain()
     tables.notes.append(
-        f"reconstruction_threshold, {t} of {k} shares, becomes a quorum of {tables.protocol['quorum']:.0%} of the whole"
+        f"reconstruction_threshold, {t} of {k} shares, becomes a quorum of {tables.quorum.fraction:.0%} of the whole"
         f" cohort. secure_sum itself also needs about 60% of it, and at least {MIN_CLIENTS} clients"
     )
 

@@ -19,7 +19,7 @@ from flwr.common import Code, EvaluateRes, FitRes, Status, ndarrays_to_parameter
 from hansa.client.driver.channel import Channel
 from hansa.client.driver.flower.averaging import NeedsSingleReplies, find_strategy, require_averaging
 from hansa.client.driver.flower.results import read_numeric_arrays
-from hansa.client.flower import import_compat as import_compat
+from hansa.client.flower import import_compat
 from hansa.client.flower_records import encode_records
 
 _LIST_ITEM: Final = re.compile(r"(?P<name>.+)\[(?P<index>\d+)\]")

@@ -26,7 +26,7 @@ import numpy as np
 from flwr.common import parameters_to_ndarrays
 
 from hansa.client.driver.encoding import decode_value, encode_value
-from hansa.client.flower import import_compat as import_compat
+from hansa.client.flower import import_compat
 
 _SCATTER: Final = 10.0
 """The standard deviation of the scattered models. Their mean lies 1 from the model that was sent."""

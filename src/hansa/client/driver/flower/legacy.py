@@ -17,7 +17,7 @@ from flwr.common import Code
 from flwr.server.client_manager import SimpleClientManager
 
 from hansa.client.driver.flower.grid import HansaGrid, NotEnoughNodes
-from hansa.client.flower import import_compat as import_compat
+from hansa.client.flower import import_compat
 
 
 def adapt_legacy_server(grid: HansaGrid) -> None:

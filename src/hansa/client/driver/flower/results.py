@@ -15,7 +15,7 @@ from flwr.server import History, Server
 from flwr.serverapp.strategy import Result
 
 from hansa.client.driver.channel import Channel
-from hansa.client.flower import import_compat as import_compat
+from hansa.client.flower import import_compat
 
 _MAX_METRICS: Final = 50
 """The most metrics that one report adds to a round's record, whose size is limited."""

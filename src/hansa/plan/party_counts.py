@@ -1,0 +1,68 @@
+"""Find and resolve the settings of a protocol that are a :class:`~hansa.core.terms.PartyShare`.
+
+Noise, thresholds and policies all depend on the cohort's size. The shares are therefore replaced by numbers once, when
+the run's parties are known, and the parties agree on the resulting plan. No program ever sees a share.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from hansa.config.schema import list_setting_fields
+from hansa.config.spellings import renames_of
+from hansa.core.protocol import Protocol
+from hansa.core.terms import PartyShare
+from hansa.errors import ConfigError
+
+
+def list_shares(component: object) -> list[str]:
+    """Return the dotted names of a component's settings that are shares, including those of its nested components."""
+    names = []
+    for field, value in _read_settings(component).items():
+        name = renames_of(type(component)).standard(field)
+        if isinstance(value, PartyShare):
+            names.append(name)
+        names += [f"{name}.{inner}" for inner in list_shares(value)]
+    return names
+
+
+def resolve_shares(component: Any, parties: int) -> Any:
+    """Return a component with each share replaced by its number of this many parties.
+
+    Raises:
+        ConfigError: the numbers are invalid for the component.
+    """
+    settings = _read_settings(component)
+    changes = {name: resolve_shares(value, parties) for name, value in settings.items() if list_shares(value)}
+
+    # Clients that only evaluate cannot be drawn into a cohort.
+    evaluation = (settings | changes).get("evaluation")
+    eligible = parties - getattr(evaluation, "held_out_clients", 0)
+
+    for name, value in settings.items():
+        if isinstance(value, PartyShare) and name != "quorum":
+            is_protocol = isinstance(component, Protocol)
+            changes[name] = component.resolve_share(value, eligible) if is_protocol else value.of(eligible)
+
+    resolved = dataclasses.replace(component, **changes) if changes else component
+    if isinstance(settings.get("quorum"), PartyShare):
+        return dataclasses.replace(resolved, quorum=_resolve_quorum(settings["quorum"], resolved))
+    return resolved
+
+
+def _resolve_quorum(share: PartyShare, protocol: Protocol) -> float:
+    """Return the fraction of the protocol's cohort that meets both the share's fraction and its minimum."""
+    terms = protocol.terms()
+    cohort = terms.cohort or len(terms.named or ())
+    if share.at_least > cohort:
+        raise ConfigError(
+            f"the quorum needs at least {share.at_least} parties, but the cohort has {cohort}; add parties, or raise cohort"
+        )
+    return max(share.fraction, share.at_least / cohort)
+
+
+def _read_settings(component: object) -> dict[str, Any]:
+    if not dataclasses.is_dataclass(component) or isinstance(component, type):
+        return {}
+    return {field.name: getattr(component, field.name) for field in list_setting_fields(component)}

@@ -1,0 +1,93 @@
+"""Fix the roster of a submission whose plan gives numbers of parties as shares.
+
+A node approves a plan by its digest, and its policy reads the cohort's size. So the shares must become numbers before any
+node is asked, and the run must then invite exactly the nodes that were counted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from hansa import plan as plans
+from hansa.config import schema
+from hansa.core.protocol import Protocol
+from hansa.core.terms import PartyShare
+from hansa.deployment import client
+from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.placement import Deployment
+from hansa.deployment.wire.catalogue import NodeEntry
+from hansa.errors import ConfigError, join_names
+from hansa.plan.party_counts import list_shares, resolve_shares
+from hansa.remote.plan_source import Notify, PlanSource
+
+_CLIENT_ROLE: Final = "client"
+
+
+def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
+    """Return a submission with numbers in place of its shares. One without shares is returned as it is.
+
+    Raises:
+        ConfigError: the plan is invalid with the federation's nodes.
+    """
+    if not list_shares(_read_protocol(source)) and not list_shares(source.deployment):
+        return source
+    return resolve_for_nodes(source, client.list_nodes(credentials), notify)
+
+
+def resolve_for_nodes(source: PlanSource, nodes: Sequence[NodeEntry], notify: Notify) -> PlanSource:
+    """Do as :func:`fix_roster` does, given the federation's nodes."""
+    clients = _list_clients(source.deployment, nodes)
+    minimum = source.deployment.min_parties
+    if isinstance(minimum, PartyShare):
+        minimum = minimum.of(len(clients))
+
+    protocol = _read_protocol(source)
+    shares = join_names(list_shares(protocol))
+    if not list_shares(protocol):
+        return source.place(min_parties=minimum)
+
+    # A run that may start without some nodes must not count on those that are offline.
+    offline = [node.name for node in nodes if node.name in clients and not node.connected]
+    if offline and 0 < minimum <= len(clients) - len(offline):
+        clients = [name for name in clients if name not in offline]
+        notify(f"not invited, because they are offline: {join_names(offline)}")
+
+    resolved: Protocol = resolve_shares(protocol, len(clients))
+    plan = None if source.plan is None else source.plan.for_parties(len(clients))
+    notify(f"{shares}: resolved for {len(clients)} parties")
+
+    needed = resolved.terms().min_parties
+    if 0 < minimum < needed <= len(clients):
+        notify(f"the resolved plan needs {needed} parties to accept, so min_parties rises from {minimum}")
+        minimum = needed
+
+    table = {**source.table, "protocol": schema.write(resolved)}
+    source = replace(source, table=table, text=plans.to_toml(table), plan=plan)
+    if _CLIENT_ROLE in source.deployment.roles:
+        return source.place(min_parties=minimum, roles={_CLIENT_ROLE: clients})
+    return source.place(min_parties=minimum, parties=clients)
+
+
+def _read_protocol(source: PlanSource) -> object:
+    """Return the plan's protocol, even if this machine lacks the learner's library. The hub reports an invalid one."""
+    if source.plan is not None:
+        return source.plan.protocol
+    return schema.read(Protocol, source.table.get("protocol"), "protocol", lambda *_: None)
+
+
+def _list_clients(deployment: Deployment, nodes: Sequence[NodeEntry]) -> list[str]:
+    """Return the nodes that are named as clients, or else the invited ones that are named for no other role."""
+    placement = deployment.roles.get(_CLIENT_ROLE)
+    if placement is not None and placement.nodes:
+        return list(dict.fromkeys(placement.nodes))
+
+    named = {name for role in deployment.roles.values() for name in role.nodes}
+    invited = dict.fromkeys(deployment.parties or [node.name for node in nodes])
+    clients = [name for name in invited if name not in named]
+    if not clients:
+        raise ConfigError(
+            "no node is left to be a client; name some with --parties, or invite one with: hansa invite NAME"
+        )
+    return clients
