@@ -117,6 +117,14 @@ def test_driver_that_ran_out_of_rounds_resumes_with_more(tmp_path):
     assert simulate(plan, resume=True, **options).metrics == simulate(plan).metrics
 
 
+def test_report_of_queries_alone_claims_no_training(tmp_path):
+    protocol = hs.Driven(main=small_driver.ask_query, queries={"target": hs.analytics.Statistics(("target",))})
+    simulate(hs.Plan(protocol), folder=tmp_path)
+    report = (tmp_path / "report.html").read_text(encoding="utf-8")
+
+    assert "Federated run" in report and "Federated training" not in report
+
+
 def test_unlearning_and_audits_are_rejected(tmp_path):
     run = simulate(make_plan(), folder=tmp_path / "first")
 

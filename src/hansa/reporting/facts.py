@@ -41,6 +41,7 @@ class Kind(NamedTuple):
 
 
 _TRAINING: Final = Kind("Federated training", "horizontal", "model")
+_OTHER: Final = Kind("Federated run", "horizontal", "other")
 _BY_FAMILY: Final = {
     "Vertical alignment and feature selection": Kind("Vertical feature analysis", "vertical", "other"),
     "Vertical training": Kind("Vertical federated training", "vertical", "model"),
@@ -103,12 +104,14 @@ def get_kind(run: SavedRun) -> Kind:
     settings = read_settings(run)
     protocol = get_table(settings, "protocol")
     name, family, _ = look_up("protocols", protocol.get("name"))
+    if name == "driver" and not protocol.get("rounds"):  # It only evaluates, or asks queries.
+        return _OTHER
     if family:  # Only a built-in protocol has one.
         return _BY_PROTOCOL.get(name) or _BY_FAMILY.get(family, _TRAINING)
     if "learner" in settings or run.number("parameters"):
         return _TRAINING
 
-    return Kind("Federated run", "horizontal", "other")
+    return _OTHER
 
 
 def get_status(run: SavedRun) -> str:

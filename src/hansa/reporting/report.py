@@ -285,7 +285,9 @@ def _render_result(run: SavedRun, at: str) -> str:
     grid = f'<div class="charts">{join_blocks(charts)}</div>' if charts else ""
 
     caveats = paragraph(classification.explain_absence(run), "faint")
-    if not baselines and run.virtual and kind.output == "model" and status == "completed":
+    is_flower_app = facts.get_table(facts.read_settings(run), "protocol").get("name") == "flower"
+    can_have_baselines = run.virtual and kind.output == "model" and not is_flower_app
+    if not baselines and can_have_baselines and status == "completed":
         caveats += paragraph(
             "There is no local-only baseline. Set baselines = true in [simulation] to add one.", "faint"
         )
