@@ -68,3 +68,26 @@ class MLflowWriter:
 
     log_param = set_tag = log_metric
     log_params = set_tags = log_metrics
+
+    def log_text(self, text: str, artifact_file_path: str) -> None:
+        """Log a text under the name of its file."""
+        log(artifact_file_path, text)
+
+
+def make_lightning_logger(prefix: str = "") -> Any:
+    """Return a Lightning logger that writes to the party's log, with ``prefix`` before each name."""
+    package = sys.modules.get("pytorch_lightning") or sys.modules["lightning.pytorch"]
+    base: Any = package.loggers.Logger
+
+    class PartyLogger(base):  # type: ignore[misc]
+        name = "hansa"
+        version = 0
+
+        def log_hyperparams(self, params: Any, *_: Any, **__: Any) -> None:
+            log("hyperparameters", params)
+
+        def log_metrics(self, metrics: Mapping[str, float], step: int | None = None) -> None:
+            for name, value in metrics.items():
+                log(f"{prefix}-{name}" if prefix else name, value, global_step=step)
+
+    return PartyLogger()
