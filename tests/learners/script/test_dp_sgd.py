@@ -1,11 +1,13 @@
 """DP-SGD in the user's own loop, compared with Opacus' optimizer and accountant."""
 
+import sys
 from functools import partial
 
 import numpy as np
 import pytest
 
 import hansa as hs
+from hansa import client
 from hansa.client.round_spec import PrivateSpec
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
@@ -13,6 +15,7 @@ from hansa.core.rng import Key
 from hansa.errors import ConfigError
 from hansa.learners import OpacusConfig
 from hansa.privacy.claims import list_claims
+from tests.learners.script.in_thread import simulate_script
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -193,3 +196,54 @@ def test_budget_calibrates_the_noise():
 
     with pytest.raises(ConfigError, match="sample_rate"):
         hs.Plan(hs.FedAvg(rounds=5, cohort=2), hs.learners.TorchLoop(model=make_net, train=train), privacy=budget)
+
+
+def script_with_rounds(party):
+    model = make_net()
+    optimizer, loader = client.make_private(model, torch.optim.SGD(model.parameters(), 1.0), make_loader())
+    for _ in client.rounds(model, keep=[optimizer]):
+        run_epoch(model, optimizer, loader)
+        client.send(model, examples=123, metrics={"loss": 0.5}, validation={"loss": 0.5})
+
+
+def script_with_differences(party):
+    model = make_net()
+    loader = make_loader()
+    while client.is_running():
+        if client.is_train():
+            received = client.receive().params
+            model.load_state_dict(received)
+            optimizer, loader = client.make_private(model, torch.optim.SGD(model.parameters(), 1.0), loader)
+            run_epoch(model, optimizer, loader)
+            difference = {name: tensor - received[name] for name, tensor in model.state_dict().items()}
+            client.send(client.FLModel("DIFF", difference, metrics={"loss": 0.5}))
+
+
+needs_posix = pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")
+
+
+@needs_posix
+@pytest.mark.parametrize("script", [script_with_rounds, script_with_differences])
+def test_script_equals_opacus_and_reports_no_metrics(script, tmp_path):
+    protocol = hs.FedProx(rounds=2, cohort=1, mu=0.4)
+    run = simulate_script(script, protocol, make_net, tmp_path, dp_sgd=NOISELESS).raise_if_failed()
+
+    np.testing.assert_allclose(run.params.flat, train_with_opacus(rounds=2, proximal=0.4), atol=1e-6)
+    assert [name for entry in run.history for name in entry.metrics if "loss" in name] == []
+
+
+@needs_posix
+def test_private_script_does_not_train_under_a_plain_plan(tmp_path):
+    with pytest.raises(RuntimeError, match="dp_sgd"):
+        simulate_script(script_with_rounds, hs.FedAvg(rounds=1, cohort=1), make_net, tmp_path)
+
+
+@needs_posix
+def test_node_rejects_a_script_that_ignores_dp_sgd():
+    source = "from hansa import client\nclient.send({'w': client.receive().tensors['w'] + 1}, examples=1)"
+    learner = hs.learners.Script(program="p", initial=lambda: {"w": np.zeros(1)}, dp_sgd=NOISY)
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), learner)
+
+    run = hs.simulate(plan, hs.data.local({"a": {}}), programs={"p": [sys.executable, "-c", source]})
+    assert run.status == "failed"
+    assert "ignored the plan's dp_sgd" in run.summary()

@@ -7,6 +7,7 @@ from typing import Any
 from hansa.core.capabilities import DataDescription, check_components, get_capabilities, list_requirements
 from hansa.core.capabilities.data_conflicts import explain_array_need
 from hansa.core.examples import Examples, LocalData
+from hansa.core.learner import uses_dp_sgd
 from hansa.errors import ConfigError
 
 
@@ -16,7 +17,10 @@ def _find_array_need(plan: Any) -> str:
         return f"the protocol {type(plan.protocol).__name__}"
     if plan.protocol.list_analyses(plan.aggregation):
         return "a driver's query"
-    if plan.hides_rows:
+
+    # Example-level DP constrains how Hansa splits and encodes rows. A script reads its own, so Hansa does neither.
+    is_private_script = uses_dp_sgd(plan.learner) and bool(getattr(plan.learner, "programs", ()))
+    if plan.hides_rows and not is_private_script:
         return "example-level differential privacy"
     return ""
 
