@@ -22,11 +22,13 @@ def patch(
     *,
     local_epochs: int | None = None,
     local_steps: int | None = None,
+    server_key_prefix: str | None = None,
     **options: Any,
 ) -> None:
     """Make ``trainer.train()``, or Lightning's ``trainer.fit(...)``, serve all rounds of the run.
 
-    Inside a loop over ``is_running()``, each call serves one task instead. Outside Hansa the trainer trains as usual.
+    Inside a loop over ``is_running()``, each call serves one task instead, and a call of ``validate`` or ``evaluate``
+    before it reports the scores of the received model. Outside Hansa the trainer trains as usual.
     Each step of a patched trainer or optimizer includes the algorithm's terms, such as FedProx's or SCAFFOLD's.
 
     Args:
@@ -34,6 +36,8 @@ def patch(
             own loop, a torch optimizer.
         restore_state: whether the optimizer and its schedule continue over rounds, or start afresh in each.
         local_epochs, local_steps: the length of a round, if not the trainer's own.
+        server_key_prefix: what precedes each tensor's name in the run, if the initial model wraps the trainer's. By
+            default it is inferred from the names.
         options: NVFlare's ``load_state_dict_strict``, ``update_fit_loop``, ``params_scope`` and ``stream_metrics``,
             which have no effect.
 
@@ -46,17 +50,21 @@ def patch(
     if hasattr(trainer, "hansa_adapter"):
         return
 
+    prefix = server_key_prefix or ""
+
     # The adapters are imported only now, because they import the trainer's library.
     libraries = {base.__module__.partition(".")[0] for base in type(trainer).__mro__ if base.__name__ == "Trainer"}
     if "transformers" in libraries:
         from hansa.client.patched.hf import PatchedHuggingFace
 
-        trainer.hansa_adapter = PatchedHuggingFace(trainer, restore_state, local_epochs, local_steps)
+        trainer.hansa_adapter = PatchedHuggingFace(trainer, restore_state, local_epochs, local_steps, prefix)
     elif libraries & {"lightning", "pytorch_lightning"}:
         from hansa.client.patched.lightning import PatchedLightning
 
-        trainer.hansa_adapter = PatchedLightning(trainer, restore_state, local_epochs, local_steps)
+        trainer.hansa_adapter = PatchedLightning(trainer, restore_state, local_epochs, local_steps, prefix)
     elif hasattr(trainer, "register_step_pre_hook"):
+        if prefix:
+            raise TypeError("patch() supports server_key_prefix only for a trainer")
         if local_epochs is not None or local_steps is not None or not restore_state:
             warnings.warn(
                 "local_epochs, local_steps and restore_state have no effect on an optimizer, because the script's own"

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, final
 
 from hansa.client import loop
-from hansa.client.patched.base import FormerState, PatchedTrainer, TrainedRound
+from hansa.client.patched.base import Evaluated, FormerState, PatchedTrainer, TrainedRound, reload_global_model
 from hansa.client.round_spec import RoundSpec
 from hansa.client.session import get_session
+from hansa.client.torch.counting import estimate_batch, sum_over_ranks
 from hansa.client.torch.lightning_round import RoundCallback, make_callback
 from hansa.client.torch.resuming import ResumePoint
 
@@ -19,8 +21,8 @@ from hansa.client.torch.resuming import ResumePoint
 class PatchedLightning(PatchedTrainer):
     """Replaces the trainer's ``fit`` and ``validate``. The arguments are those of :func:`hansa.client.patch`."""
 
-    def __init__(self, trainer: Any, restore_state: bool, epochs: int | None, steps: int | None) -> None:
-        super().__init__(trainer, restore_state)
+    def __init__(self, trainer: Any, restore_state: bool, epochs: int | None, steps: int | None, prefix: str) -> None:
+        super().__init__(trainer, restore_state, prefix)
         if not (epochs or steps):  # Lightning writes "no limit" as None or -1
             epochs = max(trainer.max_epochs or 0, 0)
             steps = max(trainer.max_steps, 0)
@@ -42,6 +44,7 @@ class PatchedLightning(PatchedTrainer):
         train_dataloaders: Any = None,
         val_dataloaders: Any = None,
         datamodule: Any = None,
+        ckpt_path: Any = None,
         **kwargs: Any,
     ) -> None:
         """Serve the run's tasks, in place of ``Trainer.fit``."""
@@ -50,15 +53,19 @@ class PatchedLightning(PatchedTrainer):
             train_dataloaders = None
 
         fit = partial(self._fit, model, train_dataloaders, val_dataloaders, datamodule, **kwargs)
-        loop.declare_model(model)
+        self.declare_model(model)
         if get_session().folder is None:
             loop.announce_local_training()
-            fit()
+            fit(ckpt_path=ckpt_path)
             return
 
-        def evaluate() -> tuple[int, dict[str, float]]:
-            return self._summarize(self._validate(model, val_dataloaders, verbose=False, datamodule=datamodule))
+        # Assigning to trainer.ckpt_path has the same effect as the argument.
+        is_assigned = self.trainer._checkpoint_connector._user_managed
+        if ckpt_path is not None or is_assigned:
+            self.report_ignored_checkpoint("ckpt_path")
+            self.trainer.ckpt_path = None
 
+        evaluate = partial(self._score, model, val_dataloaders, verbose=False, datamodule=datamodule)
         has_validation_data = (
             val_dataloaders is not None
             or _overrides(model, "val_dataloader")
@@ -70,7 +77,10 @@ class PatchedLightning(PatchedTrainer):
     def validate(self, model: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Validate, in place of ``Trainer.validate``."""
         module = self.trainer.lightning_module if model is None else model
-        return self.serve_evaluation(module, partial(self._validate, model, *args, **kwargs), self._summarize)
+        task = self.find_task_to_score(module)
+        if task is None:
+            return self._validate(model, *args, **kwargs)
+        return self.serve_evaluation(module, task, partial(self._score, module, *args, **kwargs))
 
     def convert_state(self, former: FormerState, elapsed: int) -> dict[str, Any]:
         checkpoint = {
@@ -102,23 +112,58 @@ class PatchedLightning(PatchedTrainer):
         callback = make_callback(
             self._package, RoundCallback, point, epochs=epochs, steps=steps, own_loader=True, own_validation=True
         )
-        trainer.callbacks.insert(0, callback)
-        try:
+        with self._calling(make_callback(self._package, _TrainingStart), callback):
             fit()
-        finally:
-            trainer.callbacks.remove(callback)
 
         state = callback.state
         if not self.restore_state:
             state = _select_data_order(state)
 
-        streamed = callback.loss.examples // max(1, callback.epochs_run) * trainer.world_size
-        examples = _count_examples(trainer.train_dataloader) or streamed
-        return TrainedRound(None, examples, callback.loss.report().get("loss", 0.0), state)
+        return TrainedRound(None, callback.examples, callback.loss.report().get("loss", 0.0), state)
 
-    def _summarize(self, results: list[Mapping[str, float]]) -> tuple[int, dict[str, float]]:
+    def _score(self, *args: Any, **kwargs: Any) -> Evaluated:
+        """Validate the global model, with the arguments of ``Trainer.validate``."""
+        callback = make_callback(self._package, _GlobalValidation)
+        with self._calling(callback):
+            results = self._validate(*args, **kwargs)
+
         metrics = {name.removeprefix("val_"): value for result in results for name, value in result.items()}
-        return _count_examples(self.trainer.val_dataloaders) or 1, metrics
+        return Evaluated(results, sum_over_ranks(callback.examples, self.trainer.world_size), metrics)
+
+    @contextmanager
+    def _calling(self, *callbacks: Any) -> Iterator[None]:
+        """Put callbacks before the user's own, inside the block."""
+        self.trainer.callbacks[:0] = callbacks
+        try:
+            yield
+        finally:
+            for callback in callbacks:
+                self.trainer.callbacks.remove(callback)
+
+
+class _TrainingStart:
+    """Loads the global model before a round's first epoch, which is after every hook that could restore other weights."""
+
+    def __init__(self) -> None:
+        self._has_loaded = False
+
+    def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
+        if not self._has_loaded:
+            self._has_loaded = True
+            reload_global_model()
+
+
+class _GlobalValidation:
+    """Loads the global model after any checkpoint, and counts the examples that this rank validates it on."""
+
+    def __init__(self) -> None:
+        self.examples = 0
+
+    def on_validation_start(self, trainer: Any, module: Any) -> None:
+        reload_global_model()
+
+    def on_validation_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, *_: Any, **__: Any) -> None:
+        self.examples += estimate_batch(batch)
 
 
 def _select_data_order(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -139,16 +184,3 @@ def _restart(point: ResumePoint, keeps_position: bool) -> ResumePoint:
 def _overrides(instance: Any, method: str) -> bool:
     """Return whether the user's class defines a Lightning hook."""
     return sum(method in vars(base) for base in type(instance).__mro__) > 1
-
-
-def _count_examples(data: Any) -> int:
-    """Return the number of examples in a loader or a collection of loaders; 0 if they have no length."""
-    if isinstance(data, Mapping):
-        return sum(_count_examples(part) for part in data.values())
-    if isinstance(data, (list, tuple)) and data and hasattr(data[0], "dataset"):
-        return sum(_count_examples(part) for part in data)
-
-    try:
-        return len(data.dataset if hasattr(data, "batch_sampler") else data)
-    except TypeError:
-        return 0

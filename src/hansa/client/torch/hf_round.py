@@ -5,9 +5,10 @@ from __future__ import annotations
 import copy
 import math
 import tempfile
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -15,6 +16,7 @@ import transformers
 from transformers.trainer_callback import ExportableState
 
 from hansa.client.round_spec import UnsupportedTraining
+from hansa.client.torch.counting import count_sampled, estimate_batch, sum_over_ranks
 from hansa.client.torch.resuming import (
     ResumePoint,
     advance_scheduler,
@@ -37,7 +39,7 @@ class RoundResult:
     Args:
         output: what ``Trainer.train`` returned.
         loss: the mean loss of the round's steps.
-        examples: the size of the training set; for a stream, the examples that all ranks read.
+        examples: the examples of an epoch; for a stream, the most that the round read in one pass, over all ranks.
         state: what the next round resumes from.
     """
 
@@ -86,8 +88,18 @@ class RoundTrainer:
         steps_per_epoch: int = math.ceil(batches / arguments.gradient_accumulation_steps)
         return math.ceil(float(arguments.num_train_epochs if epochs is None else epochs) * steps_per_epoch)
 
-    def train(self, point: ResumePoint, steps: int, train: Callable[..., Any]) -> RoundResult:
-        """Train for ``steps`` steps, by one call of ``train``, which is the trainer's own method."""
+    def train(
+        self,
+        point: ResumePoint,
+        steps: int,
+        train: Callable[..., Any],
+        *,
+        before_training: Callable[[], None] = lambda: None,
+    ) -> RoundResult:
+        """Train for ``steps`` steps, by one call of ``train``, which is the trainer's own method.
+
+        ``before_training`` is called after the ``on_train_begin`` of the user's callbacks.
+        """
         trainer = self.trainer
         arguments = trainer.args
         saved = point.state
@@ -98,8 +110,13 @@ class RoundTrainer:
         first = saved["step"] + missed
         last_of_run = first + (point.rounds - point.elapsed) * steps
         passes, steps_in_pass = saved.get("stream", (0, saved["step"]))
+
+        def on_begin() -> None:
+            self._restore(saved, first, missed)
+            before_training()
+
         callback = _RoundCallback(
-            on_begin=lambda: self._restore(saved, first, missed),
+            on_begin=on_begin,
             last_step=first + steps,
             passes=passes,
             steps_in_pass=steps_in_pass + missed,
@@ -115,6 +132,9 @@ class RoundTrainer:
             arguments.max_steps = last_of_run
             trainer.add_callback(callback)
             self._prepare_resuming(saved, steps)
+            stack.enter_context(
+                _replace_method(trainer, "training_step", partial(callback.count_step, trainer.training_step))
+            )
 
             checkpoint = None
             if data_position:
@@ -132,9 +152,9 @@ class RoundTrainer:
             del state["optimizer"], state["scheduler"]
 
         taken = trainer.state.global_step - first
-        examples = _get_length(trainer.train_dataset)
+        examples = count_sampled(trainer.callback_handler.train_dataloader) or _get_length(trainer.train_dataset)
         if examples is None:
-            examples = taken * arguments.train_batch_size * arguments.gradient_accumulation_steps * arguments.world_size
+            examples = sum_over_ranks(max(callback.examples_by_pass), arguments.world_size)
 
         return RoundResult(output, trainer._total_loss_scalar / max(1, taken), examples, state)
 
@@ -198,6 +218,10 @@ class RoundTrainer:
         trainer._globalstep_last_logged = step
         trainer._initial_global_step = step
 
+        # When the trainer saves a checkpoint of its own, it expects an entry for each of these.
+        exportable = [*self._list_callbacks(), trainer.control]
+        trainer.state.stateful_callbacks = transformers.TrainerState(stateful_callbacks=exportable).stateful_callbacks
+
         for name, part in self._list_stateful().items():
             if name == "scheduler" and name in saved:
                 restore_scheduler(part, saved[name])
@@ -219,13 +243,20 @@ class _RoundCallback(transformers.TrainerCallback):  # type: ignore[misc]
     Attributes:
         passes: the completed passes over the training data.
         steps_in_pass: the steps taken in the current pass.
+        examples_by_pass: the examples that this rank read in each pass of the round.
     """
 
     def __init__(self, on_begin: Callable[[], None], last_step: int, passes: int, steps_in_pass: int) -> None:
         self.passes = passes
         self.steps_in_pass = steps_in_pass
+        self.examples_by_pass = [0]
         self._on_begin = on_begin
         self._last_step = last_step
+
+    def count_step(self, training_step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """Call the trainer's ``training_step`` and count its batch, which no callback is shown."""
+        self.examples_by_pass[-1] += estimate_batch(inputs)
+        return training_step(model, inputs, *args, **kwargs)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._on_begin()
@@ -239,24 +270,52 @@ class _RoundCallback(transformers.TrainerCallback):  # type: ignore[misc]
         if not control.should_training_stop:
             self.passes += 1
             self.steps_in_pass = 0
+            self.examples_by_pass.append(0)
 
 
-def summarize_evaluation(trainer: Any, results: Mapping[str, Any]) -> tuple[int, dict[str, float]]:
-    """Return the number of examples behind the results of ``trainer.evaluate``, and its metrics without the prefix ``eval_``."""
+@contextmanager
+def _replace_method(trainer: Any, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
+    """Replace a method of one trainer inside the block."""
+    earlier = vars(trainer).get(name)
+    setattr(trainer, name, replacement)
+    try:
+        yield
+    finally:
+        if earlier is None:
+            delattr(trainer, name)
+        else:
+            setattr(trainer, name, earlier)
+
+
+def run_evaluation(
+    trainer: Any, evaluate: Callable[[], Any], prefix: str = "eval"
+) -> tuple[Any, int, dict[str, float]]:
+    """Call a trainer's ``evaluate``. Return its results, the examples that it read, and its metrics without ``prefix``."""
+    evaluation_loop = trainer.evaluation_loop
+    outputs = []  # the examples and the loss of each evaluation set
+
+    def record_loop(*args: Any, **kwargs: Any) -> Any:
+        output = evaluation_loop(*args, **kwargs)
+        loss = output.metrics.get(f"{kwargs.get('metric_key_prefix', prefix)}_loss")
+        outputs.append((output.num_samples or 1, loss))
+        return output
+
+    with _replace_method(trainer, "evaluation_loop", record_loop):
+        results = evaluate()
+
     metrics = {
-        name.removeprefix("eval_"): float(value)
+        name.removeprefix(f"{prefix}_"): float(value)
         for name, value in results.items()
         if name != "epoch" and not name.endswith(_NOT_QUALITY) and isinstance(value, (int, float))
     }
-    datasets = trainer.eval_dataset
-    if not isinstance(datasets, dict):
-        return _get_length(datasets) or 1, metrics
+    if not outputs:  # a subclass evaluates in its own way
+        return results, _get_length(trainer.eval_dataset) or 1, metrics
 
-    sizes = {f"{name}_loss": _get_length(dataset) or 1 for name, dataset in datasets.items()}
-    if sizes.keys() <= metrics.keys():
-        metrics["loss"] = sum(metrics[name] * size for name, size in sizes.items()) / sum(sizes.values())
+    examples = sum(size for size, _ in outputs)
+    if all(loss is not None for _, loss in outputs):
+        metrics.setdefault("loss", sum(size * loss for size, loss in outputs) / examples)
 
-    return sum(sizes.values()), metrics
+    return results, examples, metrics
 
 
 def _get_length(dataset: Any) -> int | None:

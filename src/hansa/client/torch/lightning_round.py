@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves
 
+from hansa.client.torch.counting import count_sampled, estimate_batch, sum_over_ranks
 from hansa.client.torch.resuming import (
     ResumePoint,
     advance_scheduler,
@@ -43,7 +44,7 @@ class MeanLoss:
 
     def add(self, outputs: Any, batch: Any, factor: float = 1.0) -> None:
         """Count a batch, and add its loss if the step returned one."""
-        size = next((len(leaf) for leaf in tree_leaves(batch) if isinstance(leaf, torch.Tensor) and leaf.ndim), 1)
+        size = estimate_batch(batch)
         self.examples += size
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, torch.Tensor) and not loss.ndim:
@@ -84,6 +85,7 @@ class RoundCallback:
 
     Attributes:
         state: after training, what the next round restores.
+        examples: after training, the number of examples in an epoch, over all ranks.
     """
 
     def __init__(
@@ -91,7 +93,9 @@ class RoundCallback:
     ) -> None:
         self.loss = MeanLoss()
         self.state = dict[str, Any]()
-        self.epochs_run = 0
+        self.examples = 0
+        self._batches = 0
+        self._examples_by_epoch: list[int] = []
         self._elapsed = point.elapsed
         self._saved = point.state
         self._missed_rounds = point.elapsed - point.state.get("rounds", 0)
@@ -158,12 +162,15 @@ class RoundCallback:
             _advance_schedulers(trainer, missed_epochs, missed_steps, steps_per_epoch)
 
     def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
-        if not self.epochs_run and self._own_loader:
+        if not self._examples_by_epoch and self._own_loader:
             restore_rng(self._saved.get("rng"), _list_generators(trainer))
-        self.epochs_run += 1
+        self._examples_by_epoch.append(0)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         self.loss.add(outputs, batch, trainer.accumulate_grad_batches)  # Lightning has divided the loss by it
+        self._batches += 1
+        self._examples_by_epoch[-1] += estimate_batch(batch)
+
         if self._steps is not None and trainer.global_step - self._first_step >= self._steps:
             trainer.should_stop = True
             if self._cursor is not None:
@@ -174,6 +181,8 @@ class RoundCallback:
             trainer.should_stop = True
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
+        self.examples = self._count_examples(trainer)
+
         checkpoint = _collect_checkpoint(trainer, module)
         checkpoint.pop("state_dict", None)
         savable = drop_unsavable(checkpoint)
@@ -191,6 +200,20 @@ class RoundCallback:
             rng = self._cursor.rng_at_stop
         if self._own_loader:
             self.state["rng"] = gather_rng(rng or _capture_rng(trainer), trainer.world_size)
+
+    def _count_examples(self, trainer: Any) -> int:
+        """Return the examples of an epoch: as the samplers state them, or else from the batches that were read."""
+        loaders = tree_leaves(trainer.train_dataloader)
+        sizes = [count_sampled(loader) for loader in loaders]
+        batches_per_epoch = trainer.num_training_batches  # it reflects limit_train_batches
+        if None not in sizes and batches_per_epoch >= min(map(len, loaders)):
+            return sum(filter(None, sizes))
+
+        examples = max(self._examples_by_epoch, default=0)
+        if math.isfinite(batches_per_epoch) and self._steps is not None and self._batches:
+            # A round that is measured in steps may not contain a whole epoch.
+            examples = round(self.loss.examples / self._batches * batches_per_epoch)
+        return sum_over_ranks(examples, trainer.world_size)
 
     def _get_first_epoch(self) -> int:
         if self._cursor is not None:

@@ -225,7 +225,7 @@ class HuggingFace:
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return the metrics of the party's trainer on its ``eval_dataset``."""
-        from hansa.client.torch.hf_round import summarize_evaluation
+        from hansa.client.torch.hf_round import run_evaluation
 
         with _CACHE.lock, forked(resolve_device("HuggingFace", "auto"), user_code=True) as set_seed:
             trainer = self._load(params, data, trains=False).trainer
@@ -233,7 +233,7 @@ class HuggingFace:
                 return {"examples": 0.0}
 
             set_seed(0)
-            examples, metrics = summarize_evaluation(trainer, trainer.evaluate())
+            _, examples, metrics = run_evaluation(trainer, trainer.evaluate)
             return {**metrics, "examples": float(examples)}
 
     def _get_model(self, model: ModelSpec, seed: int) -> nn.Module:

@@ -17,7 +17,7 @@ from hansa.client.torch.lightning_round import EvaluationCallback, RoundCallback
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
-from hansa.core.examples import Examples, LocalData, count_examples
+from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
 from hansa.core.learner.work import apply_start_value
 from hansa.core.model.layers import LayerGroup
@@ -279,7 +279,7 @@ class Lightning:
             changed = {name: state[name] for name, checksum in after.items() if checksum != checksums.get(name)}
             continuation.write(trainer=callback.state, tensors=changed)
 
-        weight = _count_examples(trainer.train_dataloader, callback) if is_lazy else len(data)
+        weight = callback.examples if is_lazy else len(data)
         scalars = {**callback.loss.report(), "steps": float(hook.steps_taken), **summarize_steps(hook)}
         return Update(Tensor(append_gradient(delta, hook, params, work)), float(weight), scalars)
 
@@ -425,14 +425,6 @@ def _load_local_tensors(module: nn.Module, continuation: Continuation, exchanged
     tensors = {name: tensor for name, tensor in continuation.read("tensors").items() if name not in exchanged}
     if tensors:
         module.load_state_dict(tensors, strict=False)
-
-
-def _count_examples(loader: Any, callback: RoundCallback) -> int:
-    """Return a loader's number of examples; for a stream or a collection of loaders, those that an epoch read."""
-    size = count_examples(loader) if isinstance(loader, torch.utils.data.DataLoader) else None
-    if size is None:
-        return callback.loss.examples // max(1, callback.epochs_run)
-    return size
 
 
 def _validate_with_training_step(module: Any) -> None:

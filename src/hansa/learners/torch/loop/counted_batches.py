@@ -6,9 +6,10 @@ import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from typing import Any, final
 
-import numpy as np
 import torch
 from torch.utils.data import DataLoader
+
+from hansa.client.torch.counting import count_batch
 
 
 @final
@@ -98,33 +99,6 @@ class _SizedProxy(_Proxy):
 
 def _holds_loaders(source: Iterable[Any]) -> bool:
     return any(isinstance(part, DataLoader) for part in source)
-
-
-def count_batch(batch: Any) -> int | None:
-    """Return the number of examples in a batch: the length on which its fields agree; None if they do not.
-
-    >>> count_batch({"tokens": torch.zeros(3, 7), "text": ["a", "b", "c"]}), count_batch((torch.ones(2), torch.ones(5)))
-    (3, None)
-    """
-    sizes = _list_sizes(batch, is_field=False)
-    return sizes.pop() if len(sizes) == 1 else None
-
-
-def _list_sizes(value: Any, is_field: bool) -> set[int]:
-    if isinstance(value, torch.Tensor | np.ndarray):
-        return {len(value)} if value.ndim else set()
-
-    graphs = getattr(value, "num_graphs", None)
-    if isinstance(graphs, int):  # PyTorch Geometric
-        return {graphs}
-    if isinstance(value, Mapping):
-        return {size for part in value.values() for size in _list_sizes(part, is_field=True)}
-    if not isinstance(value, list | tuple):
-        return set()
-    if is_field or all(isinstance(part, str) for part in value):
-        return {len(value)}
-
-    return {size for part in value for size in _list_sizes(part, is_field=True)}
 
 
 def move_batch(batch: Any, device: torch.device) -> Any:

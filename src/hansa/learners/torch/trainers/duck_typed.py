@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from hansa.client.torch.counting import count_batch
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics
 from hansa.core.params import Params
@@ -23,7 +24,7 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.loop.batches import choose_batch_size, open_batches
-from hansa.learners.torch.loop.counted_batches import count_batch, move_batch
+from hansa.learners.torch.loop.counted_batches import move_batch
 from hansa.learners.torch.loop.local_work import append_gradient, apply_work, summarize_steps
 from hansa.learners.torch.model.exchange import compute_delta
 from hansa.learners.torch.trainers.party_data import make_array_loader

@@ -1,0 +1,192 @@
+"""A patched trainer starts each round from the global model, and reports the right weights and scores.
+
+The model is one number w. A step moves it halfway to the mean of the batch, so every result has a closed form.
+"""
+
+import sys
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa import client
+from hansa.client import loop
+from tests.learners.script.in_thread import simulate_script
+
+torch = pytest.importorskip("torch")
+DataLoader = torch.utils.data.DataLoader
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX"),
+    pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning", "ignore::DeprecationWarning"),
+]
+
+ROWS = [{"labels": torch.tensor([8.0])}] * 30
+# The server takes half of each update, so the global model differs from the site's own checkpoint.
+DAMPED = hs.FedAvg(rounds=3, cohort=1, server_learning_rate=0.5)
+GLOBAL_MODELS = [8 * (1 - 0.75**round) for round in range(4)]
+GLOBAL_LOSSES = [(8 - w) ** 2 / 2 for w in GLOBAL_MODELS]
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(ROWS[:11])
+
+
+class Scalar(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.w = torch.nn.Parameter(torch.zeros(1))
+
+    def forward(self, labels):
+        return {"loss": ((self.w - labels) ** 2).mean() / 2}
+
+
+def make_lightning(folder, **settings):
+    lightning = pytest.importorskip("lightning")
+
+    class Module(Scalar, lightning.LightningModule):
+        def training_step(self, batch):
+            return self(**batch)
+
+        def validation_step(self, batch):
+            self.log("val_loss", self(**batch)["loss"])
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.5)
+
+    checkpoints = lightning.pytorch.callbacks.ModelCheckpoint(folder / "checkpoints", save_last=True)
+    quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary"), False)
+    trainer = lightning.Trainer(accelerator="cpu", callbacks=[checkpoints], **quiet, **settings)
+    client.patch(trainer)
+    return trainer, Module()
+
+
+def make_hugging_face(folder, dataset=ROWS, **options):
+    transformers = pytest.importorskip("transformers")
+    arguments = transformers.TrainingArguments(
+        str(folder / "checkpoints"),
+        max_steps=1,
+        per_device_train_batch_size=16,
+        optim="sgd",
+        learning_rate=0.5,
+        lr_scheduler_type="constant",
+        max_grad_norm=0,
+        report_to=[],
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    trainer = transformers.Trainer(Scalar(), arguments, train_dataset=dataset)
+    client.patch(trainer, **options)
+    return trainer
+
+
+@pytest.fixture
+def weights(monkeypatch):
+    """The weight of each answer."""
+    sent = []
+    send = loop.send
+
+    def record(*, examples, **options):
+        sent.append(examples)
+        send(examples=examples, **options)
+
+    monkeypatch.setattr(loop, "send", record)
+    return sent
+
+
+def assert_follows_global_model(run):
+    assert run.raise_if_failed().params.flat[0] == pytest.approx(GLOBAL_MODELS[-1])
+
+
+def assert_scores_global_models(run):
+    received = [entry.metrics["received_loss"] for entry in run.history if "received_loss" in entry.metrics]
+    assert received[:3] == pytest.approx(GLOBAL_LOSSES[:3])
+    assert run.metrics["party_loss"] == pytest.approx(GLOBAL_LOSSES[-1])
+
+
+@pytest.mark.parametrize("source", ["argument", "attribute", "setup", "on_fit_start", "on_train_start"])
+def test_lightning_restores_no_other_weights(source, tmp_path):
+    def script(party):
+        trainer, module = make_lightning(tmp_path)
+        if source == "attribute":
+            trainer.ckpt_path = "last"
+        elif source != "argument":
+            setattr(type(module), source, lambda self, **_: self.w.data.fill_(100.0))
+        trainer.fit(module, DataLoader(ROWS, 30), ckpt_path="last" if source == "argument" else None)
+
+    assert_follows_global_model(simulate_script(script, DAMPED, Scalar, tmp_path))
+
+
+def test_hugging_face_restores_no_other_weights(tmp_path):
+    class Restore(pytest.importorskip("transformers").TrainerCallback):
+        def on_train_begin(self, args, state, control, model, **_):
+            model.w.data.fill_(100.0)
+
+    def script(party):
+        trainer = make_hugging_face(tmp_path, server_key_prefix="net.")
+        trainer.add_callback(Restore())
+        trainer.train(resume_from_checkpoint=True)
+
+    assert_follows_global_model(simulate_script(script, DAMPED, lambda: {"net.w": np.zeros(1, np.float32)}, tmp_path))
+
+
+def test_lightning_validation_scores_the_received_model(tmp_path, weights):
+    def script(party):
+        trainer, module = make_lightning(tmp_path)
+        while client.is_running():
+            trainer.validate(module, DataLoader(Stream(), 4), ckpt_path="last", verbose=False)
+            trainer.fit(module, DataLoader(ROWS, 30))
+            trainer.validate(module, DataLoader(ROWS, 30), verbose=False)  # of the local model, so it is not reported
+
+    assert_scores_global_models(simulate_script(script, DAMPED, Scalar, tmp_path))
+    assert weights == [30, 30, 30, 11]
+
+
+def test_hugging_face_evaluation_scores_the_received_model(tmp_path, weights):
+    def script(party):
+        trainer = make_hugging_face(tmp_path, Stream())
+        while client.is_running():
+            trainer.evaluate({"rows": ROWS[:5], "stream": Stream()}, metric_key_prefix="valid")
+            trainer.train()
+
+    assert_scores_global_models(simulate_script(script, DAMPED, Scalar, tmp_path))
+    assert weights == [11, 11, 11, 16]
+
+
+LOADERS = {
+    "sampler": (DataLoader(ROWS, 4, sampler=range(10)), {}, 10),
+    "batch sampler": (DataLoader(ROWS, batch_sampler=[[0, 1], [2, 3, 4]]), {"max_epochs": 2}, 5),
+    "ready batches": (DataLoader([{"labels": torch.ones(6, 1)}] * 2, batch_size=None), {}, 12),
+    "limited": (DataLoader(ROWS, 4), {"limit_train_batches": 3}, 12),
+    "steps": (DataLoader(ROWS, 4), {"max_steps": 2}, 30),
+    "stream": (DataLoader(Stream(), 4), {"max_epochs": 2}, 11),
+    "stream in steps": (DataLoader(Stream(), 4), {"max_steps": 4}, 11),
+}
+
+
+@pytest.mark.parametrize("kind", LOADERS)
+def test_lightning_weight_is_the_size_of_an_epoch(kind, tmp_path, weights):
+    loader, settings, expected = LOADERS[kind]
+
+    def script(party):
+        trainer, module = make_lightning(tmp_path, **settings)
+        trainer.fit(module, loader)
+
+    simulate_script(script, hs.FedAvg(rounds=1, cohort=1), Scalar, tmp_path).raise_if_failed()
+    assert weights[0] == expected
+
+
+def test_hugging_face_weight_follows_its_sampler_or_the_model(tmp_path, weights):
+    def script(party):
+        trainer = make_hugging_face(tmp_path)
+        trainer._get_train_sampler = lambda *_: torch.utils.data.SubsetRandomSampler(range(7))
+        while client.is_running():
+            trainer.train()
+            trainer.model.__fl_meta__ = {"NUM_STEPS_CURRENT_ROUND": 99}
+
+    # The initial model wraps the trainer's, and no prefix is given.
+    simulate_script(
+        script, hs.FedAvg(rounds=2, cohort=1), lambda: torch.nn.ModuleDict({"net": Scalar()}), tmp_path
+    ).raise_if_failed()
+    assert weights[:2] == [7, 99]
