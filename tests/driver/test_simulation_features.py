@@ -9,6 +9,7 @@ from hansa.auditing.robustness import audit_attacks
 from hansa.errors import ConfigError, HansaError, ResumeError
 from hansa.unlearning import unlearn_party
 from tests.generated import small_driver
+from tests.generated.protocols.recipes import write_tables
 from tests.generated.small_learners import build_learner, make_batch_norm_network, make_data
 
 DATA = make_data()
@@ -65,20 +66,23 @@ def test_run_continues_from_the_model_of_an_earlier_one(tmp_path):
 )
 def test_local_tensors_give_the_personalized_models_of_fedavg(settings, tmp_path):
     learner = build_learner("torch", model=make_batch_norm_network, drop_last=True, **settings)
-    expected = simulate(hs.Plan(FEDAVG, learner))
-    run = simulate(make_plan(learner), folder=tmp_path)
+    write_tables(tmp_path)
+    data = hs.data.load(f"csv:{tmp_path}/rows2.csv?target=y&drop=site").partition(hs.data.IID(), parties=4)
+    new_rows = tmp_path / "new.csv"
 
-    x = DATA.shard(0).test.x
-    for party in DATA.names:
+    expected = hs.simulate(hs.Plan(FEDAVG, learner), data).raise_if_failed()
+    run = hs.simulate(make_plan(learner), data, folder=tmp_path / "run").raise_if_failed()
+
+    for party in data.names:
         # A driver's final model includes the frozen tensors, which FedAvg's state leaves to the learner.
         reference = expected.personal(party)
-        for model in (run.personal(party), hs.read_run(tmp_path).personal(party, learner)):
+        for model in (run.personal(party), hs.read_run(run.folder).personal(party, learner)):
             for name in reference.layout.names:
                 np.testing.assert_allclose(model[name], reference[name], atol=1e-5)
-        np.testing.assert_array_equal(run.predict(x, party=party), expected.predict(x, party=party))
+        assert run.predict(new_rows, party=party) == expected.predict(new_rows, party=party)
 
     with pytest.raises(HansaError, match="party"):  # the global model lacks the trained values of those tensors
-        run.predict(x)
+        run.predict(new_rows)
 
 
 @pytest.mark.parametrize("checkpoint_every", [1, 10])

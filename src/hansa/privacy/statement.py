@@ -468,7 +468,11 @@ def disclosed(kind: type[Message], plan: Plan, *, payload: Payload | None = None
     """Return what the receiver learns from a message class under ``plan``, whose clients contribute ``payload``."""
     if payload is not None:
         return describe_message(kind.discloses, payload)
-    if plan.protocol.sums:  # its contributions carry neither an update nor a weight or metrics
+
+    has_driver_queries = bool(plan.protocol.list_analyses(plan.aggregation))
+    if has_driver_queries and "learner" in plan.protocol.uses:
+        return kind.discloses.replace("model update", "model update or local sums for a query")
+    if plan.protocol.sums or has_driver_queries:  # its contributions carry neither an update nor a weight or metrics
         return re.sub("model update(, its number of examples and its training metrics)?", "local sums", kind.discloses)
     return kind.discloses.replace("model update", plan.protocol.contributes)
 

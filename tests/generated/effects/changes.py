@@ -391,15 +391,15 @@ FLEETS = {
     "stages:helper_sum:independent_helper": Change(aspect="privacy statement"),
 }
 
-QUERY = {"a": hs.analytics.Statistics(("a",))}
+ASKS_QUERY = {".main": small_driver.ask_query, ".queries": {"target": hs.analytics.Statistics(("target",))}}
 DRIVERS = {
     "protocols:driver:main": Change(small_driver.train, "records"),
     "protocols:driver:config": Change({"lr_scale": 0.5}),
     "protocols:driver:visibility": Change("sums", "messages"),
     "protocols:driver:max_journal_size": Change(1, "course"),
     "protocols:driver:evaluations": Change(0, "records"),
-    "protocols:driver:queries": Change(QUERY, "course", {".main": small_driver.ask_query}),
-    "protocols:driver:min_rows": Change(1000, "course", {".main": small_driver.ask_query, ".queries": QUERY}),
+    "protocols:driver:queries": Change({"target": hs.analytics.Statistics(("target", "0"))}, "messages", ASKS_QUERY),
+    "protocols:driver:min_rows": Change(1000, "course", ASKS_QUERY),
 }
 
 CHANGES = (
