@@ -29,11 +29,13 @@ bound = 100.0
 name = "secure_sum"
 """
 SCRIPT = """
+import os, numpy
 from hansa import client
 while task := client.receive():
     if (task.options["path"], task.round) == ("3", 1):
         raise ValueError("patient Smith")
     client.send({"w": task.tensors["w"] + float(task.options["path"])}, examples=1)
+numpy.save(os.environ["HANSA_OUTPUT"] + "/final", client.get_final_model()["w"])
 """
 
 
@@ -69,6 +71,9 @@ def test_crashed_script_loses_one_round_and_its_output_stays_on_the_node(tmp_pat
             assert f"logs/{run}/party-{fed.names[3]}.log" in events and "Smith" not in events
             home = tmp_path / fed.names[3]
             assert "Smith" in (home / f"logs/{run}/party-{fed.names[3]}.log").read_text()
+            final = np.load(home / f"logs/{run}/party-{fed.names[3]}.output/final.npy")
+            assert final.tolist() == fed.model(run)["w"].tolist()
+            assert "scripts: finished at" in events
             await fed.until(lambda: not (home / "state" / run).exists())
             fed.nodes[fed.names[3]].retention.forget(run, {})
             await fed.until(lambda: not (home / "logs" / run).exists())

@@ -56,6 +56,10 @@ from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_met
 from hansa.learners.script.requests import SCRIPT_FEATURES, complete_delta, read_receipt
 from hansa.privacy.opacus_config import OpacusConfig, TrainsWithOpacus
 
+_UNVERIFIED_FROZEN: Final = (
+    "the initial model does not determine the script's frozen weights. The server compares them between the parties,"
+    " except under secure aggregation or DP"
+)
 _SCRIPT_PATH: Final = re.compile(r"[\w/-]+\.py")
 
 
@@ -258,6 +262,8 @@ class Script(TrainsWithOpacus):
             check_tensor_names(answer, params.layout.names, self.roles, optional=self.read_only)
             _check_loaded(answer, weight)
             frozen_scalars = check_frozen(answer, read_description(params.layout.frozen), self.roles)
+            if frozen_scalars and not process.last_round:
+                process.log(_UNVERIFIED_FROZEN)
             receipt = read_receipt(answer, spec, has_trained=weight > 0)
 
             delta = compute_delta(params, answer, work.returns_model)
