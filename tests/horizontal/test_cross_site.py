@@ -61,3 +61,14 @@ def test_models_are_anonymous_and_dropouts_count_against_quorum() -> None:
     lenient = hs.Plan(CrossSiteEvaluation(deadline=20.0, quorum=0.6), LEARNER)
     table = hs.simulate(lenient, DATA, faults=faults).raise_if_failed().results["server"]
     assert table.parties == table.models == [*DATA.names[1:]]
+
+
+def test_without_local_models_it_repeats_a_runs_final_evaluation():
+    data = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.Dirichlet(alpha=1.0), parties=3, seed=0)
+    learner = hs.learners.Softmax(metrics=("f1",))
+    trained = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), learner), data)
+
+    plan = hs.Plan(hs.CrossSiteEvaluation(local_models=False), learner)
+    run = hs.simulate(plan, data, inputs={"model": trained}).raise_if_failed()
+    assert run.metrics == {name: value for name, value in trained.metrics.items() if name.startswith("party_")}
+    assert run.results["server"].models == ["common"]

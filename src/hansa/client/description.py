@@ -145,7 +145,7 @@ def take_snapshot(model: ModelView, override: Callable[[str], str | None] = lamb
                 role = own_role
 
             if role in exchanged:
-                exchanged[role][name] = to_array(tensor)[0].copy()  # FSDP frees gathered parameters
+                exchanged[role][name] = to_array(tensor)[0].copy()  # a factory may reuse its tensors
             else:
                 unsent[name] = (tensor, role)
 

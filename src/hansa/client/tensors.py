@@ -53,7 +53,10 @@ def to_array(tensor: Any) -> tuple[Any, str]:
         tensor = tensor.detach()
         if is_sharded(tensor):
             tensor = tensor.full_tensor()
-        tensor = tensor.cpu()
+
+        # FSDP frees gathered parameters by resizing their storage, which PyTorch forbids once NumPy has seen it.
+        may_be_gathered = "torch.distributed.fsdp" in sys.modules and sys.modules["torch"].distributed.is_initialized()
+        tensor = tensor.to("cpu", copy=may_be_gathered)
         tensor = tensor.float().numpy() if is_widened else tensor.numpy()
     elif hasattr(tensor, "numpy"):
         tensor = tensor.numpy()
