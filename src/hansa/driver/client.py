@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from hansa.aggregation.compression.downlink import hash_model
 from hansa.analytics.analysis import Question
 from hansa.core.learner import Learner
+from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party
@@ -49,6 +50,8 @@ def make_client_role(limits: Limits) -> Role:
         invitations.append(SumMetrics)
     if limits.analyses:
         invitations.append(Question)
+    if isinstance(limits.learner, RunsScripts):  # this task only brings the final model
+        invitations.append(EvaluateTask)
 
     return Role(
         partial(_answer_call, limits, tuple(invitations)),
@@ -121,6 +124,8 @@ async def _answer_call(limits: Limits, invitations: Any, me: Party) -> None:
         await _train(limits, me, server, call)
     elif isinstance(call, EvaluateCall):
         await _evaluate(limits, me, server, call)
+    elif isinstance(call, EvaluateTask):
+        await _finish_script(limits, me, server, call)
     elif isinstance(call, SumMetrics):
         await _sum_metrics(limits, me, server, call)
     else:
@@ -185,6 +190,13 @@ async def _evaluate(limits: Limits, me: Party, server: str, call: EvaluateCall) 
         await me.send(server, PartyMetrics(call.round, metrics))
     else:
         await _hold_metrics(me, server, HeldMetrics(call.round, metrics, bind_to_call(call)))
+
+
+async def _finish_script(limits: Limits, me: Party, server: str, task: EvaluateTask) -> None:
+    """Give the party's script the driver's final model, once. The answer is a constant, so it releases nothing."""
+    if await claim_number(me, server, "finish", 1, range(1, 2), repeats_from=1):
+        nested = NestedParty(me, saved=_get_state(me).training)
+        await engine.finish_script(make_algorithm(limits.learner), limits.learner, nested, server, task, reports=False)
 
 
 async def _hold_metrics(me: Party, server: str, held: HeldMetrics) -> None:

@@ -8,6 +8,7 @@ from hansa.core.party import get_initial_model
 from hansa.driver.calls.arguments import require_finite
 from hansa.driver.coordinator import Coordinator, finish
 from hansa.errors import ConfigError
+from hansa.horizontal.engine.finishing import finish_scripts
 from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups
 
 
@@ -26,5 +27,7 @@ async def return_model(coordinator: Coordinator, model: Params | None) -> None:
     """Finish the run with the model that the driver's function returned."""
     if model is not None:
         require_finite(model)
-        model = get_full_model(coordinator.limits.learner, model, coordinator.me.data.test)
+        limits = coordinator.limits
+        await finish_scripts(limits.learner, coordinator.me, coordinator.state.rounds, model, limits.deadline)
+        model = get_full_model(limits.learner, model, coordinator.me.data.test)
     await finish(coordinator, model)

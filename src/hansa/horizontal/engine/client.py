@@ -399,7 +399,8 @@ async def _run_client(client: _Client, me: Party) -> None:
     server, invitation = await me.recv((TrainTask, ChangeTask, EvaluateTask), within=None)
     if isinstance(invitation, EvaluateTask):
         if is_finish_task(invitation) or client.allowance is not None:
-            await _finish_script(client, me, server, invitation)
+            # How a script ends may depend on its data, which a privacy budget does not cover.
+            await finish_script(client.algorithm, client.learner, me, server, invitation, reports=client.allowance is None)
         else:
             await evaluate(client.algorithm, client.learner, client.comparison, me, server, invitation)
         return
@@ -519,18 +520,15 @@ async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tupl
     return Update(Tensor(zeros), 1.0, {}), local.client_state, ()
 
 
-async def _finish_script(client: _Client, me: Party, server: str, task: EvaluateTask) -> None:
-    """Give the client's script the final model with its own personal layers, and tell the server how it has ended."""
-    learner = client.learner
+async def finish_script(algorithm: Algorithm, learner: Learner, me: Party, server: str, task: EvaluateTask, *, reports: bool) -> None:
+    """Give the client's script the final model with its own personal layers. With ``reports``, tell the server how it ended."""
     model = task.params
-    if client.algorithm.personal_layers(model.layout):
+    if algorithm.personal_layers(model.layout):
         slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
-        model = assemble_model(client.algorithm, learner, make_client_round(me, task.round, model, {}, slots))
+        model = assemble_model(algorithm, learner, make_client_round(me, task.round, model, {}, slots))
 
     async def answer(ending: Mapping[str, float]) -> None:
-        # How a script ends may depend on its data, which a privacy budget does not cover.
-        is_private = client.allowance is not None
-        await me.send(server, Withdraw(task.round, NO_SCORES) if is_private else Scores(task.round, dict(ending), 0))
+        await me.send(server, Scores(task.round, dict(ending), 0) if reports else Withdraw(task.round, NO_SCORES))
 
     ending: Mapping[str, float] = {}
     try:

@@ -16,7 +16,7 @@ from hansa.errors import DeadlineExpired, MessageError
 from hansa.learners.metric_distribution import TOTAL_WEIGHT
 from hansa.learners.metrics import WITHHELD, values
 
-NO_SCORES: Final = "no scores under a privacy budget"
+NO_SCORES: Final = "the plan allows no scores"
 """The reason of the withdrawal with which a client answers if it may send no scores."""
 UNWEIGHTED_NOTE: Final = {
     "metrics": "their means over the parties are unweighted, because a script gave no number of examples"
