@@ -24,6 +24,7 @@ from hansa.config.programs import ENTRY, LAUNCHER, Program, read_program
 from hansa.core.capabilities import needs_sites
 from hansa.core.examples import Examples, LocalData, Shard, attach_site
 from hansa.core.initial_model import SupportsGivenLayout
+from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
 from hansa.core.platforms import remove_tree
 from hansa.core.site import LOG_FOLDER, STATE_FOLDER, RunContext, Site, SupportsSite, get_site_folder, list_programs
@@ -179,6 +180,24 @@ def check_programs(plan: Plan, settings: Simulation) -> None:
                 f'the simulation has no program {name!r}; pass programs={{"{name}": ["python", "train.py"]}}, or add'
                 f' [simulation.programs.{name}] with command = ["python", "train.py"] to the plan file'
             )
+
+
+def check_placeholders(plan: Plan, settings: Simulation, data: FederatedData) -> None:
+    """Check that every party defines the placeholders in its script's command and arguments.
+
+    Raises:
+        ConfigError: one does not.
+    """
+    learner = plan.learner
+    if not isinstance(learner, RunsScripts):
+        return
+
+    (name,) = (LAUNCHER,) if plan.code else list_programs(learner)
+    program = _resolve_programs(plan, settings)[name]
+    for index, party in enumerate(data.names):
+        examples = data.shard(index).train
+        if isinstance(examples, LocalData):
+            learner.check_options(party, examples.options, program)
 
 
 def _choose_launcher(plan: Plan, settings: Simulation) -> Program:

@@ -68,6 +68,8 @@ def list_cases():
 
     # The script of these scenarios has no PyTorch; tests/learners/script/test_dp_sgd.py has one that does.
     cases = [case for case in cases if not matches("learners:script:dp_sgd*", case)]
+    # These need a bundle, and a script that omits a tensor; tests/learners/script/test_launching.py has both.
+    cases = [case for case in cases if not matches("learners:script:args|read_only", case)]
 
     # These need a whole Flower app, so tests/driver/flower changes them. Most are those of the protocol `driver`.
     cases = [case for case in cases if not matches("protocols:flower:*", case)]

@@ -25,10 +25,15 @@ for task in client.rounds(model):
 SAVE = "np.save(os.environ['HANSA_OUTPUT'] + '/final', model['w'])"
 
 
+def drive(fed):
+    return fed.train(fed.initial_model()).model
+
+
 @pytest.mark.parametrize(
     ("protocol", "lifetime"),
     [
         (hs.FedAvg(rounds=1, cohort=2), "round"),
+        (hs.Driven(main=drive, rounds=1), "run"),
         (hs.Cyclic(rounds=2), "run"),
         (hs.FedBuff(rounds=2, buffer=2, concurrency=2), "run"),
     ],
@@ -37,7 +42,7 @@ def test_script_ends_with_the_final_model(tmp_path, protocol, lifetime):
     run = simulate(tmp_path, source=LOOP + SAVE, protocol=protocol, lifetime=lifetime)
     for party in PARTIES:
         assert np.load(tmp_path / f"run/logs/party-{party}.output/final.npy").tolist() == run.params["w"].tolist()
-    assert "scripts: finished at a, b" in run.summary()
+    assert ("scripts: finished at a, b" in run.summary()) != isinstance(protocol, hs.Driven)
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,9 @@ The names contain a colon, like those of sufficient statistics, so none can be m
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from enum import IntEnum
-from typing import Final, Protocol, runtime_checkable
+from typing import Any, Final, Protocol, runtime_checkable
 
 from hansa.core.examples import Examples
 from hansa.core.params import Params
@@ -35,6 +35,10 @@ class Ending(IntEnum):
 @runtime_checkable
 class RunsScripts(Protocol):
     """A learner whose parties' code goes on after the last round."""
+
+    def check_options(self, party: str, options: Collection[str], program: Any) -> None:
+        """Check that the options of a party's data fill the placeholders with which its script is launched."""
+        ...
 
     def finish_script(self, params: Params, data: Examples) -> Mapping[str, float]:
         """Hand the final model to the party's script, wait for its end, and return that as :data:`ENDING`."""

@@ -400,7 +400,9 @@ async def _run_client(client: _Client, me: Party) -> None:
     if isinstance(invitation, EvaluateTask):
         if is_finish_task(invitation) or client.allowance is not None:
             # How a script ends may depend on its data, which a privacy budget does not cover.
-            await finish_script(client.algorithm, client.learner, me, server, invitation, reports=client.allowance is None)
+            await finish_script(
+                client.algorithm, client.learner, me, server, invitation, reports=client.allowance is None
+            )
         else:
             await evaluate(client.algorithm, client.learner, client.comparison, me, server, invitation)
         return
@@ -520,7 +522,9 @@ async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tupl
     return Update(Tensor(zeros), 1.0, {}), local.client_state, ()
 
 
-async def finish_script(algorithm: Algorithm, learner: Learner, me: Party, server: str, task: EvaluateTask, *, reports: bool) -> None:
+async def finish_script(
+    algorithm: Algorithm, learner: Learner, me: Party, server: str, task: EvaluateTask, *, reports: bool
+) -> None:
     """Give the client's script the final model with its own personal layers. With ``reports``, tell the server how it ended."""
     model = task.params
     if algorithm.personal_layers(model.layout):
