@@ -194,7 +194,7 @@ async def _evaluate(limits: Limits, me: Party, server: str, call: EvaluateCall) 
 
 async def _finish_script(limits: Limits, me: Party, server: str, task: EvaluateTask) -> None:
     """Give the party's script the driver's final model, once. The answer is a constant, so it releases nothing."""
-    if await claim_number(me, server, "finish", 1, range(1, 2), repeats_from=1):
+    if await claim_number(me, server, "finish", 1, range(1, 2), _digest_call(task.params, b"")):
         nested = NestedParty(me, saved=_get_state(me).training)
         await engine.finish_script(make_algorithm(limits.learner), limits.learner, nested, server, task, reports=False)
 

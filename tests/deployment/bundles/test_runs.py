@@ -317,3 +317,25 @@ def test_script_applies_scaffold_over_a_hub(tmp_path):
         model = local.mean()
 
     assert drive(scenario(), 600)["w"].item() == pytest.approx(model, abs=1e-5)
+
+
+def test_arguments_need_approval_and_a_private_run_hands_over_its_final_model(tmp_path):
+    plan = PLAN.replace('initial = "model:build"', 'initial = "model:build", args = ["{party}.npy", "cuda:0"]')
+    project = write_project(tmp_path, plan=plan + "privacy = { epsilon = 3 }\n")
+    (project / "train.py").write_text(
+        TRAIN + "import sys, numpy; numpy.save(sys.argv[1], client.get_final_model()['w'])"
+    )
+
+    async def scenario():
+        async with start(tmp_path) as fed:
+            run = await submit(fed, project)
+            await review(fed, run)
+            model = await finish(fed, run)
+            for name in fed.names:
+                saved = np.load(tmp_path / f"homes/{name}/logs/{run}/party-{name}.output/{name}.npy")
+                assert saved.tolist() == model["w"].tolist()
+
+            changed = await submit(fed, project, 'learner.args=["other.npy"]')
+            assert "other.npy" in dict((await review(fed, changed)).facts)["Approval"]
+
+    drive(scenario())

@@ -3,7 +3,7 @@
 An approval covers the bundle for one submitter and dataset, together with the *references* of the approved plan: its
 script or classes, and its initial model. A later plan that goes beyond these, and beyond the policy's allowlist, waits for the
 owner whatever ``approval`` says. A reference that starts with ``SCHEME`` is the digest of an initial model file; any other
-names code.
+names code, or a script with its arguments.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from hansa.core.initial_model import SCHEME
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.store import BundleTable
 from hansa.deployment.wire.packets import Offer, OfferWithBundle
+from hansa.deployment.wire.plan_summary import is_command_line
 from hansa.deployment.wire.worker_messages import Described
 from hansa.deployment.worker.binding import BUNDLE, PROGRAMS
 from hansa.errors import MessageRefused, PolicyRefused
@@ -57,7 +58,7 @@ def require_acceptable(
 
     # Code that the policy does not list must come from the bundle, where the owner can review it.
     for reference in _list_unlisted(plan, code):
-        if not reference.startswith(SCHEME) and not bundle.provides(reference):
+        if not (reference.startswith(SCHEME) or is_command_line(reference) or bundle.provides(reference)):
             raise PolicyRefused(
                 f"node.toml: [policy] {registry.name_allowlist(reference)} does not allow {reference[:80]!a}, which is not in the code bundle"
             )
