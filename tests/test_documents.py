@@ -58,7 +58,15 @@ def test_toml_blocks_load_as_plans(page: Path, tmp_path: Path) -> None:
 
 FOLDERS = ("src", "tests", "docs", "examples", "bench", "packaging")
 # Files of NVFlare and FLamby, and files that the reader creates.
-FOREIGN_FILES = {"job.py", "train.py", "colours.py", "program.py", "strategies/cyclic.py", "packaging/tls/console.pem"}
+FOREIGN_FILES = {
+    "job.py",
+    "prepare.py",
+    "train.py",
+    "colours.py",
+    "program.py",
+    "strategies/cyclic.py",
+    "packaging/tls/console.pem",
+}
 
 
 @pytest.fixture(scope="module")

@@ -59,6 +59,10 @@ FAMILIES = {
         "tests/learners/script/test_torch_scripts.py::test_patched_hugging_face_trainer_under_torchrun",
         "tests/learners/script/test_torch_scripts.py::test_patched_lightning_trainer",
     ],
+    "a first script runs as a new user would run it": [
+        "tests/cli/test_templates.py::test_project_runs_as_generated",
+        "tests/docs/test_pytorch_script.py::test_tutorial_runs_as_written",
+    ],
     "a long example learns": [
         "tests/test_examples.py::test_air_quality_fine_tuning_beats_global_model",
         "tests/test_examples.py::test_language_models_beat_local_training",

@@ -4,6 +4,7 @@ The model is one number w. A step moves it halfway to the mean of the batch, so 
 """
 
 import sys
+from types import ModuleType
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ import pytest
 import hansa as hs
 from hansa import client
 from hansa.client import loop
+from hansa.client.tracking import make_lightning_logger
 from tests.learners.script.in_thread import simulate_script
 
 torch = pytest.importorskip("torch")
@@ -190,3 +192,17 @@ def test_hugging_face_weight_follows_its_sampler_or_the_model(tmp_path, weights)
         script, hs.FedAvg(rounds=2, cohort=1), lambda: torch.nn.ModuleDict({"net": Scalar()}), tmp_path
     ).raise_if_failed()
     assert weights[:2] == [7, 99]
+
+
+def test_nvflare_script_validates_the_global_model_without_a_loop(tmp_path, monkeypatch, capsys, weights):
+    monkeypatch.setitem(sys.modules, "nvflare", ModuleType("nvflare"))
+
+    def script(party):
+        trainer, module = make_lightning(tmp_path)
+        trainer.logger = make_lightning_logger("site")
+        trainer.validate(module, DataLoader(ROWS, 30), verbose=False)
+
+    protocol = hs.horizontal.CrossSiteEvaluation(local_models=False)
+    simulate_script(script, protocol, lambda: {"w": np.full(1, 6, np.float32)}, tmp_path).raise_if_failed()
+    assert weights == [30]
+    assert "site-val_loss = 2.0" in capsys.readouterr().out
