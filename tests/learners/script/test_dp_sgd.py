@@ -12,6 +12,7 @@ from hansa.client.round_spec import PrivateSpec
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
+from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError
 from hansa.learners import OpacusConfig
 from hansa.privacy.claims import list_claims
@@ -196,6 +197,11 @@ def test_budget_calibrates_the_noise():
 
     with pytest.raises(ConfigError, match="sample_rate"):
         hs.Plan(hs.FedAvg(rounds=5, cohort=2), hs.learners.TorchLoop(model=make_net, train=train), privacy=budget)
+
+
+def test_unused_batch_size_does_not_satisfy_a_nodes_minimum():
+    learner = hs.learners.TorchLoop(model=make_net, train=train, batch_size=512, dp_sgd=NOISY)
+    assert summary_of(hs.Plan(hs.FedAvg(rounds=1, cohort=2), learner)).safeguards.batch_size == 1
 
 
 def script_with_rounds(party):
