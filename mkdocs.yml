@@ -64,6 +64,7 @@ nav:
       - Run a Flower app: flower.md
       - Add federated learning to a web app: web-app.md
       - Submit code with a plan: bundles.md
+      - Where a driver runs: coordinator.md
       - Concepts: concepts.md
       - Migrating from other frameworks: migrate.md
       - Converting a Flower app: flower-conversion.md

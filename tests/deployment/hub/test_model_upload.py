@@ -119,6 +119,19 @@ def test_server_on_a_node_starts_from_the_uploaded_model_and_verifies_it(tmp_pat
             assert view.status == "completed", view.cause
             np.testing.assert_allclose(fed.model(run).flat, simulated.params.flat, atol=1e-5)  # type: ignore[union-attr]
 
+            # A resumed run gets the file again, and keeps the copy that its worker may have open.
+            endless = replace(request, plan=request.plan.replace("rounds = 3", "rounds = 9999"))
+            run = (await fed.caller.submit(endless, {"model": file})).run
+            server = fed.nodes["node-1"]
+            await fed.until(lambda: server.journal.given(run, "model"), "the file arrives")
+            first_copy = server.journal.given(run, "model")
+            await fed.caller.ask(api.StopRun(run), api.Done)
+            await fed.caller.ask(api.ResumeRun(run), api.Submitted)
+            reached = (await fed.view(run)).round or 0
+            await fed.until(lambda: (fed.hub.runs.run_events.get(run).round or 0) > reached + 3, "the run goes on")
+            assert server.journal.given(run, "model") == first_copy
+            await fed.caller.ask(api.StopRun(run), api.Done)
+
             # While the next run waits for a node, the hub confuses its file with that of another run.
             await fed.cut("node-0")
             run = (await fed.caller.submit(request, {"model": file})).run

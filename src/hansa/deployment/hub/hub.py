@@ -763,7 +763,8 @@ class Hub:
         try:
             message = translation.upgrade(decode(parcel.body.inline or b"", packets.TO_HUB, packets.MAX_PACKET))
             if isinstance(message, ReadHead | Cosignature):
-                self.cosigning.receive(peer, message)
+                if not is_coordinator_name(peer):  # a submitter could otherwise create any number of cosigners
+                    self.cosigning.receive(peer, message)
             elif isinstance(message, Catalogue):
                 self.directory.receive(peer, message)
             elif isinstance(message, packets.PlanRequirements):

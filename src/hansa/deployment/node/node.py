@@ -28,6 +28,7 @@ from hansa.core.message import decode
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.catalogue.publisher import Publisher
 from hansa.deployment.identity.certificates import date
+from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.keys import make_tls_key
@@ -707,6 +708,9 @@ class Node:
 
     async def _witness_periodically(self) -> None:
         """Periodically request the hub's audit log checkpoint for cosigning."""
+        if is_coordinator_name(self.name):  # the hub takes no cosignature from a submitter's machine
+            return
+
         delay = MAX_INITIAL_DELAY * _draw_jitter(0.5, 1.0)  # jitter avoids a thundering herd
         while True:
             await asyncio.sleep(delay)
