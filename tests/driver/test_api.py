@@ -185,6 +185,7 @@ MISTAKES = {
     "restore": ({}, lambda fed, model: fed.checkpoint(model)),
     "expected a model": ({}, lambda fed, model: model.flat),
     "ZeroDivisionError": ({}, lambda fed, model: 1 / 0),
+    "clip_norm": ({"visibility": "sums"}, lambda fed, model: fed.train(model, settings={"lr_scale": 1e6})),
     "single updates": ({"visibility": "sums"}, lambda fed, model: fed.train(model, return_updates=True)),
     "chooses the parties": ({"visibility": "sums"}, lambda fed, model: fed.train(model, fed.parties[:3])),
     "some of the parties": ({"visibility": "sums"}, lambda fed, model: fed.evaluate(model, fed.parties[:3])),

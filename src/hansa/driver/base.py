@@ -24,7 +24,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, sent_by
 from hansa.core.terms import Drawing, Terms
 from hansa.driver.client import make_client_role
-from hansa.driver.limits import Limits, Visibility, make_summation
+from hansa.driver.limits import DEFAULT_CLIP_NORM, Limits, Visibility, make_summation
 from hansa.driver.messages import CoordinatorState, MetricNames, PartyMetrics
 from hansa.errors import ConfigError
 
@@ -43,9 +43,6 @@ THREAT_MODEL: Final = ThreatModel(
     " sum the coordinator also sees a query's small counts, and a node trusts it to suppress them unless its policy has the"
     ' disclosure scope ``"site"``.'
 )
-
-_DEFAULT_CLIP_NORM: Final = 1000.0
-"""A secure sum needs a bound. Ordinary updates stay far below this one, and 64 bits still resolve them finely."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -145,7 +142,7 @@ class DriverProtocol(Protocol):
             raise ConfigError('visibility = "sums" needs an aggregation that ends with secure_sum, or none')
 
         secure_sum = registry.find("stages", "secure_sum")()
-        return {"aggregation": clip(_DEFAULT_CLIP_NORM) | secure_sum}
+        return {"aggregation": clip(DEFAULT_CLIP_NORM) | secure_sum}
 
     def _make_limits(self, learner: Learner, aggregation: Aggregation[Any, Any], **further: Any) -> Limits:
         """Return the limits of a run with these parts.

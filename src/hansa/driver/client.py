@@ -10,6 +10,7 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, Final, NoReturn
 
+import numpy as np
 from msgspec.structs import replace
 
 from hansa.aggregation.compression.downlink import hash_model
@@ -21,7 +22,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.protocol import Role, Withdraw, sent_by
 from hansa.core.update import Update
-from hansa.driver.limits import Limits, make_summation
+from hansa.driver.limits import DEFAULT_CLIP_NORM, Limits, make_summation
 from hansa.driver.local_settings import LocalSettings, decode_settings
 from hansa.driver.messages import ClientState, EvaluateCall, HeldMetrics, MetricNames, PartyMetrics, SumMetrics
 from hansa.driver.metric_sums import bind_to_call, contribute_metrics
@@ -152,6 +153,8 @@ async def _train(limits: Limits, me: Party, server: str, task: TrainTask) -> Non
         checked = check_training_metrics(me.data.output_checker, update, me.data.train, update.weight)
         metrics.update(checked.scalars, examples=update.weight)
 
+        if limits.has_default_bound:
+            _require_unclipped(update, local.params)
         if limits.weights == "uniform":
             update = replace(update, weight=1.0)
         return update, local.client_state
@@ -167,6 +170,15 @@ async def _train(limits: Limits, me: Party, server: str, task: TrainTask) -> Non
     if limits.sums_train_metrics:
         number = limits.train_metrics_numbers[task.round - 1]
         await _hold_metrics(me, server, HeldMetrics(number, metrics, bind_to_call(replace(task, counted=0))))
+
+
+def _require_unclipped(update: Update, model: Params) -> None:
+    """Reject an update that the default bound would shorten. The driver could not tell that from the sum."""
+    if np.linalg.norm(update.delta.array[: model.layout.trained]) > DEFAULT_CLIP_NORM:
+        raise ConfigError(
+            f"the update's L2 norm exceeds {DEFAULT_CLIP_NORM:g}, the default bound of a secure sum; give the plan the"
+            " aggregation stages clip, with a clip_norm of your own, and secure_sum"
+        )
 
 
 async def _evaluate(limits: Limits, me: Party, server: str, call: EvaluateCall) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Literal, TypeAlias, final
+from typing import Any, Final, Literal, TypeAlias, final
 
 from hansa.aggregation.clipping import clip
 from hansa.aggregation.weighted_mean import mean
@@ -19,6 +19,9 @@ from hansa.core.terms import Terms
 from hansa.horizontal.engine.sampling import RoundRobin
 
 Visibility: TypeAlias = Literal["replies", "sums", "noised"]
+
+DEFAULT_CLIP_NORM: Final = 1000.0
+"""A secure sum needs a bound. Ordinary updates stay far below this one, and 64 bits still resolve them finely."""
 
 
 @final
@@ -59,6 +62,12 @@ class Limits:
     def is_private(self) -> bool:
         """Whether the plan claims differential privacy. No noise covers an evaluation, so the parties then refuse it."""
         return self.visibility == "noised" or uses_dp_sgd(self.learner)
+
+    @property
+    def has_default_bound(self) -> bool:
+        """Whether updates are clipped only because a secure sum needs a bound, and not because the user wants it."""
+        is_default = isinstance(self.aggregation, Pipeline) and self.aggregation.bound == DEFAULT_CLIP_NORM
+        return is_default and self.visibility == "sums" and not self.is_private
 
     @property
     def train_numbers(self) -> range:
