@@ -59,9 +59,11 @@ nav:
       - Overview: index.md
       - Installation: installation.md
       - Quickstart: guide.md
+      - Federate a PyTorch script: pytorch-script.md
       - Bring your own script: script.md
       - Write your own server loop: server-loop.md
       - Run a Flower app: flower.md
+      - Move an NVFlare job: nvflare.md
       - Add federated learning to a web app: web-app.md
       - Submit code with a plan: bundles.md
       - Where a driver runs: coordinator.md
@@ -91,6 +93,7 @@ nav:
       - Threat model: threat-model.md
       - Security advisory: advisory.md
       - Secure aggregation and differential privacy: privacy.md
+      - DP-SGD in your own loop: opacus.md
       - Maturity of the constructions: constructions.md
       - Byzantine-robust aggregation: robustness.md
       - Watermarking (experimental): stolen-models.md
