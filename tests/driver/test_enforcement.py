@@ -269,9 +269,10 @@ def test_sum_cannot_be_formed_if_one_party_got_another_call(kind, changes):
     assert "Keys" in received and "Masked" not in received
 
 
-def test_analysis_binds_its_sums_to_the_number_of_parties():
+@pytest.mark.parametrize("min_rows", [1, 5])
+def test_analysis_binds_its_sums_to_the_number_of_parties(min_rows):
     """That number sets the scale of a summand, by which the server could separate one party's from the others'."""
-    plan = hs.Plan(Analysis(query=CLASSES), aggregation=hs.clip(1.0) | hs.secure_sum())
+    plan = hs.Plan(Analysis(query=CLASSES, min_rows=min_rows), aggregation=hs.clip(1.0) | hs.secure_sum())
     status, received = run_with_one_party_singled_out(plan, Question, {"parties": 5})
     assert status == "failed"
     assert "Masked" not in received

@@ -660,11 +660,6 @@ class Analysis(Protocol):
         for name, value in question.state.items():
             public_state[f"state/{name}"] = value
 
-        # The number of parties sets the radix of the encoding. A party that was told another number would contribute
-        # at another scale, by which the server could separate its sums. Other queries must stay compatible with 0.3.0.
-        if self._pools_tallies(aggregation):
-            public_state["parties"] = Tensor(np.array([question.parties], np.int64))
-
         # A query may ask for the range from 2^-exponent to 2^exponent, which spans 2 * exponent bits.
         exponent = self.query.dynamic_range
         max_abs_sum = self.max_abs_sum

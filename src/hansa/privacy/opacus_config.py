@@ -116,5 +116,5 @@ class TrainsWithOpacus:
         if self.dp_sgd is None:
             return capabilities
 
-        features = capabilities.features & DP_SGD_FEATURES
+        features = frozenset(capabilities.features) & DP_SGD_FEATURES
         return replace(capabilities, features=features, uses_dp_sgd=True, limited_by="dp_sgd")

@@ -198,6 +198,13 @@ class ExactSum:
             placeholder = Params.of({"length": np.array([self._length])}, dtype="float64")
         else:
             placeholder = Params(np.zeros(self._length), Layout(("sums",), ((self._length,),), "float64"))
+
+        # The number of parties sets the radix of the limbs. A party that was told another number would contribute at
+        # another scale, by which the server could separate its values. The usual number is left out, as 0.3.0 does.
+        told = self.told
+        if self._encoding is not None and self.parties != len(me.roster.get("client", ())):
+            told = {**told, "parties": Tensor(np.array([self.parties], np.int64))}
+
         return RoundContext(
             round=self.round,
             agreement=me.agreement,
@@ -205,7 +212,7 @@ class ExactSum:
             seconds=self.seconds,
             quorum=self.quorum,
             scalars=(),
-            told=self.told,
+            told=told,
         )
 
     def _recover_sum(self, value: Mean[Any] | Noised) -> Array:

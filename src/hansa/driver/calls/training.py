@@ -123,7 +123,7 @@ async def _run_round(
     )
     collected, updates = await _collect_updates(coordinator, context, list(settings), return_updates)
 
-    failures = list_failures(parties, collected.contributors, list_departed(parties, settings) | collected.refused)
+    failures = list_failures(parties, collected.contributors, {**list_departed(parties, settings), **collected.refused})
     contributors = [name for name in parties if name not in failures]
     metrics = {name: float(value) for name, value in sorted(values(unwrap_mean(collected).scalars).items())}
     if limits.sums_train_metrics:

@@ -183,7 +183,7 @@ def _run_isolated(trial: Callable[[], list[Any]]) -> bytes:
             return real_open(os.devnull, mode.replace("x", "w"), *arguments, **keywords)
         return real_open(file, mode, *arguments, **keywords)
 
-    builtins.open = io.open = open_without_writing  # type: ignore[assignment]
+    builtins.open = io.open = open_without_writing
     sys.stdout = sys.stderr = io.StringIO()
     logging.disable()
     signal.alarm(_TRIAL_SECONDS)
