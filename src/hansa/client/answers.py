@@ -114,7 +114,7 @@ def flatten_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
     Raises:
         TypeError: a value is not numeric.
     """
-    numbers = {}
+    numbers: dict[str, float] = {}
     for name, value in metrics.items():
         if not isinstance(value, (Mapping, list, tuple)):
             array, _ = to_array(value)
