@@ -29,6 +29,7 @@ def name_paths(tensors: Mapping[str, Any], task: Task, model: ModelView | None =
     names = task.description.list_names()
     if model is not None:
         names |= trees.list_names(model.encode_structure())
+        names |= model.list_aliases()
     names |= {name: name for name in task.arrays}
 
     return {path: names.get(known, known) for path, known in match_names(tensors, names).items()}

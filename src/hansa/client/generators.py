@@ -1,27 +1,45 @@
-"""The global random generators, which a script's own code draws from."""
+"""The global random generators, which the code of a script or a driver draws from."""
+
+# ruff: noqa: NPY002, TID251
 
 from __future__ import annotations
 
 import contextlib
-import random  # noqa: TID251 - only to seed and restore the script's own generator
+import importlib
+import random
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
+
+
+def get_generator_states() -> dict[str, Any]:
+    """Return the generators' states, as plain values."""
+    states: dict[str, Any] = {"python": random.getstate(), "numpy": np.random.get_state()}
+    if "torch" in sys.modules:
+        states["torch"] = sys.modules["torch"].get_rng_state().numpy()
+    return states
+
+
+def set_generator_states(states: Mapping[str, Any]) -> None:
+    """Restore what :func:`get_generator_states` returned."""
+    random.setstate(states["python"])
+    np.random.set_state(states["numpy"])
+    if "torch" in states:
+        torch = importlib.import_module("torch")
+        torch.set_rng_state(torch.tensor(states["torch"], device="cpu"))
 
 
 @contextlib.contextmanager
 def preserve_generators() -> Iterator[None]:
     """Restore the generators of Python, NumPy and PyTorch after the block."""
     with contextlib.ExitStack() as stack:
-        stack.callback(random.setstate, random.getstate())
-        stack.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002 - the script may use the global one
+        stack.callback(set_generator_states, get_generator_states())
 
         torch = sys.modules.get("torch")
-        if torch is not None:
-            devices = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
-            stack.enter_context(torch.random.fork_rng(devices))
+        if torch is not None and torch.cuda.is_initialized():
+            stack.callback(torch.cuda.set_rng_state, torch.cuda.get_rng_state(), torch.cuda.current_device())
 
         yield
 
@@ -30,7 +48,7 @@ def call_seeded(factory: Callable[[], Any], seed: int) -> Any:
     """Call a model's factory with the generators seeded, so that the seed determines the model."""
     with preserve_generators():
         random.seed(seed)
-        np.random.seed(seed)  # noqa: NPY002 - the factory may use the global one
+        np.random.seed(seed)
         if "torch" in sys.modules:
             sys.modules["torch"].default_generator.manual_seed(seed)
         return factory()

@@ -84,11 +84,11 @@ def send(
     if examples is None:
         raise TypeError("send() needs examples=, the number of examples behind this answer")
 
-    given = None if tensors is None else make_view(tensors)
+    task = session.task
+    given = None if tensors is None else make_view(tensors).for_run(() if task is None else task.arrays)
     if given is not None and not is_delta:
         _follow(given)
 
-    task = session.task
     if task is None:  # outside Hansa this does nothing, and inside it raises
         session.answer({}, examples, {})
         return

@@ -147,6 +147,7 @@ class Session:
     def load(self, task: Task) -> None:
         """Load the global model into the declared one; in a new process, also the local tensors of an earlier one."""
         assert self.model is not None
+        self.model = self.model.for_run(task.arrays)
         if not self._has_local_tensors:
             with self.model.gathered():
                 self.frozen.inspect(self.model, task.arrays)

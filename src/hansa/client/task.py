@@ -6,14 +6,28 @@ import sys
 from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, NoReturn
 
 from hansa.client import trees
 from hansa.client.description import Description
+from hansa.client.log import warn_once
 from hansa.client.models.tree import TreeView
 from hansa.client.round_spec import RoundSpec
 from hansa.client.tensors import ModelView, convert_like, is_jax, is_torch, to_array, to_torch
 from hansa.client.unsent import supply_unsent
+
+_NO_STATE_DICT: Final = (
+    "the run's model is a Keras model, whose tensors load_state_dict() would not find; loop over rounds(model), or let the"
+    " plan's initial return dict(model.named_parameters())"
+)
+
+
+class _LayerWeights(dict[str, Any]):
+    """A Keras model's weights by layer, which ``load_state_dict(strict=False)`` would silently ignore in a plain dict."""
+
+    @property
+    def _metadata(self) -> NoReturn:  # load_state_dict() reads this attribute first
+        raise TypeError(_NO_STATE_DICT)
 
 
 class Task:
@@ -99,7 +113,8 @@ class Task:
             tensors = {name: to_array(value)[0] if is_torch(value) else value for name, value in tensors.items()}
 
         if description.is_nested:
-            return trees.fill_structure(description.structure, tensors)
+            tree = trees.fill_structure(description.structure, tensors)
+            return _LayerWeights(tree) if self._is_undeclared_keras_model() else tree
         return self._add_aliases(tensors)
 
     @property
@@ -122,8 +137,22 @@ class Task:
 
         Unlike ``params``, it omits constants, and frozen weights that the initial model draws at random. They would
         overwrite the pretrained weights that a script has loaded.
+
+        Raises:
+            TypeError: the script has to load a Keras model, whose names PyTorch does not know.
         """
+        if self._is_undeclared_keras_model():
+            raise TypeError(_NO_STATE_DICT)
         return self._add_aliases(to_torch(self._complete(with_placeholders=False)))
+
+    def _is_undeclared_keras_model(self) -> bool:
+        """Return whether a script with Keras on PyTorch has to load lists of weights by layer itself."""
+        layer_class = getattr(sys.modules.get("keras"), "Layer", None)
+        if self.model is not None or not hasattr(layer_class, "load_state_dict"):
+            return False
+
+        description = self.description
+        return description.is_nested and not description.is_torch and "dict" in description.structure
 
     def _replace_tensor(self, name: str, own: Any) -> Any:
         return convert_like(own, self.tensors[name]) if name in self.tensors else own
@@ -139,9 +168,15 @@ class Task:
         others = {}
         if unsent:
             others = supply_unsent(self.header["description"].encode(), self.header["initial"], self.state)
+
+        placeholders = {name for name in others if unsent[name].is_random or unsent[name].role == "constant"}
         if not with_placeholders:
-            placeholders = {name for name, entry in unsent.items() if entry.is_random or entry.role == "constant"}
             others = {name: value for name, value in others.items() if name not in placeholders}
+        elif placeholders and self.description.is_torch:
+            warn_once(
+                f"task.params includes the initial model's constants and random frozen weights, such as {min(placeholders)!r}."
+                " To keep values that the script has loaded itself, load task.state_dict() with strict=False"
+            )
 
         self.supplied |= others
         return self.tensors | others

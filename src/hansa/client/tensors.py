@@ -161,6 +161,14 @@ class ModelView:
         """Return every tensor by name, including aliases of tied weights."""
         return {name: tensor.value for name, tensor in self.list_tensors().items()}
 
+    def list_aliases(self) -> dict[str, str]:
+        """Return the names of the tensors, by any other names under which the script may send them."""
+        return {}
+
+    def for_run(self, names: Collection[str]) -> ModelView:
+        """Return the view of this model that suits a run with these tensor names."""
+        return self
+
     def get_tree(self) -> Any:
         """Return the tensors in the form that scripts of this framework exchange, such as a ``state_dict``."""
         return self.get_all()

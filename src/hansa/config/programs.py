@@ -27,8 +27,8 @@ class Program:
 
     In ``command``, ``cancel`` and ``environment``, ``{NAME}`` stands for an option of the party's data, such as
     ``{path}``, or for ``{party}``, ``{python}`` (Hansa's interpreter), ``{exchange}`` (this launch's exchange folder),
-    ``{output}`` (a folder that is kept) or ``{job}`` (a unique name). ``{{NAME}}`` gives literal braces. Nothing from the
-    plan is substituted.
+    ``{output}`` (a folder that is kept, unless the data has that option) or ``{job}`` (a unique name). Other braces stay
+    as they are. Nothing from the plan is substituted.
 
     Args:
         command: the command line. It must stay in the foreground, like ``srun``, ``sbatch --wait`` or ``docker run``.

@@ -9,6 +9,7 @@ A plan may also carry its code as a *bundle*. The *launcher* is the program that
 
 from __future__ import annotations
 
+import logging
 import tempfile
 import uuid
 from collections.abc import Iterator
@@ -35,6 +36,8 @@ from hansa.simulation.settings import Simulation
 
 _CHECKPOINT_MARKER: Final = "checkpoint"
 _RUN_ID_FILE: Final = "run-id"
+
+_log = logging.getLogger(__name__)
 
 
 @final
@@ -183,7 +186,7 @@ def check_programs(plan: Plan, settings: Simulation) -> None:
 
 
 def check_placeholders(plan: Plan, settings: Simulation, data: FederatedData) -> None:
-    """Check that every party defines the placeholders in its script's command and arguments.
+    """Check that every party defines the placeholders in its script's arguments, and warn of those in its command.
 
     Raises:
         ConfigError: one does not.
@@ -194,10 +197,15 @@ def check_placeholders(plan: Plan, settings: Simulation, data: FederatedData) ->
 
     (name,) = (LAUNCHER,) if plan.code else list_programs(learner)
     program = _resolve_programs(plan, settings)[name]
+    first_parties: dict[str, str] = {}
     for index, party in enumerate(data.names):
         examples = data.shard(index).train
         if isinstance(examples, LocalData):
-            learner.check_options(party, examples.options, program)
+            for warning in learner.check_options(party, examples.options, program):
+                first_parties.setdefault(warning, party)
+
+    for warning, party in first_parties.items():
+        _log.warning("at %s, %s", party, warning)
 
 
 def _choose_launcher(plan: Plan, settings: Simulation) -> Program:

@@ -81,7 +81,7 @@ def test_fractions_and_overrides_reach_plan(tmp_path):
     folder = write_project(
         tmp_path, "FedAvg(fraction_train=0.35, fraction_evaluate=0.1, weighted_by_key='n')", parties=10
     )
-    plan = hs.learners.Flower.from_project(folder, run_config={"rounds": 7, "sgd": {"scale": 0.5}}).for_parties()
+    plan = hs.learners.Flower.from_project(folder, run_config={"rounds": 7, "sgd": {"scale": 0.5}})
     assert (plan.protocol.rounds, plan.protocol.cohort, plan.protocol.evaluation.parties) == (7, 3, 2)
     assert (plan.learner.run_config, plan.learner.weight_key) == ({"rounds": 7, "sgd.scale": 0.5}, "n")
     with pytest.raises(ConfigError, match="no 'round' to override; did you mean 'rounds'"):
@@ -96,7 +96,7 @@ def test_fractions_and_overrides_reach_plan(tmp_path):
     ],
 )
 def test_dp_wrapper_becomes_stages(tmp_path, strategy, clip):
-    plan = hs.learners.Flower.from_project(write_project(tmp_path, strategy, parties=40)).for_parties()
+    plan = hs.learners.Flower.from_project(write_project(tmp_path, strategy, parties=40))
     expected = hs.Plan(plan.protocol, plan.learner, clip | hs.mean("uniform") | hs.gaussian(0.8))
     assert plan.aggregation == expected.aggregation
 

@@ -32,7 +32,7 @@ class _ThreadSession(threading.local, Session):
         return super()._wait(folder)
 
 
-def simulate_script(script, protocol, initial, folder, parties=("a",), **settings):
+def simulate_script(script, protocol, initial, folder, parties=("a",), inputs=None, **settings):
     """Return the run of parties whose script is the function ``script(party)``, and raise what that raised."""
     folder.mkdir(exist_ok=True)
     errors = []
@@ -67,7 +67,7 @@ def simulate_script(script, protocol, initial, folder, parties=("a",), **setting
             thread.start()
 
         try:
-            run = hs.simulate(plan, data, programs=programs, progress=False)
+            run = hs.simulate(plan, data, programs=programs, inputs=inputs or {}, progress=False)
         finally:
             is_over.set()
             for thread in threads:

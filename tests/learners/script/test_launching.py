@@ -97,11 +97,24 @@ def test_bundle_takes_arguments_and_keeps_its_working_directory(tmp_path):
         run("{out}")
 
 
-def test_installed_program_takes_no_arguments_and_no_undefined_placeholder(tmp_path):
+def test_installed_program_takes_no_arguments():
     with pytest.raises(ConfigError, match=r"Script\.args"):
         hs.Plan(hs.FedAvg(rounds=1, cohort=1), Script(program="p", args=["--lr", "1"]))
-    with pytest.raises(ConfigError, match=r"\{target\}, which b does not define"):
-        simulate(tmp_path, parties={"a": {"target": 1}, "b": {}})
+
+
+def test_command_keeps_unknown_braces_and_the_option_named_output(tmp_path, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("hansa.simulation.sites._log.warning", lambda text, *values: warnings.append(text % values))
+
+    (tmp_path / "train.py").write_text(LOOP + "open('arguments', 'w').write(' '.join(sys.argv[2:]))")
+    command = ["{python}", "train.py", "1", "ckpt-{epoch}", "{{step}}", "{output}"]
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), Script(program="p", initial=lambda: {"w": np.zeros(2)}))
+
+    data = hs.data.local({"a": {"output": "mine"}})
+    hs.simulate(plan, data, programs={"p": {"command": command, "folder": tmp_path}}).raise_if_failed()
+
+    assert (tmp_path / "arguments").read_text() == "ckpt-{epoch} {{step}} mine"
+    assert "at a, the program 'p' gets {epoch} literally" in warnings[0]
 
 
 def test_read_only_tensor_need_not_be_sent(tmp_path):

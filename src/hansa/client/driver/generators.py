@@ -1,4 +1,4 @@
-"""The global random generators of Python, NumPy and PyTorch, which a replayed driver must find as they first were."""
+"""Seeding the global random generators of Python, NumPy and PyTorch, which a replayed driver must find as they first were."""
 
 # Users' code draws from the global generators, so this module has to touch them.
 # ruff: noqa: NPY002, TID251
@@ -8,7 +8,6 @@ from __future__ import annotations
 import importlib.util
 import random
 import sys
-from collections.abc import Mapping
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from typing import Any
@@ -22,23 +21,6 @@ def seed_generators(seed: bytes) -> None:
     np.random.seed(np.frombuffer(seed, "<u4"))
     if "torch" in sys.modules:
         _seed_torch(seed)
-
-
-def get_generator_states() -> dict[str, Any]:
-    """Return the generators' states, as plain values."""
-    states: dict[str, Any] = {"python": random.getstate(), "numpy": np.random.get_state()}
-    if "torch" in sys.modules:
-        states["torch"] = sys.modules["torch"].get_rng_state().numpy()
-    return states
-
-
-def set_generator_states(states: Mapping[str, Any]) -> None:
-    """Restore what :func:`get_generator_states` returned."""
-    random.setstate(states["python"])
-    np.random.set_state(states["numpy"])
-    if "torch" in states:
-        torch = importlib.import_module("torch")
-        torch.set_rng_state(torch.tensor(states["torch"]))
 
 
 def seed_torch_on_import(seed: bytes) -> None:

@@ -9,9 +9,11 @@ from __future__ import annotations
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple, final
 
+from hansa.client.log import warn_once
+from hansa.client.models.pytorch import TorchView
 from hansa.client.tensors import ModelTensor, ModelView
 
 
@@ -37,6 +39,41 @@ class KerasView(ModelView):
         layers = _get_children(self._model)
         names = _renumber([(layer.name, type(layer).__name__) for layer in layers])
         return {names[index]: list(layer.weights) for index, layer in enumerate(layers) if layer.weights}
+
+    def list_aliases(self) -> dict[str, str]:
+        if not hasattr(self._model, "named_parameters"):
+            return {}
+
+        names = {id(entry.variable.value): entry.name for entry in name_variables(self._model)}
+        parameters = self._model.named_parameters(remove_duplicate=False)
+        return {path: names[id(parameter)] for path, parameter in parameters if id(parameter) in names}
+
+    def for_run(self, names: Collection[str]) -> ModelView:
+        aliases = self.list_aliases()
+        exchanged = {aliases[name] for name in names if name in aliases}
+        if not exchanged:
+            return self
+
+        if any(role == "statistic" and name not in exchanged for name, (_, role) in self.list_tensors().items()):
+            warn_once(
+                "the run's model names this Keras model's tensors as PyTorch does and lacks its moving statistics, so each"
+                " party keeps its own. To average them, write the initial model again with HANSA_SAVE_MODEL"
+            )
+        return _TorchNamedView(self._model)
+
+
+@final
+class _TorchNamedView(TorchView):
+    """A Keras model on PyTorch under the names of its torch parameters, which the model files of 0.3.0 have."""
+
+    def list_tensors(self) -> dict[str, ModelTensor]:
+        # To PyTorch, every variable without gradients looks frozen. Moving statistics differ between the parties, though,
+        # so they stay with each party as counters do.
+        local = {id(entry.variable.value) for entry in name_variables(self.module) if entry.role != "frozen"}
+        return {
+            name: ModelTensor(value, "counter" if role == "frozen" and id(value) in local else role)
+            for name, (value, role) in super().list_tensors().items()
+        }
 
 
 class NamedVariable(NamedTuple):

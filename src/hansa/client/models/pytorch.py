@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import Iterator
-from typing import Any, final
+from typing import Any
 
 from hansa.client.tensors import WRAPPER_NAMES, ModelTensor, ModelView, is_torch, match_names
 
 
-@final
 class TorchView(ModelView):
     """Names the tensors as the model would without its wrappers, after an optional ``prefix``.
 

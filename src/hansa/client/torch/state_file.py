@@ -44,7 +44,8 @@ def write_state(path: Path, state: Any) -> None:
         if isinstance(value, torch.Tensor) or (isinstance(value, np.ndarray) and value.dtype.kind in "biuf"):
             tensor = value if isinstance(value, torch.Tensor) else torch.from_numpy(value.copy())
             # Cloned, because safetensors rejects tensors that share memory.
-            tensors[name := str(len(tensors))] = tensor.detach().to("cpu", copy=True).contiguous()
+            name = str(len(tensors))
+            tensors[name] = tensor.detach().to("cpu", copy=True).contiguous()
             return ["tensor" if tensor is value else "array", name]
 
         if isinstance(value, Mapping):

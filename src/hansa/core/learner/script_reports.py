@@ -36,8 +36,8 @@ class Ending(IntEnum):
 class RunsScripts(Protocol):
     """A learner whose parties' code goes on after the last round."""
 
-    def check_options(self, party: str, options: Collection[str], program: Any) -> None:
-        """Check that the options of a party's data fill the placeholders with which its script is launched."""
+    def check_options(self, party: str, options: Collection[str], program: Any) -> list[str]:
+        """Check that the options of a party's data fill its script's placeholders, and return any warnings."""
         ...
 
     def finish_script(self, params: Params, data: Examples) -> Mapping[str, float]:

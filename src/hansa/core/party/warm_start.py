@@ -41,6 +41,15 @@ class HasParams(Protocol):
         ...
 
 
+@runtime_checkable
+class _SupportsFormerNames(SupportsGivenLayout, Protocol):
+    """A learner that also trains models whose tensors have the names that an earlier release gave them."""
+
+    def has_former_names(self, given: Params, fresh: Params) -> bool:
+        """Return whether ``given`` has such names, while ``fresh`` has the current ones."""
+        ...
+
+
 def get_initial_model(me: Party, learner: Learner, rng: Key, example: Examples) -> Params:
     """Return the initial model: from the run or file named by ``[inputs] model``, or else freshly initialized.
 
@@ -129,6 +138,13 @@ def _load_whole_model(party: str, earlier: Message, learner: Learner, fresh: Par
             raise ConfigError(
                 "[inputs] model: a new run cannot start from boosted trees; to add trees, resume the earlier run with more rounds"
             )
+
+    if (
+        isinstance(learner, _SupportsFormerNames)
+        and isinstance(earlier, HasParams)
+        and learner.has_former_names(earlier.params, fresh)
+    ):
+        return learner.adopt(earlier.params)
 
     if isinstance(earlier, InitialModel):
         return load_into_layout(learner, fresh, earlier.params)

@@ -163,7 +163,8 @@ class Flower:
     ) -> Plan:
         """Return the plan of a Flower project, as ``hansa import flower`` writes it, and log what differs from Flower.
 
-        The ``ServerApp`` runs once, on a copy of the project and without training.
+        The ``ServerApp`` runs once, on a copy of the project and without training. If ``parties`` or
+        ``num-supernodes`` states the number of parties, the cohort is a number, and otherwise a share of them.
 
         Args:
             folder: the folder of the project's ``pyproject.toml``. Its modules become importable.
@@ -179,7 +180,8 @@ class Flower:
         project = import_project(
             Path(folder), parties, run_config or {}, ignore_overrides=ignore_overrides, timeout=timeout
         )
-        return project.make_plan(None if model_file is None else Path(model_file))
+        plan = project.make_plan(None if model_file is None else Path(model_file))
+        return plan.for_parties() if project.knows_parties else plan
 
     def with_code(self, code: Code | None) -> Flower:
         """Return the learner for a plan with this bundle, or without one.

@@ -49,6 +49,7 @@ class Project:
         tables: the plan, without its ``[inputs]``.
         params: the initial model.
         notes: the differences from running the project with Flower.
+        knows_parties: whether the caller or the project has stated the number of parties.
     """
 
     folder: Path
@@ -56,6 +57,7 @@ class Project:
     tables: Mapping[str, Any]
     params: Params
     notes: tuple[str, ...]
+    knows_parties: bool = False
 
     def format_plan(self, model_file: Path) -> str:
         """Return the plan as TOML, with the notes as comments."""
@@ -147,6 +149,7 @@ def import_project(
         tables=plan,
         params=params,
         notes=tuple(dict.fromkeys([*tables.notes, *notes])),
+        knows_parties=parties is not None,
     )
 
 

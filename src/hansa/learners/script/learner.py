@@ -51,7 +51,7 @@ from hansa.learners.script.model import (
     has_trained,
     read_description,
 )
-from hansa.learners.script.placeholders import check_placeholders
+from hansa.learners.script.placeholders import list_undefined
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 from hansa.learners.script.requests import SCRIPT_FEATURES, complete_delta, read_receipt
 from hansa.privacy.opacus_config import OpacusConfig, TrainsWithOpacus
@@ -84,7 +84,8 @@ class Script(TrainsWithOpacus):
         program: the name of the program; in a plan with ``code``, the script's path in the bundle, such as ``"train.py"``.
         config: settings for the script, as ``task.config``.
         args: the command-line arguments of a bundle's script, such as ``["--lr", "0.01", "--data", "{path}"]``. They take
-            the placeholders of :class:`~hansa.config.programs.Program`.
+            the placeholders of :class:`~hansa.config.programs.Program`. An undefined one is an error here, and
+            ``{{name}}`` gives literal braces.
         initial: a function that returns the initial model, in any form that :func:`hansa.client.rounds` takes; or its name
             as ``"package.module:name"``. The server calls it. So does a script that asks for a whole ``state_dict``, if the
             frozen weights are too large to send.
@@ -151,18 +152,28 @@ class Script(TrainsWithOpacus):
         object.__setattr__(learner, "config", {**self.config, **config})
         return learner
 
-    def check_options(self, party: str, options: Collection[str], program: Program) -> None:
-        """Check that a party's data defines the placeholders of ``args`` and of the program that launches its script.
+    def check_options(self, party: str, options: Collection[str], program: Program) -> list[str]:
+        """Return a warning for each placeholder of the program that a party's data does not define.
 
         Raises:
-            ConfigError: it does not.
+            ConfigError: it does not define a placeholder of ``args``.
         """
-        check_placeholders("Script.args", self.args, party, options)
+        undefined = list_undefined(self.args, options)
+        if undefined:
+            placeholder = f"{{{undefined[0]}}}"
+            raise ConfigError(
+                f"Script.args has the placeholder {placeholder}, which {party} does not define; add {undefined[0]} to the"
+                f" options of its data, or write {{{placeholder}}} for literal braces"
+            )
 
         # An argument with spaces may be inline code, as of sh -c or python -c, whose braces have their own meaning.
         arguments = [*program.command, *program.cancel, *program.environment.values()]
         words = [argument for argument in arguments if len(argument.split()) == 1]
-        check_placeholders(f"the program {self.program!r}", words, party, {*options, "entry"})
+        return [
+            f"the program {self.program!r} gets {{{name}}} literally; if that is a placeholder, add {name} to the options"
+            " of the party's data"
+            for name in list_undefined(words, {*options, "entry"})
+        ]
 
     @property
     def entry(self) -> str:
@@ -207,6 +218,12 @@ class Script(TrainsWithOpacus):
         """Return a model from a file or an earlier run, with the roles that this learner declares."""
         description = read_description(given.layout.frozen)
         return build_params(Snapshot(given.tensors(), list(given.layout.buffers), description), self.roles)
+
+    def has_former_names(self, given: Params, fresh: Params) -> bool:
+        """Return whether ``given`` is the Keras model ``fresh`` under its torch names. The scripts verify each tensor."""
+        is_given_torch = any("torch_params." in name for name in given.layout.names)
+        is_fresh_torch = any("torch_params." in name for name in fresh.layout.names)
+        return is_given_torch and not is_fresh_torch
 
     def adopt_fingerprint(self, model: Params, fingerprint: bytes) -> Params | None:
         """Return ``model`` on the frozen weights of an earlier run; None if those of ``initial`` differ from them."""
@@ -377,9 +394,12 @@ class Script(TrainsWithOpacus):
 
             if self.nvflare:
                 program = dataclasses.replace(program, nvflare=True)
+
+            process = ScriptProcess(self.program, program, site, data.options, launch)
             if kind != "initialize" or data.options:  # a submitter who only builds the model has no data
-                self.check_options(site.name, data.options, program)
-            self._processes[site.folder] = ScriptProcess(self.program, program, site, data.options, launch)
+                for warning in self.check_options(site.name, data.options, program):
+                    process.log(warning)
+            self._processes[site.folder] = process
 
         header = {
             "kind": kind,

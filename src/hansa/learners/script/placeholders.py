@@ -6,33 +6,31 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
-from hansa.errors import ConfigError
-
 BUILT_IN: Final = ("party", "output", "python", "exchange", "job")
 _PLACEHOLDER: Final = re.compile(r"(?<!\$)\{(?:(?P<name>\w+)|(?P<escaped>\{\w+\}))\}")
 """Matches ``{name}`` and ``{{name}}``, but neither a shell's ``${name}`` nor JSON."""
 
 
-def substitute(text: str, values: Mapping[str, Any]) -> str:
-    """Replace the known placeholders, and ``{{name}}`` by ``{name}``.
+def substitute(text: str, values: Mapping[str, Any], *, unescape: bool = False) -> str:
+    """Replace the known placeholders, and with ``unescape`` also ``{{name}}`` by ``{name}``.
 
-    >>> substitute("{path}/{{epoch}}.pt", {"path": "north"})
+    A command keeps its double braces, because they may belong to another tool's template.
+
+    >>> substitute("{path}/{{epoch}}.pt", {"path": "north"}, unescape=True)
     'north/{epoch}.pt'
     """
-    return _PLACEHOLDER.sub(lambda match: match["escaped"] or str(values.get(match["name"], match[0])), text)
+
+    def replace(match: re.Match[str]) -> str:
+        if match["name"]:
+            return str(values.get(match["name"], match[0]))
+        if unescape:
+            return match["escaped"]
+        return "{" + substitute(match["escaped"], values) + "}"
+
+    return _PLACEHOLDER.sub(replace, text)
 
 
-def check_placeholders(setting: str, arguments: Iterable[str], party: str, defined: Collection[str]) -> None:
-    """Check that a party defines every placeholder in some arguments.
-
-    Raises:
-        ConfigError: it does not.
-    """
-    for argument in arguments:
-        for match in _PLACEHOLDER.finditer(argument):
-            name = match["name"]
-            if name and name.isidentifier() and name not in defined and name not in BUILT_IN:
-                raise ConfigError(
-                    f"{setting} has the placeholder {match[0]}, which {party} does not define; add {name} to the options"
-                    f" of its data, or write {{{match[0]}}} for literal braces"
-                )
+def list_undefined(arguments: Iterable[str], defined: Collection[str]) -> list[str]:
+    """Return the names of the placeholders in some arguments that are neither ``defined`` nor built in."""
+    names = dict.fromkeys(match["name"] for argument in arguments for match in _PLACEHOLDER.finditer(argument))
+    return [name for name in names if name and name.isidentifier() and name not in defined and name not in BUILT_IN]

@@ -279,7 +279,7 @@ class ScriptProcess:
             path.mkdir(mode=0o700, parents=True)
             self._exchange = UntrustedFolder(path)
             if self._bundle is not None:
-                args = tuple(substitute(argument, values) for argument in self._bundle.args)
+                args = tuple(substitute(argument, values, unescape=True) for argument in self._bundle.args)
                 values["entry"] = replace(self._bundle, args=args).install(path, self._describe_site())
                 self.log(f"verified the code bundle {self._bundle.digest}")
             (path / exchange.OUTPUT).mkdir(exist_ok=True)
