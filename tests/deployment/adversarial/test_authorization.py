@@ -53,6 +53,7 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     api.ListCredentials: lambda _: api.ListCredentials(),
     api.Enrol: lambda _: api.Enrol(make_request("x", make_tls_key(), SealingKeys.make())),
     api.Renew: lambda _: api.Renew(b"no request"),
+    api.EnrolCoordinator: lambda _: api.EnrolCoordinator(b"no request"),
     api.Greet: lambda _: api.Greet("0", 1),
     api.Attest: lambda _: api.Attest(bytes(32)),
 }
@@ -64,7 +65,7 @@ REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     api.RecordBackup: ("record", "audit"), api.ListCredentials: ("see", "invitation"),
     api.Enrol: ("enrol", "invitation"), api.Renew: ("renew", "member"),
     ReadHistory: ("link", "link"), ListHeld: ("link", "link"), DecideRelease: ("link", "link"),
-    api.Attest: ("link", "link"), ListNodes: ("see", "catalogue"),
+    api.Attest: ("link", "link"), ListNodes: ("see", "catalogue"), api.EnrolCoordinator: ("submit", "run"),
 }  # fmt: skip
 """The permission that each request needs. Other requests are open to all identities or checked separately."""
 

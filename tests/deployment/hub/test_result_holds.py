@@ -59,6 +59,7 @@ CHECKED_ROUTES = {"Fetch", "ReadEvents", "SummarizeRuns", "Submit"}
 """The requests that can hand out a result or a metric. :func:`find_leaks` tries each."""
 OTHER_REQUESTS = {
     "ListRuns", "StopRun", "ReleaseParty", "ResumeRun", "ResumeWithParties", "ForgetRun", "Invite", "Revoke",
+    "EnrolCoordinator",
     "RecordBackup", "ListMembers", "Enrol", "Renew", "Greet", "Attest", "ReportHealth", "ListNodes", "ListCredentials",
     "ListHealth", "ListResults", "ReadHistory", "ListHeld", "DecideRelease",
 }  # fmt: skip

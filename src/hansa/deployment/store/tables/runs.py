@@ -209,12 +209,12 @@ class RunTable:
         self._db.write("INSERT INTO seats (run, party, host) VALUES (?, ?, ?)", run, party, host)
         self._seats.pop(run, None)
 
-    def list_hosts_of_incomplete_runs(self) -> set[str]:
+    def list_hosts_of_incomplete_runs(self) -> frozenset[str]:
         """Return the machines that are invited to a run which is under way or could be resumed."""
         rows = self._db.read(
             "SELECT DISTINCT host FROM seats JOIN runs ON runs.run = seats.run WHERE runs.status != 'completed'"
         )
-        return {host for (host,) in rows}
+        return frozenset(host for (host,) in rows)
 
     def remove_seats(self, run: str) -> None:
         """Remove all parties of a run, before its next attempt invites others."""
