@@ -98,12 +98,15 @@ async def _answer_message(limits: Limits, learner: Flower, me: Party) -> None:
     """Pass one message to the party's ``ClientApp``, and send its reply."""
     server, message = await me.recv(FlowerMessage, within=None)
     number = message.round
+    is_first_message = me.saved is None
     digest = bind_to_call(replace(message, message_id=""))
     if not await claim_number(me, server, "Flower", number, limits.train_numbers, digest):
         return
 
+    # The simulator's virtual clock does not see how long the app takes. The first message is exempt, since it imports the app.
+    is_timed = _is_simulated(me.data.train) and not is_first_message
     try:
-        reply = await me.compute(partial(_deliver, learner), me.data.train, message, me.rng("flower", number))
+        reply = await me.compute(partial(_deliver, learner, is_timed), me.data.train, message, me.rng("flower", number))
     except Exception as error:
         # An exception's text may quote the party's data, so it leaves only a simulated party.
         detail = str(error) if _is_simulated(me.data.train) else "its owner finds the cause in the log"
@@ -115,15 +118,15 @@ async def _answer_message(limits: Limits, learner: Flower, me: Party) -> None:
         await me.send(server, reply)
 
 
-def _deliver(learner: Flower, data: Examples, message: FlowerMessage, rng: Key) -> FlowerReply | None:
-    """Return the app's reply; None if a simulated app is too late, which the simulator's virtual clock would not see."""
+def _deliver(learner: Flower, is_timed: bool, data: Examples, message: FlowerMessage, rng: Key) -> FlowerReply | None:
+    """Return the app's reply; None if it is timed, and misses the message's timeout."""
     started = time.monotonic()
     content = message.content.array.tobytes()
     reply, error = learner.deliver(
         data, message.round, message.message_type, message.group_id, message.message_id, content, rng
     )
 
-    if _is_simulated(data) and time.monotonic() - started > message.seconds:
+    if is_timed and time.monotonic() - started > message.seconds:
         return None
     return FlowerReply(message.round, wrap_bytes(reply), error)
 

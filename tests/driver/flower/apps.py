@@ -81,7 +81,7 @@ def run_impatiently(grid, context):
         messages = [Message(RecordDict(), node, "query.wait") for node in grid.get_node_ids()]
         return len(grid.send_and_receive(messages, timeout=timeout))
 
-    save(count_replies(0.01), count_replies(None))
+    save(count_replies(0.01), count_replies(0.01), count_replies(None))
 
 
 class Projected(strategies.FedAvg):

@@ -186,7 +186,7 @@ def test_app_that_cannot_finish_fails_with_the_cause(server, config, options, wo
 
 def test_client_that_misses_the_apps_timeout_is_dropped(tmp_path):
     run_on_hansa(tmp_path, "impatient")
-    assert read_result(tmp_path) == [0, 4]
+    assert read_result(tmp_path) == [4, 0, 4]  # the first message is not timed
 
 
 def test_secure_aggregation_in_the_plan_sets_the_visibility():

@@ -25,7 +25,7 @@ from hansa.monitoring.progress import Lines, Live
 _MAX_LINE_CHARS = 4000
 _NO_QUALITY = (
     "under a privacy budget the parties report no test metrics, since epsilon would not cover them;"
-    " to measure quality, bind a test set on the server's machine ([data.NAME] in hub.toml)"
+    " to measure quality, bind a test set on the server's machine ([data.NAME] in hub.toml), or evaluate in your driver"
 )
 _NO_DEVICE_QUALITY = (
     "the devices' loss and accuracy are left out if metrics_share is 0 or DP noise dominates them; to measure quality, raise"
