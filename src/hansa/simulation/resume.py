@@ -5,6 +5,7 @@ A run that an earlier release began must end as it would have without the interr
 
 from __future__ import annotations
 
+import tomllib
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple, final
@@ -108,8 +109,10 @@ class Resumption:
 
     def _check_driver_rounds(self, scheduler: Scheduler, saved: SavedRun, start_again: str) -> None:
         """Check that a driver's limit of rounds is unchanged, or was raised before the driver finished."""
-        rounds = self.plan.protocol.terms().last or 0
-        former_rounds = saved.number("rounds") or 0
+        # The folder's status has no number of rounds, because a driver need not use them all.
+        rounds = getattr(self.plan.protocol, "rounds", 0)
+        default = getattr(type(self.plan.protocol), "rounds", 0)
+        former_rounds = tomllib.loads(saved.plan)["protocol"].get("rounds", default)
         if rounds == former_rounds:
             return
 
@@ -120,7 +123,7 @@ class Resumption:
         # The numbers of a driver's other calls follow those of its rounds, and a party ignores one that goes back.
         if rounds < former_rounds:
             raise ResumeError(
-                f"the run in {path} has a driver, so it cannot be resumed with fewer rounds than its {former_rounds:.0f}"
+                f"the run in {path} has a driver, so it cannot be resumed with fewer rounds than its {former_rounds}"
             )
 
     def _matches_former_fingerprint(self, stored: str, saved: SavedRun) -> bool:

@@ -222,6 +222,7 @@ PERMITTED = {
     "deployment/transport/tunnel.py": {"open_socket"},  # to the hub's own listener
     "deployment/process/http_client.py": {"requests", "urllib3"},
     "deployment/process/listeners.py": {"socket"},  # binds
+    "client/nvflare_helpers.py": {"socket"},  # only binds, to find free ports
     "simulation/workers/ray.py": {"HTTPConnection"},
     "deployment/gateway/api.py": {"aiohttp"},  # serves devices
     "deployment/gateway/cors.py": {"aiohttp"},  # serves devices

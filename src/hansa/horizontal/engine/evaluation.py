@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from hashlib import sha256
 from typing import Any, Final, Protocol, final
 
@@ -247,7 +248,7 @@ async def report(
     metric_defs = own_metrics(learner)
     metrics = dict(metrics)
     notes = dict(notes)
-    if isinstance(learner, RunsScripts):
+    if _runs_scripts(type(learner)):
         metrics, script_notes = _read_script_reports(metrics, is_robust=bool(verdicts))
         notes |= script_notes
 
@@ -330,6 +331,12 @@ async def report(
     if new_best.model is params:
         return replace(new_best, model=None)
     return new_best
+
+
+@cache
+def _runs_scripts(kind: Hashable) -> bool:
+    """Return whether a class of learners runs scripts. It is cached, because the check is too slow for every round."""
+    return isinstance(kind, type) and issubclass(kind, RunsScripts)
 
 
 def _read_script_reports(metrics: Mapping[str, float], is_robust: bool) -> tuple[dict[str, float], dict[str, str]]:

@@ -396,6 +396,7 @@ async def serve(
         state = _resume(state, aggregation, private, me.agreement)
         await me.save(state)  # otherwise a further attempt would repeat this one's first round
 
+    scores_received_model = isinstance(learner, RunsScripts) and not algorithm.nested
     while state.round < protocol.most_rounds and not protocol.stop.reached(state.best):
         round = state.round + 1
         state = replaced(state, best=protocol.evaluation.holding(state.best, state.params))
@@ -410,7 +411,7 @@ async def serve(
             state = _advance_downlink(protocol.broadcast, algorithm, me, state, frozen)
 
         # Scripts score the model that they receive, so it may turn out to be the best one.
-        received = state.params if isinstance(learner, RunsScripts) and not algorithm.nested else None
+        received = state.params if scores_received_model else None
 
         state, metrics, round_notes, client_results = await _train_round(
             protocol, algorithm, learner, aggregation, me, clients, state, secret, frozen

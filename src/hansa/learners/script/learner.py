@@ -33,6 +33,8 @@ from hansa.core.model.roles import (
     match_role,
 )
 from hansa.core.params import Params
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.site import Site
 from hansa.core.tensor import Tensor
@@ -64,6 +66,7 @@ _SCRIPT_PATH: Final = re.compile(r"[\w/-]+\.py")
 
 
 @final
+@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class Script(TrainsWithOpacus):
     """Train with a script that uses :mod:`hansa.client`, in any framework, environment and launcher.
