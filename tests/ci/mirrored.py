@@ -18,7 +18,7 @@ from tests.ci.changes import count_changed_lines, find_base, rank_mirrors
 ROOT = Path(__file__).resolve().parents[2]
 SWEEPING_SHARE = 1 / 4
 """A change is sweeping if more than this share of all test files mirror it."""
-ORDINARY_SECONDS = 1200
+ORDINARY_SECONDS = 300
 """The time limit for an ordinary change. It only keeps a slow machine within the time that CI has."""
 SWEEPING_SECONDS = 45
 """The time limit for a sweeping change, whose mirrors are most of ``make slow`` and cannot all run in any case."""

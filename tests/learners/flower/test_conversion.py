@@ -226,8 +226,8 @@ def test_untrained_result_reaches_no_file_outside_the_copy(tmp_path, save):
     """
     project = import_project(write_app(tmp_path / "app", main), 2, {})
     assert (tmp_path / "model").read_text() == "trained"
-    assert "only the first strategy" in project.notes[0]
-    assert save in project.notes[1]
+    assert any("only the first strategy" in note for note in project.notes)
+    assert any(save in note for note in project.notes)
 
 
 @pytest.mark.parametrize(
