@@ -16,14 +16,15 @@ from typing import Final
 POLICY_PREFIX: Final = "coordinator/"
 """A policy cannot know a run's name in advance, so it calls all coordinators of the member ada ``coordinator/ada``."""
 
-_NAME: Final = re.compile(r"([a-z0-9-]+)--coordinator-[0-9a-f]{8}")
+_INFIX: Final = "--coordinator"
+_NAME: Final = re.compile(rf"([a-z0-9-]+){_INFIX}-[0-9a-f]{{8}}")
 _MAX_STEM_LENGTH: Final = 41
 """With the rest of a coordinator's name, this makes the 63 characters that a node's name may have."""
 
 
 def make_coordinator_name(member: str) -> str:
     """Return a new name for a coordinator of this member."""
-    return f"{_to_stem(member)}--coordinator-{secrets.token_hex(4)}"
+    return f"{_to_stem(member)}{_INFIX}-{secrets.token_hex(4)}"
 
 
 def is_coordinator_name(name: str) -> bool:

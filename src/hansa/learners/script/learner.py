@@ -86,7 +86,7 @@ class Script(TrainsWithOpacus):
     Args:
         program: the name of the program; in a plan with ``code``, the script's path in the bundle, such as ``"train.py"``.
         config: settings for the script, as ``task.config``.
-        args: the command-line arguments of a bundle's script, such as ``["--lr", "0.01", "--data", "{path}"]``. They take
+        args: the command-line arguments of a bundle's script, such as ``["--seed", "1", "--data", "{path}"]``. They take
             the placeholders of :class:`~hansa.config.programs.Program`. An undefined one is an error here, and
             ``{{name}}`` gives literal braces.
         initial: a function that returns the initial model, in any form that :func:`hansa.client.rounds` takes; or its name
