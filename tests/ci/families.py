@@ -54,6 +54,12 @@ FAMILIES = {
         "tests/deployment/test_own_loop.py::test_state_survives_crashes_of_a_worker_and_a_node",
         "tests/learners/flower/test_deployment.py::test_secure_run_equals_flower_after_hub_and_node_are_killed_in_training",
     ],
+    "a whole Flower app off its usual path": [
+        "tests/driver/flower/test_apps.py::test_app_in_its_own_environment_reports_its_own_metrics",
+        "tests/driver/flower/test_apps.py::test_app_that_cannot_finish_fails_with_the_cause",
+        "tests/driver/flower/test_apps.py::test_client_that_misses_the_apps_timeout_is_dropped",
+        "tests/driver/flower/test_apps.py::test_crashed_app_is_replayed_to_the_same_result",
+    ],
     "a script with a patched trainer": [
         "tests/learners/script/test_torch_scripts.py::test_patch_adds_the_proximal_term_once_per_step",
         "tests/learners/script/test_torch_scripts.py::test_patched_hugging_face_trainer_under_torchrun",
