@@ -72,8 +72,8 @@ def add_setting(classes, monkeypatch):
 def _forget_type_hints():
     """The caches of type hints must not keep the added field for other tests."""
     yield
-    for module in (schema, hs.config.settings):
-        module._hints.cache_clear()
+    schema.resolve_hints.cache_clear()
+    hs.config.settings._hints.cache_clear()
 
 
 def test_every_default_is_omitted_after_coercion(classes):
