@@ -10,8 +10,8 @@ from typing import Any, Final, NoReturn
 
 from hansa.client import trees
 from hansa.client.description import Description
-from hansa.client.log import warn_once
 from hansa.client.models.tree import TreeView
+from hansa.client.party_log import warn_once
 from hansa.client.round_spec import RoundSpec
 from hansa.client.tensors import ModelView, convert_like, is_jax, is_torch, to_array, to_torch
 from hansa.client.unsent import supply_unsent

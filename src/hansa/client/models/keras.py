@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple, final
 
-from hansa.client.log import warn_once
 from hansa.client.models.pytorch import TorchView
+from hansa.client.party_log import warn_once
 from hansa.client.tensors import ModelTensor, ModelView
 
 
