@@ -78,9 +78,10 @@ def test_windows_imports_every_module_outside_the_federation(tmp_path):
     federation = ("deployment", "_compat", "testing.loopback", "console.__main__", "console.audit_files", "console.hub_runs", "console.member")
     federation += ("remote.", "console.oidc", "console.runs.hub_rows")
     heavy = ("learners.torch", "learners.sklearn", "learners.xgboost", "learners.lightgbm", "simulation.workers.ray")
+    needs_flower = ("client.driver.flower.",)  # these run in an app's environment, and no extra installs flwr
     for path in root.rglob("*.py"):
         name = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix("__init__").rstrip(".")
-        if name and not name.startswith(federation + heavy):
+        if name and not name.startswith(federation + heavy + needs_flower):
             importlib.import_module(f"hansa.{name}")
     print("hansa.learners.jax.learner" in sys.modules, "hansa.console.server" in sys.modules)
     """
