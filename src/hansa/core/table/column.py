@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal, TypeAlias, final
 
 import numpy as np
@@ -36,6 +36,8 @@ class Column:
         valid: false where the value is missing, shape (n,).
         categories: the distinct strings of a string column, sorted.
         spellings: for each category that the source spells in several ways, such as "yes" and "Yes", those spellings.
+        order: the levels of a string column from lowest to highest, if its source declares them. Some may not occur.
+        is_duration: whether the numbers are durations or times of day, which are always in hours.
     """
 
     kind: ColumnKind
@@ -43,6 +45,8 @@ class Column:
     valid: Mask
     categories: tuple[str, ...] = ()
     spellings: Mapping[str, tuple[str, ...]] = field(default_factory=dict, kw_only=True)
+    order: tuple[str, ...] = field(default=(), kw_only=True)
+    is_duration: bool = field(default=False, kw_only=True)
 
     @staticmethod
     def from_numbers(numbers: Array, kind: ColumnKind | None = None) -> Column:
@@ -90,14 +94,22 @@ class Column:
                 values.append(part.values)
 
         kind = "real" if len(kinds) > 1 else parts[0].kind
-        return Column(kind, np.concatenate(values), valid, tuple(categories))
+        has_one_order = len({part.order for part in parts}) == 1
+        return Column(
+            kind,
+            np.concatenate(values),
+            valid,
+            tuple(categories),
+            order=parts[0].order if has_one_order else (),
+            is_duration=all(part.is_duration for part in parts),
+        )
 
     def __len__(self) -> int:
         return len(self.values)
 
     def take(self, rows: Array) -> Column:
         """Select rows by indices or a mask."""
-        return Column(self.kind, self.values[rows], self.valid[rows], self.categories, spellings=self.spellings)
+        return replace(self, values=self.values[rows], valid=self.valid[rows])
 
     def to_float64(self) -> Array:
         """Return the values with NaN for missing ones; for strings, their indices into ``categories``."""

@@ -5,13 +5,17 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import final
+from dataclasses import dataclass
+from typing import Final, final
 
 import numpy as np
 
 from hansa.core.table.column import Column
 from hansa.core.tensor import Array
 from hansa.errors import DataError, nearest
+
+IN_COHORT: Final = -1
+"""The entry of :attr:`Attrition.excluded_by` for a row that meets every criterion."""
 
 
 class ColumnError(DataError):
@@ -25,6 +29,29 @@ class ColumnError(DataError):
     def __init__(self, public: str, hint: str = "") -> None:
         super().__init__(f"{public}; {hint}" if hint else public)
         self.public = public
+
+
+@final
+@dataclass(frozen=True, slots=True, eq=False)
+class Attrition:
+    """How a plan's criteria narrowed one party's rows to its cohort.
+
+    Args:
+        criteria: the names of the criteria, in the order in which they apply.
+        before: all rows of the party, with the plan's variables.
+        excluded_by: for each row of ``before``, the index of the first criterion that it fails, or :data:`IN_COHORT`.
+    """
+
+    criteria: tuple[str, ...]
+    before: Table
+    excluded_by: Array
+
+    def count_remaining(self) -> list[int]:
+        """Return the number of rows that were read, followed by the number that remain after each criterion."""
+        failures = self.excluded_by[self.excluded_by != IN_COHORT]
+        excluded = np.bincount(failures, minlength=len(self.criteria))
+        remaining = len(self.before) - np.cumsum(excluded)
+        return [len(self.before), *remaining.tolist()]
 
 
 @final
@@ -50,6 +77,8 @@ class Table:
     Attributes:
         peers: the tables of all parties, if they were read separately in one process.
         hidden: the columns that a query may not name.
+        attrition: how the plan's criteria selected these rows; None if the plan has no criteria.
+        variables: the names of the columns that the plan derived. Its author chose their values as a function of each row.
     """
 
     __slots__ = (
@@ -58,6 +87,7 @@ class Table:
         "_rows",
         "_size",
         "_source_size",
+        "attrition",
         "auxiliary",
         "hidden",
         "ids",
@@ -68,6 +98,7 @@ class Table:
         "peers",
         "target",
         "threshold",
+        "variables",
         "weight",
     )
 
@@ -106,6 +137,8 @@ class Table:
         self.omitted = omitted or {}
         self.hidden: frozenset[str] = frozenset()
         self.peers: tuple[Table, ...] = ()
+        self.attrition: Attrition | None = None
+        self.variables: frozenset[str] = frozenset()
 
     def __len__(self) -> int:
         return self._size
@@ -157,6 +190,19 @@ class Table:
         identified = copy.copy(self)
         identified._persons = persons
         return identified
+
+    def with_variables(self, variables: Mapping[str, Callable[[], Column]]) -> Table:
+        """Return the table with a plan's variables, each given for all rows of the source. One may replace a column."""
+        extended = copy.copy(self)
+        extended._columns = {**self._columns, **variables}
+        extended.variables = self.variables | frozenset(variables)
+        return extended
+
+    def select_cohort(self, criteria: tuple[str, ...], excluded_by: Array) -> Table:
+        """Return the rows that no criterion excludes, with their :attr:`attrition`."""
+        cohort = self.take(np.flatnonzero(excluded_by == IN_COHORT))
+        cohort.attrition = Attrition(criteria, self, excluded_by)
+        return cohort
 
     def take(self, rows: Array) -> Table:
         """Select rows by their indices, without copying a column."""
