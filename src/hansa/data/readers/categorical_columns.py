@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
 import numpy as np
 
 from hansa.data.conversion import find_case_collision
-from hansa.data.readers.cells.typed import DictionaryCells
+from hansa.data.readers.cells.typed import DictionaryCells, are_labels
 from hansa.data.readers.column_source import Column, ColumnSource, IndexedCells
 from hansa.data.readers.detection import categories as spellings
 from hansa.data.readers.value_format import BLANKS, NUMERIC_MISSING, ValueFormat
@@ -37,6 +37,8 @@ def read_categories(source: ColumnSource, cells: IndexedCells, is_declared: bool
     codebook_categories = source.format.evidence.declared.get(source.name)
     if codebook_categories:
         labels_by_file = [_match_declared(source, cells.list_texts(), codebook_categories)] * len(cells.by_file)
+    elif cells.encoded.is_typed:
+        labels_by_file = _align_files([{text: text for text in texts} for texts in cells.by_file])
     else:
         labels_by_file = _infer_labels(source, cells, is_declared)
 
@@ -55,16 +57,29 @@ def read_categories(source: ColumnSource, cells: IndexedCells, is_declared: bool
         recode[old_codes] = [code_by_label[labels.get(text, "")] for text in texts]
         codes[rows] = recode[cells.encoded.codes[rows]]
 
-    # The categories of an ordered categorical keep their order under their labels.
-    order = tuple(labels_by_file[0].get(text, text) for text in cells.encoded.order)
-    return Column(source.name, absent=codes == 0, strings=DictionaryCells.of(list(code_by_label), codes, order))
+    if codebook_categories:
+        order = label_declared(codebook_categories, source.format)
+    else:
+        order = _label_order(source, cells.encoded.order, labels_by_file)
+
+    strings = DictionaryCells.of(list(code_by_label), codes, order, is_typed=cells.encoded.is_typed)
+    return Column(source.name, absent=codes == 0, strings=strings)
+
+
+def _label_order(
+    source: ColumnSource, order: Sequence[str], labels_by_file: Sequence[Mapping[str, str]]
+) -> tuple[str, ...]:
+    """Return the levels of an ordered column under their labels, without those that mean a missing value."""
+    markers = source.format.missing_markers(source.name, source.values)
+    labels = {text: label for file_labels in labels_by_file for text, label in file_labels.items()} if order else {}
+    return tuple(dict.fromkeys(labels.get(text, text) for text in order if text not in markers))
 
 
 def _match_declared(source: ColumnSource, texts: Sequence[str], declared: Sequence[str]) -> dict[str, str]:
     """Map cells to declared categories. An unmatched cell keeps its text, unless it is a blank in the target."""
     match = build_matcher(declared, source.format)
     is_target = source.name == source.format.evidence.target
-    blanks = BLANKS & source.format.placeholders if is_target else frozenset()
+    blanks = BLANKS & source.format.placeholders if is_target and not are_labels(source.values) else frozenset()
 
     labels = {}
     for text in texts:
@@ -96,6 +111,11 @@ def _infer_labels(source: ColumnSource, cells: IndexedCells, is_declared: bool) 
             labels = spellings.merge_stray_spellings(present, NUMERIC_MISSING)
         labels_by_file.append(labels)
 
+    return _align_files(labels_by_file)
+
+
+def _align_files(labels_by_file: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
+    """Give the labels of all files one spelling."""
     vocabularies = [dict.fromkeys(labels.values()) for labels in labels_by_file]
     aligned = spellings.align_vocabularies(vocabularies)
     return [{text: aligned[label] for text, label in labels.items()} for labels in labels_by_file]
@@ -174,6 +194,12 @@ def sort_categories(values: Iterable[str], last: str = "") -> tuple[str, ...]:
         return tuple(sorted(distinct, key=numeric_key))
     except ValueError:
         return tuple(sorted(distinct))
+
+
+def order_categories(cells: DictionaryCells, last: str = "") -> tuple[str, ...]:
+    """Return the categories that occur: the declared levels in their order, and then any others sorted."""
+    ranks = {text: rank for rank, text in enumerate(cells.order)}
+    return tuple(sorted(sort_categories(cells.distinct, last), key=lambda text: ranks.get(text, len(ranks))))
 
 
 def require_categories(name: str, categories: Sequence[str], rows: int, hint: str, categorical_option: str) -> None:

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.data.readers.cells.typed import DictionaryCells, match_cells, take_cells
-from hansa.data.readers.detection.evidence import ColumnFormat, split_by_file
+from hansa.data.readers.detection.evidence import HOURS, ColumnFormat, split_by_file
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.value_format import ValueFormat
 
@@ -41,6 +41,11 @@ class Column:
     def is_date(self) -> bool:
         """Whether the numbers are days since 1970-01-01."""
         return any(column_format.dates for column_format in self.formats)
+
+    @property
+    def is_duration(self) -> bool:
+        """Whether the numbers are durations or times of day, in hours."""
+        return any(column_format.unit == HOURS for column_format in self.formats)
 
     def select(self, rows: npt.NDArray[np.intp]) -> Column:
         """Select rows by their sorted indices."""
@@ -111,7 +116,7 @@ def index_cells(source: ColumnSource) -> IndexedCells:
     """Dictionary-encode a column, and list the distinct cells of each file."""
     encoded = DictionaryCells.encode(source.values)
     rows = split_by_file(source.origins)
-    missing = source.format.missing_markers(source.name)
+    missing = source.format.missing_markers(source.name, source.values)
     distinct = encoded.distinct
 
     texts_by_file = []

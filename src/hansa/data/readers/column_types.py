@@ -6,7 +6,7 @@ rejected, and the error shows the odd cell. Cells that the options do not parse 
 
 :func:`read` tries the cheapest way first:
 
-1. Typed or plain numbers are converted directly (:func:`_read_typed`, :func:`_read_plain`).
+1. Typed labels are categories. Typed or plain numbers are converted directly (:func:`_read_typed`, :func:`_read_plain`).
 2. Otherwise the column is dictionary-encoded, and only each file's distinct cells are parsed. A file's *reading* maps
    those cells to numbers or dates. If every file has one, the column is numeric (:func:`_merge_readings`).
 3. Otherwise the column is categorical; see :mod:`hansa.data.readers.categorical_columns`.
@@ -36,12 +36,13 @@ from hansa.data.readers.categorical_columns import (
     find_rounded_code,
     read_categories,
 )
-from hansa.data.readers.cells.typed import DateCells, DictionaryCells, NumberCells
+from hansa.data.readers.cells.typed import DateCells, DictionaryCells, DurationCells, NumberCells, are_labels
 from hansa.data.readers.column_source import Column, ColumnSource, Floats, IndexedCells, index_cells
 from hansa.data.readers.detection import categories as spellings
 from hansa.data.readers.detection.date_format import detect_dates
 from hansa.data.readers.detection.dates import infer_order
-from hansa.data.readers.detection.evidence import ColumnFormat, split_by_file
+from hansa.data.readers.detection.durations import parse_hours
+from hansa.data.readers.detection.evidence import HOURS, ColumnFormat, split_by_file
 from hansa.data.readers.detection.number_format import detect_numbers
 from hansa.data.readers.detection.numbers import DECIMAL_MARKS, find_period_grouped, split_quantity
 from hansa.data.readers.detection.record import require_same_units
@@ -81,7 +82,7 @@ def read(
     source = ColumnSource(
         name=name, values=values, origins=origins, format=value_format, categorical_option=categorical_option
     )
-    if categories and name not in value_format.parse_dates:
+    if (categories or are_labels(values)) and name not in value_format.parse_dates:
         return read_categories(source, index_cells(source), is_declared=True)
 
     # Most columns hold plain numbers, which need neither a dictionary nor detection.
@@ -129,7 +130,7 @@ def _read_plain(source: ColumnSource) -> Column | None:
 def _mask_missing_codes(source: ColumnSource, floats: Floats, formats: tuple[ColumnFormat, ...] = ()) -> Column:
     """Build a numeric column in which the user's missing-value codes are NaN. This modifies ``floats``."""
     absent = np.isnan(floats)
-    if not any(column_format.dates for column_format in formats):
+    if not any(column_format.dates or column_format.unit == HOURS for column_format in formats):
         for text in source.format.missing_markers(source.name) - MISSING:  # a code such as -9 may be written as -9.0
             with suppress(ValueError):
                 absent |= floats == source.format.parse_number(text)
@@ -141,7 +142,7 @@ def _mask_missing_codes(source: ColumnSource, floats: Floats, formats: tuple[Col
 def _may_be_grouped(source: ColumnSource, column: Column) -> bool:
     """Return whether the periods of a column of plain numbers, such as 21.500, may be thousands separators."""
     is_typed = isinstance(source.values, NumberCells) and not source.values.is_text
-    if column.numbers is None or column.is_date or is_typed or "," not in source.format.decimal_marks:
+    if column.numbers is None or column.formats or is_typed or "," not in source.format.decimal_marks:
         return False
 
     evidence = source.format.evidence
@@ -333,6 +334,14 @@ def _require_same_quantity(source: ColumnSource, readings: Sequence[Reading]) ->
         number = quote_example(number_files)
         raise DataError(f"column '{name}' holds dates such as {date}, but {number} is a number; write it as a date")
 
+    duration_files = [file for file, reading in nonempty.items() if reading.format.unit == HOURS]
+    bare_files = [file for file, reading in nonempty.items() if not reading.format.unit]
+    if duration_files and bare_files:
+        raise DataError(
+            f"column '{name}' holds durations such as {quote_example(duration_files)}, but {quote_example(bare_files)} "
+            "has no unit; write it as a duration such as 26:30:00, or write both as numbers in one unit"
+        )
+
     is_inference = source.format.evidence.recorded is not None
     if date_files and is_inference and name not in source.format.parse_dates:
         raise DataError(f"column '{name}' holds the date {quote_example(date_files)}, but was numeric in training")
@@ -415,7 +424,7 @@ def is_numeric_text(text: str, value_format: ValueFormat) -> bool:
 
 
 def _read_typed(name: str, values: Sequence[str], value_format: ValueFormat) -> Column | None:
-    """Read typed numbers or dates without their text; return None if the options need the text."""
+    """Read typed numbers, dates or durations without their text; return None if the options need the text."""
     custom_markers = value_format.missing_markers(name) - MISSING
     if isinstance(values, DateCells):
         has_date_marker = any(text[:4].isdigit() and "-" in text for text in custom_markers)
@@ -423,6 +432,14 @@ def _read_typed(name: str, values: Sequence[str], value_format: ValueFormat) -> 
             return None
         days = values.to_days()
         return Column(name, np.isnan(days), days, formats=(ColumnFormat(dates=UNAMBIGUOUS),))
+
+    if isinstance(values, DurationCells) and name not in value_format.parse_dates:
+        hours = values.to_hours()
+        for text in custom_markers:
+            marker = parse_hours(text)  # such as 99:59:59
+            if marker is not None:
+                hours[hours == marker] = np.nan
+        return Column(name, np.isnan(hours), hours, formats=(ColumnFormat(unit=HOURS),))
 
     if not isinstance(values, NumberCells) or name in value_format.parse_dates:
         return None

@@ -21,7 +21,8 @@ from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.raw import skips_features
 from hansa.data.readers import categorical_columns, column_types
-from hansa.data.readers.cells.typed import DateCells
+from hansa.data.readers.cells.typed import DateCells, DurationCells, are_labels
+from hansa.data.readers.detection.durations import may_be_ratio, parse_hours
 from hansa.data.readers.detection.majority import read_by_majority
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
@@ -73,16 +74,17 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
     is_target = name == options.target
     has_classes = is_target and options.threshold is None and options.task != "regression"
     accepts_missing = options.missing == "drop" or (options.missing == "mean" and not is_target)
-    if isinstance(cells, DateCells) and not options.is_categorical(name):
+    if isinstance(cells, DateCells | DurationCells) and not options.is_categorical(name):
         return np.zeros(len(cells), bool) if accepts_missing else np.isnat(cells.values)
 
     declared = codebook_entry.categories
     if has_classes and not declared:
         declared = screen.classes
     is_categorical = bool(declared) or name in options.encode or (has_classes and options.task == "classification")
+    is_categorical |= are_labels(cells) and name not in value_format.parse_dates
 
     # The checks work on the distinct texts. Markers always mean a missing value, and placeholders only among numbers.
-    markers = value_format.missing_markers(name)
+    markers = value_format.missing_markers(name, cells)
     counts = Counter(cells)
     texts = counts.keys() - markers
     candidates = {text: counts[text] for text in texts - value_format.placeholders}
@@ -94,9 +96,9 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
     is_mostly_words = 2 * rows_with_words > sum(candidates.values())
 
     if is_categorical:
-        valid = _select_valid_categories(name, texts, counts, declared, options, screen)
+        valid = _select_valid_categories(name, texts, markers, counts, declared, options, screen)
     elif is_mostly_words:
-        valid = _select_valid_categories(name, words, counts, declared, options, screen)
+        valid = _select_valid_categories(name, words, markers, counts, declared, options, screen)
     else:
         # A number must fit into float32 after the codebook's standardization, unless it is clipped to that range.
         valid = {
@@ -116,6 +118,7 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
 def _select_valid_categories(
     name: str,
     texts: set[str],
+    markers: frozenset[str],
     counts: Mapping[str, int],
     declared: Sequence[str],
     options: TableOptions,
@@ -123,7 +126,6 @@ def _select_valid_categories(
 ) -> set[str]:
     """Return the valid cells of a categorical column: those of ``texts`` that name a category, and missing values."""
     value_format = options.spelling
-    markers = value_format.missing_markers(name)
 
     # The reader matches cells only to a codebook, and not to the classes of the binding.
     match: Callable[[str], str | None]
@@ -185,4 +187,20 @@ def _read_numbers(name: str, counts: Mapping[str, int], options: TableOptions, h
     are_all_plain = len(plain) == len(counts) and not any("%" in text for text in plain)
     if has_declared_format or are_all_plain:
         return plain
-    return read_by_majority(name, counts, plain, value_format.decimal_marks, is_date=is_date, units=not has_classes)
+
+    hours = {} if is_date or has_classes else _read_durations(counts)
+    return hours or read_by_majority(
+        name, counts, plain, value_format.decimal_marks, is_date=is_date, units=not has_classes
+    )
+
+
+def _read_durations(counts: Mapping[str, int]) -> dict[str, float]:
+    """Return the hours of each cell that is a duration, if most rows hold one that cannot be a ratio."""
+    hours = {}
+    for text in counts:
+        value = parse_hours(text)
+        if value is not None:
+            hours[text] = value
+
+    rows_with_durations = sum(counts[text] for text in hours if not may_be_ratio(text))
+    return hours if 2 * rows_with_durations > sum(counts.values()) else {}

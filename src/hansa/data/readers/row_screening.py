@@ -25,7 +25,7 @@ import numpy.typing as npt
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.raw import skips_features
-from hansa.data.readers.cells.typed import take_cells
+from hansa.data.readers.cells.typed import are_labels, blank_cells, take_cells
 from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.invalid_cells import (
     Mask,
@@ -93,7 +93,7 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
     # These columns are checked only for missing values.
     auxiliary_columns = {options.party, options.weight, get_split_column(options.split_by)}
     for name in auxiliary_columns & (table.columns.keys() - {""}):
-        markers = options.spelling.missing_markers(name)
+        markers = options.spelling.missing_markers(name, table.columns[name])
         invalid[name] = np.array([text in markers for text in table.columns[name]], bool)
 
     rows = _select_valid_rows(invalid, len(table.origins), lambda row: table.origins[row])
@@ -121,7 +121,7 @@ def _screen_cells(table: RawTable, options: TableOptions, screen: Screen) -> Raw
         invalid = find_invalid_cells(name, cells, lenient_options, column_screen)
 
         # In a column of long integers, one other number would change the type to float, and round all of them.
-        if _holds_mostly_long_integers(cells):
+        if not are_labels(cells) and _holds_mostly_long_integers(cells):
             markers = options.spelling.missing_markers(name)
             invalid |= [text not in markers and not _is_int64(text) for text in cells]
 
@@ -133,7 +133,7 @@ def _screen_cells(table: RawTable, options: TableOptions, screen: Screen) -> Raw
                 name,
                 table.origins[int(invalid.argmax())],
             )
-            columns[name] = ["" if is_invalid else text for text, is_invalid in zip(cells, invalid, strict=True)]
+            columns[name] = blank_cells(cells, invalid)
 
     return replace(table, columns=columns)
 

@@ -20,7 +20,7 @@ from typing import Final, final
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
+from hansa.data.readers.cells.typed import DictionaryCells, DurationCells, NumberCells
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.table_options import TableOptions
 
@@ -100,8 +100,12 @@ def _digest_cells(cells: Sequence[str]) -> str:
     if isinstance(cells, NumberCells):
         absent = cells.absent
         return digest_array(np.where(absent, 0, cells.values)) + digest_array(absent)
+    if isinstance(cells, DurationCells):
+        return digest_array(cells.values)
     if isinstance(cells, DictionaryCells):
-        return _digest_texts(cells.distinct) + _digest_texts(cells.order) + digest_array(cells.codes.astype(np.int64))
+        kind = "labels" if cells.is_typed else ""
+        dictionary = _digest_texts(cells.distinct) + _digest_texts(cells.order)
+        return kind + dictionary + digest_array(cells.codes.astype(np.int64))
     return _digest_texts(cells)
 
 

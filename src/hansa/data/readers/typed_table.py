@@ -20,7 +20,7 @@ import numpy as np
 from hansa.core.table import Column, Table
 from hansa.data.conversion import find_case_collision
 from hansa.data.readers import categorical_columns, column_source, column_types
-from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
+from hansa.data.readers.cells.typed import DictionaryCells, NumberCells, are_labels
 from hansa.data.readers.persons import number_persons
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
@@ -120,7 +120,7 @@ def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableO
         as_categorical = replace(options, encode=(name,))
         return _convert(_read(name, cells, origins, as_categorical), cells)
 
-    collision = None if options.is_categorical(name) else find_case_collision(column.categories)
+    collision = None if options.is_categorical(name) or are_labels(cells) else find_case_collision(column.categories)
     if collision:
         first, second = collision
         warnings.warn(
@@ -196,7 +196,10 @@ def _convert(column: column_source.Column, cells: Sequence[str]) -> Column:
     if column.numbers is None:
         encoded = DictionaryCells.encode(column.strings)
         distinct = Column.from_strings(encoded.distinct, valid[encoded.first_rows])
-        return Column("string", distinct.values[encoded.codes], valid, distinct.categories)
+        return Column("string", distinct.values[encoded.codes], valid, distinct.categories, order=encoded.order)
+
+    if column.is_duration:
+        return replace(Column.from_numbers(column.numbers, "real"), is_duration=True)
 
     if _exceeds_float64(column):
         if isinstance(cells, NumberCells) and cells.values.dtype == np.int64:

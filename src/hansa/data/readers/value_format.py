@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from typing import Final, final
 
 from hansa.config.schema import ASIDE
+from hansa.data.readers.cells.typed import are_labels
 from hansa.data.readers.detection.evidence import Evidence
 from hansa.data.readers.detection.numbers import DECIMAL_MARKS
 from hansa.errors import DataError
@@ -118,10 +119,10 @@ class ValueFormat:
         """The further strings that mean a missing value among numbers and dates."""
         return NUMERIC_MISSING if self.keep_default_na else frozenset()
 
-    def missing_markers(self, column: str) -> frozenset[str]:
-        """Return the strings that mean a missing value in a column."""
+    def missing_markers(self, column: str, cells: Sequence[str] = ()) -> frozenset[str]:
+        """Return the strings that mean a missing value in a column. If its ``cells`` are typed labels, NA is a label."""
         custom = self.na_values.get(column, ()) if isinstance(self.na_values, Mapping) else self.na_values
-        defaults = MISSING if self.keep_default_na else {""}
+        defaults = MISSING if self.keep_default_na and not are_labels(cells) else {""}
         return frozenset(str(text).strip() for text in custom) | defaults
 
     def parse_number(self, text: str) -> float:

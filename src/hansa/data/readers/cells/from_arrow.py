@@ -8,14 +8,21 @@ from typing import Any
 
 import numpy as np
 
-from hansa.data.readers.cells.typed import DateCells, DictionaryCells, NumberCells, convert_objects, format_cell
+from hansa.data.readers.cells.typed import (
+    DateCells,
+    DictionaryCells,
+    DurationCells,
+    NumberCells,
+    convert_objects,
+    format_cell,
+)
 
 
 def convert_arrow_column(column: Any) -> Sequence[str]:
     """Convert a ``ChunkedArray``. The result shares no mutable memory with it.
 
     Raises:
-        TypeError: its type is not numeric, string or date; the message is the type.
+        TypeError: its type is not numeric, string, date or duration; the message is the type.
     """
     import pyarrow as pa
     from pyarrow import types
@@ -40,6 +47,11 @@ def convert_arrow_column(column: Any) -> Sequence[str]:
     if types.is_timestamp(kind):
         read_text = partial(_format_cells, column) if kind.tz else None
         return DateCells(np.array(column.to_numpy()), read_text)
+    if types.is_time(kind):
+        since_midnight = column.cast(pa.time64("ns")).cast(pa.int64())
+        return convert_arrow_column(since_midnight.cast(pa.duration("ns")))
+    if types.is_duration(kind):
+        return DurationCells(np.array(column.to_numpy()))
 
     if _is_string(kind):
         column = column.cast(pa.large_string()).dictionary_encode()

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from hansa.data.readers.cells.from_arrow import convert_arrow_column
-from hansa.data.readers.cells.typed import DateCells, NumberCells, convert_objects
+from hansa.data.readers.cells.typed import DateCells, DurationCells, NumberCells, convert_objects
 
 
 def is_pandas_frame(value: object) -> bool:
@@ -38,7 +38,7 @@ def convert_pandas_column(column: Any) -> Sequence[str]:
     """Convert a ``Series``. The result shares no mutable memory with it.
 
     Raises:
-        TypeError: its type is not numeric, string or date; the message is the type.
+        TypeError: its type is not numeric, string, date or duration; the message is the type.
     """
     dtype = column.dtype
     if hasattr(dtype, "pyarrow_dtype"):
@@ -56,6 +56,9 @@ def convert_pandas_column(column: Any) -> Sequence[str]:
             return DateCells(column.to_numpy(copy=True))
         utc_values = column.dt.tz_convert(None).to_numpy(copy=True)
         return DateCells(utc_values, read_text=partial(_convert_objects, column.copy()))
+
+    if dtype.kind == "m":  # durations
+        return DurationCells(column.to_numpy(copy=True))
 
     if dtype.kind not in "OUT":  # objects and strings
         raise TypeError(dtype.name)

@@ -11,11 +11,12 @@ That text can differ from the printed value, as ``007`` does from 7. A column ma
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from datetime import date, datetime
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
+from graphlib import CycleError, TopologicalSorter
 from itertools import accumulate, chain, pairwise
-from typing import Final, final, overload
+from typing import Final, TypeGuard, final, overload
 from unicodedata import normalize
 
 import numpy as np
@@ -171,6 +172,39 @@ class DateCells(TypedCells):
 
 
 @final
+class DurationCells(TypedCells):
+    """A column of durations, or of times of day as the durations since midnight. Both are parsed as hours.
+
+    >>> cells = DurationCells(np.array([1590, "NaT"], "timedelta64[m]"))
+    >>> cells.to_hours().tolist(), list(cells)
+    ([26.5, nan], ['26:30:00', ''])
+
+    Args:
+        values: ``timedelta64`` of any unit from weeks down, shape (n,). They are stored in microseconds.
+    """
+
+    __slots__ = ("values",)
+
+    def __init__(self, values: Array) -> None:
+        self.values = values.astype("timedelta64[us]", copy=False)
+
+    def __len__(self) -> int:
+        return len(self.values)
+
+    def to_hours(self) -> Array:
+        """Return float64 hours, with NaN for missing values."""
+        # The same operations as for a duration in text, so that both give the same bits.
+        microseconds = self.values.view(np.int64)
+        hours, rest = np.divmod(np.abs(microseconds), 3_600_000_000)
+        minutes, rest = np.divmod(rest, 60_000_000)
+        magnitudes = hours + minutes / 60 + rest / 1e6 / 3600
+        return np.where(np.isnat(self.values), np.nan, np.sign(microseconds) * magnitudes)
+
+    def _to_text(self, rows: slice) -> Sequence[str]:
+        return ["" if value is None else format_duration(value) for value in self.values[rows].tolist()]
+
+
+@final
 class DictionaryCells(TypedCells):
     """A dictionary-encoded string column. Build one with :meth:`of` or :meth:`encode`.
 
@@ -183,18 +217,32 @@ class DictionaryCells(TypedCells):
         codes: each row's index into ``distinct``, shape (n,).
         first_rows: the first row of each string.
         order: the categories of an ordered categorical, from lowest to highest; otherwise empty.
+        is_typed: whether the strings are labels that the source declares, such as the value labels of an SPSS file.
+            They are categories even if they look like numbers or dates, and only the empty string and the user's own
+            ``na_values`` are missing.
     """
 
-    __slots__ = ("codes", "distinct", "first_rows", "order")
+    __slots__ = ("codes", "distinct", "first_rows", "is_typed", "order")
 
-    def __init__(self, distinct: list[str], codes: Array, first_rows: Array, order: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self,
+        distinct: list[str],
+        codes: Array,
+        first_rows: Array,
+        order: tuple[str, ...] = (),
+        *,
+        is_typed: bool = False,
+    ) -> None:
         self.distinct = distinct
         self.codes = codes
         self.first_rows = first_rows
         self.order = order
+        self.is_typed = is_typed
 
     @staticmethod
-    def of(dictionary: Sequence[str], codes: Array, order: tuple[str, ...] = ()) -> DictionaryCells:
+    def of(
+        dictionary: Sequence[str], codes: Array, order: tuple[str, ...] = (), *, is_typed: bool = False
+    ) -> DictionaryCells:
         """Build a column from indices into a dictionary, which may hold duplicates and unused strings."""
         # Find the entries that occur, in the order of their first rows. An unused entry sorts last.
         num_rows = len(codes)
@@ -211,7 +259,9 @@ class DictionaryCells(TypedCells):
 
         # A string's first row is that of the first of its entries.
         _, first_entries = np.unique(recode[used], return_index=True)
-        return DictionaryCells(list(code_by_text), recode[codes], first_rows[used[first_entries]], order)
+        return DictionaryCells(
+            list(code_by_text), recode[codes], first_rows[used[first_entries]], order, is_typed=is_typed
+        )
 
     @staticmethod
     def encode(strings: Sequence[str]) -> DictionaryCells:
@@ -230,6 +280,31 @@ class DictionaryCells(TypedCells):
         return list(map(self.distinct.__getitem__, self.codes[rows].tolist()))
 
 
+def are_labels(cells: Sequence[str]) -> TypeGuard[DictionaryCells]:
+    """Return whether a column holds typed labels, which no rule for text may reinterpret."""
+    return isinstance(cells, DictionaryCells) and cells.is_typed
+
+
+def to_duration(value: time | timedelta) -> timedelta:
+    """Return a time of day as the duration since midnight on its own clock, and a duration unchanged."""
+    if isinstance(value, timedelta):
+        return value
+    return timedelta(hours=value.hour, minutes=value.minute, seconds=value.second, microseconds=value.microsecond)
+
+
+def format_duration(duration: timedelta) -> str:
+    """Return a duration as a spreadsheet shows it, with the days counted among the hours.
+
+    >>> format_duration(timedelta(days=1, minutes=150)), format_duration(timedelta(seconds=-1.5))
+    ('26:30:00', '-00:00:01.500000')
+    """
+    sign = "-" if duration < timedelta(0) else ""
+    hours, rest = divmod(abs(duration), timedelta(hours=1))
+    minutes, seconds = divmod(rest.seconds, 60)
+    fraction = f".{rest.microseconds:06}" if rest.microseconds else ""
+    return f"{sign}{hours:02}:{minutes:02}:{seconds:02}{fraction}"
+
+
 def format_cell(value: object) -> str:
     """Return the text of a typed value.
 
@@ -239,6 +314,8 @@ def format_cell(value: object) -> str:
     # pandas casts integer columns with missing values to float, but an id or category 5.0 must match 5 elsewhere.
     if isinstance(value, bool | np.bool_) or (isinstance(value, float) and value.is_integer() and abs(value) < 2**53):
         return str(int(value))
+    if isinstance(value, time | timedelta):
+        return format_duration(to_duration(value))
     return normalize("NFC", str(value).strip())
 
 
@@ -246,12 +323,18 @@ def convert_objects(dictionary: Sequence[object], codes: Array, *, ordered: bool
     """Convert dictionary-encoded Python values, with the code -1 for a missing one.
 
     Raises:
-        TypeError: a value is not a number, string or date; the message is its type.
+        TypeError: a value is not a number, string, date or duration; the message is its type.
     """
     kinds = set(map(type, dictionary))
     for kind in kinds:
-        if not issubclass(kind, str | int | float | Decimal | date | np.integer | np.floating | np.bool_):
+        if not issubclass(
+            kind, str | int | float | Decimal | date | time | timedelta | np.integer | np.floating | np.bool_
+        ):
             raise TypeError(kind.__name__)
+
+    durations = [to_duration(value) for value in dictionary if isinstance(value, time | timedelta)]
+    if durations and len(durations) == len(dictionary):
+        return DurationCells(np.array([*durations, "NaT"], "timedelta64[us]")[codes])
 
     # The code -1 selects the last entry, so each dictionary gets its missing value appended.
     texts = list(map(format_cell, dictionary))
@@ -294,7 +377,9 @@ def to_string_array(cells: Sequence[str]) -> Array:
 def take_cells(cells: Sequence[str], rows: Array) -> Sequence[str]:
     """Select rows by their indices, keeping the column's type."""
     if isinstance(cells, DictionaryCells):
-        return DictionaryCells.of(cells.distinct, cells.codes[rows], cells.order)
+        return DictionaryCells.of(cells.distinct, cells.codes[rows], cells.order, is_typed=cells.is_typed)
+    if isinstance(cells, DurationCells):
+        return DurationCells(cells.values[rows])
 
     if isinstance(cells, NumberCells):
         absent = None if cells.values.dtype.kind == "f" else cells.absent[rows]
@@ -303,6 +388,14 @@ def take_cells(cells: Sequence[str], rows: Array) -> Sequence[str]:
     if isinstance(cells, DateCells):
         return DateCells(cells.values[rows], partial(_take_text, cells, rows))
     return _take_text(cells, rows)
+
+
+def blank_cells(cells: Sequence[str], is_blank: Mask) -> Sequence[str]:
+    """Return a column in which some cells are empty. Labels keep their type and their order."""
+    if isinstance(cells, DictionaryCells):
+        codes = np.where(is_blank, -1, cells.codes.astype(np.intp))
+        return DictionaryCells.of([*cells.distinct, ""], codes, cells.order, is_typed=cells.is_typed)
+    return ["" if blank else text for text, blank in zip(cells, is_blank.tolist(), strict=True)]
 
 
 def _take_text(cells: Sequence[str], rows: Array) -> list[str]:
@@ -320,14 +413,16 @@ def concatenate_cells(parts: Sequence[Sequence[str]]) -> Sequence[str]:
     nonblank = [part for part in parts if not (isinstance(part, DictionaryCells) and part.distinct == [""])]
     if nonblank and all(isinstance(part, DateCells) for part in nonblank):
         return _concatenate_dates(parts)
+    if nonblank and all(isinstance(part, DurationCells) for part in nonblank):
+        return _concatenate_durations(parts)
 
     numbers = [part for part in parts if isinstance(part, NumberCells)]
     if len(numbers) == len(parts):
         return _concatenate_numbers(numbers)
 
     dictionaries = [part for part in parts if isinstance(part, DictionaryCells)]
-    if len(dictionaries) == len(parts):
-        return _concatenate_dictionaries(dictionaries)
+    if len(dictionaries) == len(parts) or any(part.order or part.is_typed for part in dictionaries):
+        return _concatenate_dictionaries([DictionaryCells.encode(part) for part in parts])
 
     return list(chain.from_iterable(parts))
 
@@ -342,6 +437,18 @@ def _concatenate_dates(parts: Sequence[Sequence[str]]) -> DateCells:
             moments.append(np.full(len(part), "NaT", "datetime64[us]"))
 
     return DateCells(np.concatenate(moments), partial(_ConcatenatedCells, parts))
+
+
+def _concatenate_durations(parts: Sequence[Sequence[str]]) -> DurationCells:
+    """Concatenate columns that each hold durations or no values at all."""
+    durations = []
+    for part in parts:
+        if isinstance(part, DurationCells):
+            durations.append(part.values)
+        else:
+            durations.append(np.full(len(part), "NaT", "timedelta64[us]"))
+
+    return DurationCells(np.concatenate(durations))
 
 
 def _concatenate_numbers(parts: Sequence[NumberCells]) -> NumberCells:
@@ -363,8 +470,26 @@ def _concatenate_dictionaries(parts: Sequence[DictionaryCells]) -> DictionaryCel
     starts = np.cumsum([0, *(len(part.distinct) for part in parts)])
     codes = np.concatenate([part.codes + start for part, start in zip(parts, starts, strict=False)])
 
-    has_one_order = len({part.order for part in parts}) == 1
-    return DictionaryCells.of(dictionary, codes, parts[0].order if has_one_order else ())
+    # Plain text joins typed labels only if it holds nothing else. It might otherwise hold their codes, or a marker.
+    typed = [part for part in parts if part.is_typed]
+    labels = {text for part in typed for text in (*part.order, *part.distinct)}
+    is_typed = bool(typed) and labels.issuperset(filter(None, dictionary))
+
+    order = _merge_orders([part.order for part in parts])
+    return DictionaryCells.of(dictionary, codes, order, is_typed=is_typed)
+
+
+def _merge_orders(orders: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
+    """Return an order of all levels that agrees with each of ``orders``; empty if they contradict each other."""
+    graph = TopologicalSorter[str]()
+    for order in dict.fromkeys(orders):
+        for position, level in enumerate(order):
+            graph.add(level, *order[max(position - 1, 0) : position])
+
+    try:
+        return tuple(graph.static_order())
+    except CycleError:
+        return ()
 
 
 @final

@@ -12,7 +12,7 @@ from typing import Final, final
 
 import numpy as np
 
-from hansa.data.readers.cells.typed import NumberCells
+from hansa.data.readers.cells.typed import DurationCells, NumberCells, are_labels
 from hansa.data.readers.detection.dates import DAY_FIRST, MONTH_FIRST, split_date
 from hansa.data.readers.detection.numbers import DECIMAL_MARKS, is_known_unit, split_quantity
 from hansa.data.readers.raw_table import FileLayout, RawTable
@@ -20,6 +20,8 @@ from hansa.data.readers.row_origins import RowOrigins
 
 MIN_LEAD: Final = 3
 """Under DP, the number of rows by which a reading must lead, so that one row cannot turn it into another reading."""
+HOURS: Final = "hh:mm"
+"""The recorded unit of a column of durations or times of day, which are read as hours."""
 _SAMPLE_ROWS: Final = 2000
 
 
@@ -30,7 +32,7 @@ class ColumnFormat:
 
     Args:
         decimal, thousands: the separators.
-        unit: the currency or unit that was stripped; ``hh:mm`` for times of day, which become hours.
+        unit: the currency or unit that was stripped; :data:`HOURS` for durations and times of day.
         dates: ``day-first``, ``month-first``, or ``unambiguous`` if the spelling needs no order.
     """
 
@@ -131,6 +133,9 @@ def _select_sample(table: RawTable, file: int) -> slice:
 
 def _sample_cells(cells: Sequence[str], rows: slice) -> set[str]:
     """Return distinct cells of ``rows`` that may prove a convention."""
+    if are_labels(cells) or isinstance(cells, DurationCells):
+        return set()
+
     if isinstance(cells, NumberCells):
         # Reading the text again is slow, and needless if the values prove the decimal point. A period that separates
         # thousands, as in 12.345, would give a value from 1 up to 1000 with at most three decimals.

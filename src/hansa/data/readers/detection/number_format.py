@@ -10,18 +10,16 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from hansa.data.readers.detection import dates, numbers
+from hansa.data.readers.detection import dates, durations, numbers
 from hansa.data.readers.detection.categories import parse_boolean
-from hansa.data.readers.detection.evidence import ColumnFormat
+from hansa.data.readers.detection.evidence import HOURS, ColumnFormat
 from hansa.data.readers.detection.numbers import Quantity, find_period_grouped
 from hansa.data.readers.detection.values import Cells, Reading, find_disagreement, list_readings, split_cells
 from hansa.errors import DataError
 
-TIME_OF_DAY: Final = "hh:mm"
-"""The recorded unit of a column of times of day, which are read as hours."""
 _MIN_MEASUREMENTS: Final = 6
 """From this many distinct cells with a known unit, a column is taken for measurements instead of ordinal levels."""
 
@@ -32,11 +30,17 @@ def detect_numbers(cells: Cells, marks: Sequence[str]) -> Reading | None:
     Raises:
         DataError: the units or separators are inconsistent, or two readings remain.
     """
-    quantities = split_cells(cells.texts, numbers.split_quantity)
     expects_numbers = cells.has_many or cells.name in cells.evidence.numeric
+    hours = _parse_cells(cells, durations.parse_hours)
+    if hours is not None:
+        are_labels = cells.name == cells.evidence.target or all(map(durations.may_be_ratio, cells.texts))
+        return Reading(hours, ColumnFormat(unit=HOURS)) if expects_numbers or not are_labels else None
+
+    quantities = split_cells(cells.texts, numbers.split_quantity)
     if len(quantities) < len(cells.texts):
         _reject_stray_cell(cells, quantities)
-        return _detect_other_numbers(cells) if expects_numbers else None
+        truth_values = _parse_cells(cells, parse_boolean) if expects_numbers else None
+        return None if truth_values is None else Reading(truth_values, ColumnFormat())
     if not expects_numbers and _are_labels(cells, quantities):
         return None
 
@@ -216,15 +220,12 @@ def _reject_stray_cell(cells: Cells, quantities: Mapping[str, Quantity]) -> None
         raise cells.reject(odd, f"other values are numbers with a unit; correct it, or set na_values={odd[:60]}")
 
 
-def _detect_other_numbers(cells: Cells) -> Reading | None:
-    """Read times of day as hours, and truth values as 1 and 0."""
-    for parse, unit in ((dates.parse_time_of_day, TIME_OF_DAY), (parse_boolean, "")):
-        values: dict[str, float] = {}
-        for text in cells.texts:
-            value = parse(text)
-            if value is None:
-                break
-            values[text] = float(value)
-        else:
-            return Reading(values, ColumnFormat(unit=unit))
-    return None
+def _parse_cells(cells: Cells, parse: Callable[[str], float | None]) -> dict[str, float] | None:
+    """Return the value of each cell, or None as soon as ``parse`` does not recognize one."""
+    values = {}
+    for text in cells.texts:
+        value = parse(text)
+        if value is None:
+            return None
+        values[text] = float(value)
+    return values

@@ -132,7 +132,7 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
     if column.absent.any():
         # The code -1 selects the last entry, which is the added category.
         codes = np.where(column.absent, -1, cells.codes.astype(np.intp))
-        cells = DictionaryCells.of([*cells.distinct, MISSING_CATEGORY], codes, cells.order)
+        cells = DictionaryCells.of([*cells.distinct, MISSING_CATEGORY], codes, cells.order, is_typed=cells.is_typed)
 
     if options.adjusts_categories(name):
         categories = categorical_columns.label_declared(options.codebook[name].categories, options.spelling)
@@ -165,16 +165,15 @@ def _choose_categories(
     if agreed:
         return check_categories(cells, agreed, name, origins, options.spelling)
 
-    categories = categorical_columns.sort_categories(cells.distinct, MISSING_CATEGORY)
-    if name not in options.encoded:
+    categories = categorical_columns.order_categories(cells, MISSING_CATEGORY)
+    if name not in options.encoded and not cells.is_typed:
         categorical_columns.require_categories(
             name, categories, len(cells), f"exclude it with drop={name}", f"encode={name}"
         )
 
-    # Ordinal codes follow the order that the source declares, as an ordered pandas categorical does.
-    if cells.order and options.categories == "ordinal":
-        ranks = {text: rank for rank, text in enumerate(cells.order)}
-        return tuple(sorted(categories, key=lambda text: ranks.get(text, len(ranks))))
+    # A level keeps its ordinal code at a party whose rows lack a lower one.
+    if options.categories == "ordinal":
+        return tuple(dict.fromkeys((*cells.order, *categories)))
     return categories
 
 

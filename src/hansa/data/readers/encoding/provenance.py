@@ -43,7 +43,7 @@ class Provenance:
         size = len(table.origins)
         if options.party:
             owners = DictionaryCells.encode(table.columns[options.party])
-            owner_missing = match_cells(owners, options.spelling.missing_markers(options.party))
+            owner_missing = match_cells(owners, options.spelling.missing_markers(options.party, owners))
         else:
             owners = DictionaryCells.of(table.files, table.origins.file)
             owner_missing = np.zeros(size, bool)

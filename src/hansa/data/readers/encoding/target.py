@@ -10,7 +10,7 @@ import numpy as np
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.readers import categorical_columns
-from hansa.data.readers.cells.typed import DictionaryCells
+from hansa.data.readers.cells.typed import DictionaryCells, are_labels
 from hansa.data.readers.column_source import Column, Floats
 from hansa.data.readers.detection.categories import find_typo
 from hansa.data.readers.encoding.codebook_mismatch import index_listed
@@ -55,15 +55,16 @@ def _encode_strings(column: Column, origins: RowOrigins, options: TableOptions) 
     if declared_classes:
         classes = check_categories(column.strings, declared_classes, name, origins, options.spelling)
     else:
-        classes = categorical_columns.sort_categories(DictionaryCells.encode(column.strings).distinct)
-        if all(map(_is_number, classes)) and not all(float(text).is_integer() for text in classes):
+        classes = categorical_columns.order_categories(DictionaryCells.encode(column.strings))
+        are_numbers = all(map(_is_number, classes)) and not are_labels(column.strings)
+        if are_numbers and not all(float(text).is_integer() for text in classes):
             raise DataError(
                 f"target '{name}' holds non-integer numbers, which cannot be classes; set task=regression or threshold="
             )
 
-    # With task=classification the user has confirmed the classes, however implausible they look. For a plan's
+    # With task=classification or value labels the classes are confirmed, however implausible they look. For a plan's
     # codebook, the check would compare a number of the plan's choice with that of the rows.
-    is_confirmed = options.task == "classification" or options.adjusts_categories(name)
+    is_confirmed = options.task == "classification" or options.adjusts_categories(name) or are_labels(column.strings)
     if not is_confirmed:
         categorical_columns.require_categories(
             name,
