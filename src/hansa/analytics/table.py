@@ -364,7 +364,7 @@ class Table:
         """Return the categories of a string column in code order; empty if they are numbers and stand for themselves.
 
         The order is the declared one. Without one, the target's classes, and other categories if the source allows it,
-        are sorted, and the column is recorded in :attr:`inferred`.
+        follow the source's levels or are sorted, and the column is recorded in :attr:`inferred`.
         """
         table = self._table
         is_target = self.is_target(name)
@@ -390,7 +390,10 @@ class Table:
 
         counts = table.count_categories(name)
         self.inferred[name] = min(counts.values())
-        return tuple(sorted(counts))
+
+        # As in training, a target has only the classes that occur, and a feature has all levels of its source.
+        levels = [level for level in column.order if level in counts or not is_target]
+        return tuple(dict.fromkeys((*levels, *sorted(counts))))
 
     def limited(self, names: Sequence[str], low: Sequence[float], high: Sequence[float]) -> Array:
         """Return columns as :meth:`columns` does, clipped to [low, high] if DP noise will be added.

@@ -251,7 +251,7 @@ def _write_tables(folder: Path, data: Packed) -> dict[str, Any]:
 
 
 def _write_columns(folder: Path, parts: Sequence[Table]) -> dict[str, list[Any]]:
-    """Write the concatenation of some tables, and return each column's file number, kind and categories by name."""
+    """Write the concatenation of some tables, and return each column's arguments for :func:`_read_column`."""
     columns = {}
     for index, name in enumerate(parts[0].names):
         try:
@@ -263,6 +263,8 @@ def _write_columns(folder: Path, parts: Sequence[Table]) -> dict[str, list[Any]]
         if not column.valid.all():
             np.save(folder / f"column_{index}_valid.npy", column.valid)
         columns[name] = [index, column.kind, column.categories]
+        if column.order or column.is_duration:
+            columns[name] += [column.order, column.is_duration]
 
     return columns
 
@@ -271,10 +273,7 @@ def _read_tables(folder: Path, entry: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of :class:`Origin` that describe the tables written by :func:`_write_tables`."""
     offsets = _map_array(folder, "table_offsets")
     error = entry.pop("error")
-    columns = {
-        name: partial(_read_column, folder, index, kind, categories)
-        for name, (index, kind, categories) in entry.pop("columns").items()
-    }
+    columns = {name: partial(_read_column, folder, *stored) for name, stored in entry.pop("columns").items()}
     ordinal = {name: tuple(categories) for name, categories in entry.pop("ordinal").items()}
 
     # What remains of the entry are the table's settings.
@@ -283,10 +282,19 @@ def _read_tables(folder: Path, entry: dict[str, Any]) -> dict[str, Any]:
     return {"raw": raw, "tables": PartyTables(raw, range(offsets[-1]), offsets, None)}
 
 
-def _read_column(folder: Path, index: int, kind: ColumnKind, categories: list[str]) -> Column:
+def _read_column(
+    folder: Path,
+    index: int,
+    kind: ColumnKind,
+    categories: list[str],
+    order: Sequence[str] = (),
+    is_duration: bool = False,
+) -> Column:
     values = _map_array(folder, f"column_{index}")
     valid = _map_array(folder, f"column_{index}_valid", optional=True)
-    return Column(kind, values, np.ones(len(values), bool) if valid is None else valid, tuple(categories))
+    if valid is None:
+        valid = np.ones(len(values), bool)
+    return Column(kind, values, valid, tuple(categories), order=tuple(order), is_duration=is_duration)
 
 
 def write_npy_header(file: BinaryIO, dtype: np.dtype[Any], shape: tuple[int, ...]) -> None:

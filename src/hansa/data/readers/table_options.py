@@ -26,7 +26,7 @@ class TableOptions:
         encode: columns to treat as categorical even if they are numeric.
         missing: ``"error"``, ``"drop"`` (the row), ``"mean"`` (impute the party's column mean) or ``"keep"``
             (as NaN, in a table with ids). With the last two, a missing category becomes a category of its own.
-        categories: ``"onehot"`` or ``"ordinal"`` (numbered in sorted order).
+        categories: ``"onehot"`` or ``"ordinal"`` (numbered in the declared order, or else in sorted order).
         drop_first: omit the first category of each one-hot column.
         threshold: binarize the target: 1 if it exceeds this value, otherwise 0.
         task: ``"classification"``, ``"regression"`` or ``"auto"``, which treats strings, or at most 20 distinct integers, as classes.

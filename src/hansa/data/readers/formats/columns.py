@@ -18,6 +18,7 @@ import numpy as np
 from hansa.config.source_strings import COMPRESSION_SUFFIXES
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import read_frame
+from hansa.data.readers.cells.typed import format_duration, to_duration
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
@@ -109,6 +110,9 @@ def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableO
         values = [dt.datetime.combine(value, dt.time()) if type(value) is dt.date else value for value in values]
         kinds = {dt.datetime}
 
+    if kinds and kinds <= {dt.time, dt.timedelta}:  # a workbook has both in one column, depending on each cell's format
+        return pa.array([None if value is None else to_duration(value) for value in values], pa.duration("us"))
+
     has_single_type = kinds <= {int, float} or kinds in ({str}, {bool}, {dt.date}, {dt.datetime})
     if has_single_type:
         try:
@@ -131,13 +135,13 @@ def _convert_decimal(value: Decimal) -> int | float:
 
 
 def format_cell(value: object) -> str:
-    """Return the text of a cell, with whole numbers and booleans as integers and durations in seconds.
+    """Return the text of a cell, with whole numbers and booleans as integers.
 
     >>> format_cell(17.0), format_cell(True), format_cell(dt.timedelta(minutes=2)), format_cell(dt.date(2024, 1, 31))
-    ('17', '1', '120', '2024-01-31')
+    ('17', '1', '00:02:00', '2024-01-31')
     """
-    if isinstance(value, dt.timedelta):
-        value = value.total_seconds()
+    if isinstance(value, dt.time | dt.timedelta):
+        return format_duration(to_duration(value))
     if isinstance(value, bool):
         return str(int(value))
     if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:  # larger floats may have been rounded
