@@ -75,7 +75,7 @@ DATA = "iris"
 """The dataset name that nodes bind."""
 ANYTHING = Policy(
     protocols=("*",), learners=("*",), submitters=("*",), data=("*",), servers=("*",), min_parties=1,
-    approval="automatic", min_key_level="toy",
+    approval="automatic", min_key_level="toy", expressions="any",
 )  # fmt: skip
 PLAN = """
 name = "trial"

@@ -17,6 +17,9 @@ from hansa.deployment.machine.policy.defaults import SAFE_POLICY
 from hansa.deployment.machine.policy.rules import is_listed
 from hansa.deployment.machine.policy.table import ANY, Policy
 
+_EXPRESSION_LEVELS: Final = ("none", "approved", "any")
+"""The values of ``expressions``, the strictest first."""
+
 
 @final
 class WeakerSetting(msgspec.Struct, frozen=True):
@@ -94,6 +97,10 @@ _GUARDS: Final = {
     "min_rows": _Guard(_is_lower, "a released value may rest on very few rows"),
     "min_key_level": _Guard(
         lambda old, new: KEY_LEVELS.index(new) < KEY_LEVELS.index(old), "encryption keys may be too short to protect"
+    ),
+    "expressions": _Guard(
+        lambda old, new: _EXPRESSION_LEVELS.index(new) > _EXPRESSION_LEVELS.index(old),
+        "a plan may filter rows and derive variables in ways that nobody at this site has read",
     ),
     "disclosure.min_site_rows": _Guard(_is_lower, "this site answers queries even if it has very few rows"),
     "disclosure.max_parameters_per_row": _Guard(

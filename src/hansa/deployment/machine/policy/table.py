@@ -110,6 +110,9 @@ class Policy:
         trust_hub: whether ``max_epsilon`` credits noise that the hub could remove or omit. If false, distributed noise
             needs ``peers``, and central noise needs a server among them and cohorts that are not secret.
         release: ``"manual"`` makes the hub hold each run's result and metrics until this node's owner releases them.
+        expressions: whether a plan may define a cohort, variables, a target or features. ``"none"`` refuses such a plan,
+            ``"approved"`` asks the owner unless they have approved the same definitions for the dataset, and ``"any"``
+            treats it like any other plan.
         rules: grants of datasets to submitters, with settings of their own. Among the rules for a run's submitter and
             dataset, the first that lists its protocol applies. Only without such rules do the other settings decide alone.
     """
@@ -151,6 +154,7 @@ class Policy:
     disclosure: DisclosureRules = field(default=MIN_ROWS_ONLY, kw_only=True)
     check_every_delta: bool = field(default=False, kw_only=True)
     release: Literal["automatic", "manual"] = field(default="automatic", kw_only=True)
+    expressions: Literal["none", "approved", "any"] = field(default="approved", kw_only=True)
 
     def __post_init__(self) -> None:
         errors = [
