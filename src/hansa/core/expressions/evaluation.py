@@ -1,0 +1,198 @@
+"""Evaluation of an expression on a table's columns.
+
+Each row's result depends on that row alone, and no value raises an error or a warning. A guarantee of row-level
+differential privacy therefore also covers derived columns, and a failure cannot reveal a row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from typing import Final, TypeAlias
+
+import numpy as np
+
+from hansa.core.expressions.expression import Expression
+from hansa.core.expressions.operations import arithmetic, choices, comparisons, dates, texts, vectors
+from hansa.core.expressions.operations.conversions import cast, convert
+from hansa.core.expressions.operations.vectors import Kind, Origin, Vector
+from hansa.core.expressions.signatures import SIGNATURES
+from hansa.core.expressions.tree import Call, Constant, Name, Node, Type, split_case
+from hansa.core.table import Column, ColumnError
+from hansa.core.table.column import Mask
+from hansa.core.tensor import Array
+
+ReadColumn: TypeAlias = Callable[[str], Column]
+
+_OPERATIONS: Final[dict[str, Callable[..., Vector]]] = {
+    **arithmetic.OPERATIONS,
+    **comparisons.OPERATIONS,
+    **dates.OPERATIONS,
+    **texts.OPERATIONS,
+    "CAST": cast,
+}
+_KINDS: Final[dict[Type, Kind]] = {"boolean": "boolean", "number": "number", "text": "text", "date": "date"}
+
+
+def evaluate(expression: Expression, read_column: ReadColumn, size: int, *, variables: Collection[str] = ()) -> Column:
+    """Compute an expression for every row. A condition gives the integers 0 and 1, and NULL is a missing value.
+
+    >>> from hansa.core.expressions import parse_expression
+    >>> columns = {"chol": Column.from_numbers(np.array([233, 0, 180]))}
+    >>> evaluate(parse_expression("NULLIF(chol, 0) > 200"), columns.__getitem__, 3).to_list()
+    [1, None, 0]
+
+    Args:
+        expression: the expression.
+        read_column: returns a column by its name. Its errors are the only ones that this function raises.
+        size: the number of rows.
+        variables: the columns that other expressions derived. A file's column without values has no known type, and
+            adapts to its context. A derived one keeps its type, or its author could let one row decide that context.
+    """
+    if expression.column is not None:
+        return read_column(expression.column)
+
+    with np.errstate(all="ignore"):
+        result = _Evaluator(expression, read_column, variables).compute(expression.tree, None)
+        if result.kind == "null":
+            result = convert(result, _KINDS.get(expression.tree.type, "number"))
+        return vectors.to_column(result, size)
+
+
+def evaluate_condition(
+    expression: Expression, read_column: ReadColumn, size: int, *, variables: Collection[str] = ()
+) -> Mask:
+    """Return the rows in which an expression is true, and neither false nor NULL. See :func:`evaluate`."""
+    with np.errstate(all="ignore"):
+        result = _Evaluator(expression, read_column, variables).compute(expression.tree, None)
+        return np.array(vectors.spread(convert(result, "boolean").is_true, size))
+
+
+def find_problems(expression: Expression, read_column: ReadColumn, *, is_condition: bool = False) -> list[str]:
+    """Describe the values that silently give NULL or never match.
+
+    The sentences quote cells and count rows. They are for the data's owner or a simulation, never for a submitter.
+
+    >>> from hansa.core.expressions import parse_expression
+    >>> columns = {"sex": Column.from_strings(["f", "m"], np.ones(2, bool))}
+    >>> find_problems(parse_expression("sex = 'male'"), columns.__getitem__)
+    ["sex never equals 'male'; its values are 'f', 'm'"]
+
+    Args:
+        expression, read_column: as for :func:`evaluate`.
+        is_condition: whether the result is used as a condition, and so has to be a truth value.
+    """
+    with np.errstate(all="ignore"):
+        evaluator = _Evaluator(expression, read_column, ())
+        result = evaluator.compute(expression.tree, np.ones(evaluator.size, bool))
+        if is_condition:
+            convert(result, "boolean")
+    return list(dict.fromkeys(evaluator.problems))
+
+
+class _Evaluator:
+    """Computes the nodes of one expression.
+
+    The argument ``rows`` of its methods is None unless problems are collected. It then marks the rows whose result
+    depends on the node. It never changes a result.
+    """
+
+    def __init__(self, expression: Expression, read_column: ReadColumn, variables: Collection[str]) -> None:
+        self.problems: list[str] = []
+        self.size = 1
+        self._columns: dict[str, Vector] = {}
+
+        for name in expression.columns:
+            column = _read(expression, read_column, name)
+            has_type = name in variables or column.valid.any()
+            self._columns[name] = vectors.from_column(column) if has_type else vectors.make_null()
+            self.size = len(column)
+
+    def compute(self, node: Node, rows: Mask | None) -> Vector:
+        """Return a node's value for every row."""
+        if isinstance(node, Constant):
+            result = vectors.from_scalar(node.value)
+            is_constant = True
+        elif isinstance(node, Name):
+            result = self._columns[node.name]
+            is_constant = False
+        else:
+            result, operands = self._call(node, rows)
+            is_constant = all(operand.is_constant for operand in operands)
+
+        origin = None if rows is None else Origin(node, rows, self.problems)
+        if origin is not None and isinstance(node, Name) and result.kind == "null" and self.size:
+            origin.report("is missing in every row")
+        return replace(result, is_constant=is_constant, origin=origin)
+
+    def _call(self, call: Call, rows: Mask | None) -> tuple[Vector, Sequence[Vector]]:
+        """Return the result of a call, and its operands."""
+        operation = call.operation
+        if operation == "CASE":
+            return self._compute_case(call, rows)
+        if operation == "CASE OF":
+            return self._compute_simple_case(call, rows)
+
+        operands = []
+        for index, node in enumerate(call.operands):
+            operand = convert(self.compute(node, rows), _KINDS.get(SIGNATURES[operation].get_parameter(index), "null"))
+            operands.append(operand)
+
+            if operation == "AND":
+                rows = _exclude(rows, operand.is_false)
+            elif operation == "OR":
+                rows = _exclude(rows, operand.is_true)
+            elif operation == "COALESCE":
+                rows = _exclude(rows, operand.valid)
+
+        if operation == "COALESCE":
+            first_present = comparisons.find_first_true([operand.valid for operand in operands[:-1]])
+            return choices.choose(first_present, operands, call.type), operands
+        if operation in ("GREATEST", "LEAST"):
+            return choices.find_extreme(operands, call.type, greatest=operation == "GREATEST"), operands
+        return _OPERATIONS[operation](*operands), operands
+
+    def _compute_case(self, call: Call, rows: Mask | None) -> tuple[Vector, Sequence[Vector]]:
+        tests, results = split_case(call.operands)
+
+        conditions = []
+        undecided = rows
+        for test in tests:
+            conditions.append(convert(self.compute(test, undecided), "boolean"))
+            undecided = _exclude(undecided, conditions[-1].is_true)
+
+        index = comparisons.find_first_true([condition.is_true for condition in conditions])
+        alternatives = self._compute_results(results, index, rows)
+        return choices.choose(index, alternatives, call.type), [*conditions, *alternatives]
+
+    def _compute_simple_case(self, call: Call, rows: Mask | None) -> tuple[Vector, Sequence[Vector]]:
+        tests, results = split_case(call.operands[1:])
+        subject = self.compute(call.operands[0], rows)
+        keys = [self.compute(test, rows) for test in tests]
+
+        index, _ = comparisons.find_first_match(subject, keys)
+        alternatives = self._compute_results(results, index, rows)
+        return choices.choose(index, alternatives, call.type), [subject, *keys, *alternatives]
+
+    def _compute_results(self, results: Sequence[Node], index: Array, rows: Mask | None) -> list[Vector]:
+        alternatives = []
+        for position, result in enumerate(results):
+            needs_rows = rows is not None and not isinstance(result, Constant)
+            alternatives.append(self.compute(result, _exclude(rows, index != position) if needs_rows else rows))
+        return alternatives
+
+
+def _exclude(rows: Mask | None, decided: Mask) -> Mask | None:
+    return None if rows is None else rows & ~decided
+
+
+def _read(expression: Expression, read_column: ReadColumn, name: str) -> Column:
+    """Read a column. If there is none, the name may be a text that its author put in double quotes."""
+    try:
+        return read_column(name)
+    except ColumnError as error:
+        suggestion = expression.suggest_quotes(name)
+        if not suggestion:
+            raise
+        hint = str(error).removeprefix(error.public).removeprefix("; ")
+        raise ColumnError(f"{error.public}; {suggestion}", hint) from None

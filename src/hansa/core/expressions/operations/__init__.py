@@ -1,0 +1,1 @@
+"""The operations of expressions, as NumPy functions on whole columns."""

@@ -1,0 +1,89 @@
+"""The sentences of ``find_problems``. They quote cells, so each function does nothing unless a vector has an origin."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+
+from hansa.core.escaping import printable
+from hansa.core.expressions.operations.vectors import Vector, both, spread
+from hansa.core.table.column import Mask
+from hansa.core.table.spelling import fold
+
+_MAX_EXAMPLES: Final = 5
+
+
+def report_rows(vector: Vector, rows: Mask, fault: str, remedy: str) -> None:
+    """Report the rows among ``rows`` in which a vector has a value that gives NULL because of ``fault``."""
+    if vector.origin is None:
+        return
+
+    affected = spread(both(both(rows, vector.valid), vector.origin.rows), len(vector.origin.rows))
+    count = int(affected.sum())
+    if count == 0:
+        return
+
+    if vector.is_constant:
+        vector.origin.report(f"{fault}, which gives NULL; {remedy}")
+        return
+
+    examples = ""
+    if vector.kind == "text":
+        examples = f" ({_quote(_list_texts(vector, affected))})"
+    vector.origin.report(
+        f"{fault} in {count:,} {'row' if count == 1 else 'rows'}{examples}, which gives NULL; {remedy}"
+    )
+
+
+def report_absent_texts(subject: Vector, literals: Sequence[Vector]) -> None:
+    """Report the text literals that a text column never equals, and those that equal several of its categories."""
+    if subject.origin is None or subject.kind != "text" or subject.is_constant:
+        return
+
+    texts = _list_texts(subject, subject.valid)
+    spellings: dict[str, list[str]] = {}
+    for text in texts:
+        spellings.setdefault(fold(text), []).append(text)
+
+    wanted = [literal.categories[literal.values[0]] for literal in literals if is_constant_text(literal)]
+    absent = [text for text in wanted if fold(text) not in spellings]
+    if absent and texts:
+        subject.origin.report(f"never equals {_quote(absent)}; its values are {_quote(texts)}")
+
+    for text in wanted:
+        matches = spellings.get(fold(text), [])
+        if len(matches) > 1:
+            subject.origin.report(f"holds {_quote(matches)}, which all equal {_quote([text])}, since case is ignored")
+
+
+def report_never_equal(subject: Vector, literal: Vector) -> None:
+    """Report that a number or date is tested against a text literal that is neither."""
+    if subject.origin is not None:
+        text = literal.categories[literal.values[0]]
+        subject.origin.report(f"holds {subject.kind}s, so it never equals {_quote([text])}")
+
+
+def report_ignored_order(vector: Vector) -> None:
+    """Report that a text with declared levels is compared alphabetically, if that differs from their order."""
+    keys = [fold(level) for level in vector.order]
+    if vector.origin is not None and keys != sorted(keys):
+        vector.origin.report("has ordered levels, but text is compared alphabetically; list the levels with IN")
+
+
+def is_constant_text(vector: Vector) -> bool:
+    """Return whether a vector is the same text in every row, whatever the table holds."""
+    return vector.kind == "text" and vector.is_constant and bool(vector.valid[0])
+
+
+def _list_texts(vector: Vector, rows: Mask) -> list[str]:
+    codes, selected = np.broadcast_arrays(vector.values, rows)
+    return sorted({vector.categories[code] for code in np.unique(codes[selected]).tolist()})
+
+
+def _quote(texts: Sequence[str]) -> str:
+    quoted = ", ".join(f"'{printable(text, 40)}'" for text in texts[:_MAX_EXAMPLES])
+    if len(texts) > _MAX_EXAMPLES:
+        quoted += f" and {len(texts) - _MAX_EXAMPLES:,} more"
+    return quoted
