@@ -237,7 +237,7 @@ def test_data_frame_matches_equivalent_csv(tmp_path: Path) -> None:
         (frame, {"targt": "y"}, "no option 'targt': did you mean 'target'"),
         ({"north": frame, "south": [1, 2]}, {"target": "y"}, "'south' is of type list"),
         (pandas.DataFrame([[1, 2]], columns=["a", "a"]), {"target": "a"}, "two columns named 'a'"),
-        (pandas.DataFrame({"a": [[1]], "y": [0]}), {"target": "y"}, "unsupported type list"),
+        (pandas.DataFrame({"a": [[1], [1, 2]], "y": [0, 1]}), {"target": "y"}, "different lengths"),
         (frame, {"target": ["y"]}, "'target' must name one column"),
         (frame, {"target": "y", "missing": None}, "invalid missing='None'"),
         (frame.assign(age=[30, "old", 50, 60]), {"target": "y"}, "'age' holds numbers, but 'old'"),

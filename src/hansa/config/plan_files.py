@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote_plus, urlencode
 
+from hansa.config.file_patterns import match_paths
 from hansa.config.source_strings import FILE_OPTIONS, FILE_SCHEMES, split_path, split_source
 from hansa.core.initial_model import SCHEME
 from hansa.errors import ConfigError
@@ -217,7 +218,8 @@ def _resolve_lazy_option(scheme: str, key: str, value: Any, folder: Path, search
     bases = (folder, Path()) if search_cwd else (folder,)
     for base in bases:
         # The location of a text source may be a glob pattern.
-        if os.path.exists(base / value) or (scheme == "text" and glob.glob(value, root_dir=base)):
+        pattern = os.path.join(glob.escape(str(base)), value)
+        if os.path.exists(base / value) or (scheme == "text" and match_paths(pattern)):
             return os.path.abspath(base / value)
 
     return os.path.abspath(folder / value) if is_certainly_path else value
@@ -234,10 +236,10 @@ def _resolve_path(path: str, folder: Path, scheme: str) -> str:
         return path
 
     escaped_folder = glob.escape(str(folder))
-    if glob.glob(f"{escaped_folder}/{path}"):
+    if match_paths(f"{escaped_folder}/{path}"):
         return f"{escaped_folder}/{path}" if glob.has_magic(path) else f"{folder}/{path}"
 
     # If the file exists in neither location, the eventual error should show the path next to the plan.
-    if scheme in FILES and not glob.glob(path):
+    if scheme in FILES and not match_paths(path):
         return f"{folder}/{path}"
     return path

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unicodedata import normalize
 
+from hansa.config.file_patterns import match_tables
 from hansa.core.examples import LocalData
 from hansa.data import conversion
 from hansa.data.codebook import get_categories
@@ -155,10 +155,8 @@ def _open_records(pattern: str, file_format: str, dialect: CsvDialect) -> Record
     location = Path(pattern)
     if location.is_dir():
         paths = [path for path in location.iterdir() if not path.name.startswith(".") and detect_format(path)]
-    elif location.exists():
-        paths = [location]
     else:
-        paths = list(map(Path, glob.glob(pattern)))
+        paths = match_tables(pattern)
 
     files = sorted(path for path in paths if path.is_file())
     if not files:

@@ -1,23 +1,26 @@
-"""Parquet and data frame readers. Columns keep their types, so no number or date is converted through text."""
+"""Read data frames and Arrow tables. Columns keep their types, so no number or date is converted through text.
+
+One rule applies to the pandas index of a frame, a Feather file and a Parquet file: a level becomes a column only if an
+option names it. For a prediction, every level with a name does, so that the output identifies its rows.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from pathlib import Path
-from typing import Any, Final
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Any
 
 import numpy as np
 
 from hansa.data.readers import limits
 from hansa.data.readers.cells.from_arrow import convert_arrow_column
-from hansa.data.readers.cells.from_pandas import convert_pandas_column, is_pandas_frame, iter_pandas_columns
+from hansa.data.readers.cells.from_pandas import convert_pandas_column, is_pandas_frame
 from hansa.data.readers.cells.typed import DictionaryCells
-from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.detection.categories import fold
+from hansa.data.readers.flattening import flatten_column, flatten_objects
+from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError, MissingExtra
-
-_BYTES_PER_VALUE: Final = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "BYTE_ARRAY": 4}
-"""The size in memory of a value of each physical Parquet type; any other type counts as 8 bytes."""
 
 
 def is_frame(value: object) -> bool:
@@ -25,93 +28,52 @@ def is_frame(value: object) -> bool:
     return callable(getattr(type(value), "__arrow_c_stream__", None)) or is_pandas_frame(value)
 
 
-def read_parquet(path: Path, drop: Collection[str], only: Sequence[str] = ()) -> RawTable:
-    """Read one Parquet file, leaving the columns in ``drop`` empty.
-
-    Args:
-        path: the file.
-        drop: names of columns to ignore.
-        only: the only columns to read, for a file that may not fit in memory; empty reads all.
-
-    Raises:
-        DataError: the file is not Parquet or exceeds a limit, or a column's type is not numeric, string or date.
-        MissingExtra: pyarrow is not installed.
-    """
-    try:
-        from pyarrow import ArrowException, parquet
-    except ImportError as error:
-        raise MissingExtra(f"source parquet:{path}", "parquet") from error
-
-    try:
-        with parquet.ParquetFile(path, pre_buffer=False) as file:
-            metadata = file.metadata
-            names = list(only) or file.schema_arrow.names
-            limits.check_columns(path, len(names))
-            skipped = set(drop) | (set(file.schema_arrow.names) - set(names))
-            limits.check_decompressed_size(path, _estimate_size(metadata, skipped))
-
-            # Decoding a dictionary could repeat one long string in every row.
-            strings = [field.name for field in file.schema_arrow if str(field.type) in ("string", "large_string")]
-
-        with parquet.ParquetFile(path, metadata=metadata, pre_buffer=False, read_dictionary=strings) as file:
-            table = file.read([name for name in names if name not in skipped], use_threads=False)
-    except MemoryError:  # Arrow's is also an ArrowException
-        raise
-    except (ArrowException, OSError, ValueError) as error:
-        raise DataError(f"{path} cannot be read as Parquet: {error}") from error
-
-    loaded = dict(zip(table.column_names, table.columns, strict=True))
-    del table
-    origins = RowOrigins.of(f"{path.name}, row", range(metadata.num_rows))
-    columns = ((name, loaded.pop(name, None)) for name in names)  # releases each column once it is converted
-
-    return _to_table(columns, convert=convert_arrow_column, drop=drop, where=str(path), origins=origins, stem=path.stem)
-
-
-def _estimate_size(metadata: Any, skipped: Collection[str]) -> int:
-    """Estimate a Parquet file's bytes in memory. Its own count is after run-length encoding, so it may be far less."""
-    size = 0
-    for group_index in range(metadata.num_row_groups):
-        group = metadata.row_group(group_index)
-        for chunk in map(group.column, range(group.num_columns)):
-            path = chunk.path_in_schema
-            outer_column = path.partition(".")[0]  # differs from the path in a nested column
-            if path in skipped or outer_column in skipped:
-                continue
-
-            decoded_size = _BYTES_PER_VALUE.get(chunk.physical_type, 8) * chunk.num_values
-            size += max(chunk.total_uncompressed_size, decoded_size)
-
-    return size
-
-
 def read_frame(frame: Any, drop: Collection[str], name: str, index_levels: Collection[str] | None = None) -> RawTable:
     """Read a data frame, leaving the columns in ``drop`` empty.
 
-    A pandas column that mixes numbers and strings is read as strings.
+    A pandas column that mixes numbers and strings is read as strings. Nested columns are flattened; see
+    :mod:`hansa.data.readers.flattening`.
 
     Args:
         frame: a value that satisfies :func:`is_frame`.
         drop: names of columns to ignore.
         name: the table's name for error messages, and the party's name if each party has a frame.
-        index_levels: the pandas index levels to keep as columns; None keeps any.
+        index_levels: the pandas index levels to keep as columns; None keeps those that have a name.
 
     Raises:
-        DataError: there are too many columns, or a column's type is not numeric, string or date.
+        DataError: there are too many columns, or a column has no flat form.
         MissingExtra: the frame is not from pandas, and pyarrow is not installed.
     """
     if is_pandas_frame(frame):
-        columns = iter_pandas_columns(frame, index_levels)
-        convert = convert_pandas_column
-    else:
-        frame = _to_arrow(frame, name)
-        columns = _iter_arrow_columns(frame, index_levels)
-        convert = convert_arrow_column
+        limits.check_columns(name, len(frame.columns))
+        return _to_table(_iter_pandas_columns(frame, index_levels, drop, name), len(frame), drop, where=name, name=name)
 
-    rows, width = frame.shape
-    limits.check_columns(name, width)
-    origins = RowOrigins.of(f"{name}, row", range(rows))
-    return _to_table(columns, convert, drop, where=name, origins=origins, stem=name)
+    table = _to_arrow(frame, name)
+    limits.check_columns(name, table.num_columns)
+    unwanted = list_unwanted_index(table.schema, index_levels)
+    columns = [pair for pair in zip(table.column_names, table.columns, strict=True) if pair[0] not in unwanted]
+    ranges = restore_range_index(table.schema, table.num_rows, index_levels)
+    columns += [(level, values) for level, values in ranges if level not in table.column_names]
+
+    return read_arrow(columns, table.num_rows, drop, where=name, name=name)
+
+
+def read_arrow(columns: list[tuple[str, Any]], rows: int, drop: Collection[str], *, where: str, name: str) -> RawTable:
+    """Read named Arrow columns. The list is emptied, so that each column's memory is released once it is converted.
+
+    Args:
+        columns, rows: the columns and their length. One in ``drop`` needs no values.
+        drop: names of columns to ignore.
+        where, name: the table's full and short name in errors.
+    """
+    dropped = set(drop)
+
+    def iter_flat_columns() -> Iterator[tuple[str, Any]]:
+        columns.reverse()
+        while columns:
+            yield from flatten_column(*columns.pop(), dropped, where)
+
+    return _to_table(iter_flat_columns(), rows, dropped, where=where, name=name)
 
 
 def _to_arrow(frame: Any, name: str) -> Any:
@@ -125,51 +87,87 @@ def _to_arrow(frame: Any, name: str) -> Any:
         raise DataError(f"{name} cannot be read as a table: {str(error).splitlines()[0]}") from error
 
 
-def _iter_arrow_columns(table: Any, index_levels: Collection[str] | None) -> Iterator[tuple[str, Any]]:
-    """Yield each column with its name, but of a stored pandas index only the levels in ``index_levels``."""
+def _is_wanted(level: str, index_levels: Collection[str] | None) -> bool:
+    """Return whether a level of a pandas index becomes a column. As for any column, an option may differ in case."""
+    if index_levels is None:
+        return not INDEX_COLUMN.fullmatch(level)
+    return fold(level) in map(fold, index_levels)
+
+
+def list_unwanted_index(schema: Any, index_levels: Collection[str] | None) -> set[str]:
+    """Return the columns of an Arrow schema that store a level of a pandas index which is not wanted."""
+    levels = (schema.pandas_metadata or {}).get("index_columns", ())
+    return {level for level in levels if isinstance(level, str) and not _is_wanted(level, index_levels)}
+
+
+def restore_range_index(schema: Any, rows: int, index_levels: Collection[str] | None) -> Iterator[tuple[str, Any]]:
+    """Yield the name and values of a wanted ``RangeIndex``, which PyArrow stores as its bounds in a schema's metadata."""
     import pyarrow as pa
 
-    if index_levels is None:
-        yield from zip(table.column_names, table.columns, strict=True)
-        return
+    for level in (schema.pandas_metadata or {}).get("index_columns", ()):
+        if isinstance(level, str) or level["name"] is None or not _is_wanted(str(level["name"]), index_levels):
+            continue
 
-    stored_levels = (table.schema.pandas_metadata or {}).get("index_columns", ())
-    for name, column in zip(table.column_names, table.columns, strict=True):
-        if name not in stored_levels or name in index_levels:
+        # A slice or a partition keeps the bounds of the whole frame, which do not say which rows it has.
+        values = range(level["start"], level["stop"], level["step"])
+        if len(values) == rows:
+            yield str(level["name"]), pa.chunked_array([np.arange(values.start, values.stop, values.step)])
+
+
+def _iter_pandas_columns(
+    frame: Any, index_levels: Collection[str] | None, drop: Collection[str], where: str
+) -> Iterator[tuple[str, Any]]:
+    """Yield each column with its name, and then the wanted index levels. A nested column yields Arrow columns."""
+    names = list(map(str, frame.columns))
+    for name, (_, column) in zip(names, frame.items(), strict=True):
+        flat_columns = flatten_objects(name, column.to_numpy(), drop, where) if column.dtype == object else None
+        if flat_columns is not None:
+            yield from flat_columns.items()
+        elif hasattr(column.dtype, "pyarrow_dtype"):
+            yield from flatten_column(name, column.array.__arrow_array__(), drop, where)
+        else:
             yield name, column
 
-    # PyArrow stores a RangeIndex as its bounds in the metadata, and not as a column.
-    for level in stored_levels:
-        is_range = not isinstance(level, str)
-        if is_range and level["name"] in index_levels:
-            values = np.arange(level["start"], level["stop"], level["step"])
-            yield level["name"], pa.chunked_array([values])
+    for number, level in enumerate(frame.index.names):
+        name = f"__index_level_{number}__" if level is None else str(level)
+        if _is_wanted(name, index_levels) and name not in names:
+            yield name, frame.index.get_level_values(number).to_series()
 
 
 def _to_table(
-    columns: Iterable[tuple[str, Any]],
-    convert: Callable[[Any], Sequence[str]],
-    drop: Collection[str],
-    where: str,
-    origins: RowOrigins,
-    stem: str,
+    columns: Iterable[tuple[str, Any]], rows: int, drop: Collection[str], *, where: str, name: str
 ) -> RawTable:
-    """Convert each column that is not dropped. ``where`` names the source in errors, and ``stem`` names its party."""
-    if not len(origins):
+    """Convert each flat Arrow or pandas column that is not dropped."""
+    if not rows:
         raise DataError(f"{where} has no rows")
 
     dropped = set(drop)
-    blank = DictionaryCells([""], np.zeros(len(origins), np.uint8), np.zeros(1, np.intp))
+    max_columns = limits.get_max_columns()
+    blank = DictionaryCells([""], np.zeros(rows, np.uint8), np.zeros(1, np.intp))
     converted: dict[str, Sequence[str]] = {}
-    for name, column in columns:
-        if name in converted and name not in dropped:
-            raise DataError(f"{where} has two columns named '{name}'; rename one")
-        try:
-            converted[name] = blank if name in dropped else convert(column)
-        except TypeError as error:
-            raise DataError(
-                f"{where}: column '{name}' has unsupported type {error} (expected a number, string or date); "
-                f"exclude it with drop={name}, or expand it into numeric columns"
-            ) from None
+    for column_name, column in columns:
+        if column_name in dropped:
+            converted[column_name] = blank
+        elif column_name in converted:
+            raise DataError(f"{where} has two columns named '{column_name}'; rename one")
+        else:
+            converted[column_name] = _convert(column_name, column, where)
 
-    return RawTable(converted, origins, (stem,))
+        if len(converted) > max_columns:  # flattening adds columns
+            limits.check_columns(where, len(converted))
+
+    return RawTable(converted, RowOrigins.of(f"{name}, row", range(rows)), (name,))
+
+
+def _convert(name: str, column: Any, where: str) -> Sequence[str]:
+    convert = convert_pandas_column if hasattr(column, "dtype") else convert_arrow_column
+    try:
+        return convert(column)
+    except TypeError as error:
+        kind = (
+            "binary, and is not UTF-8 text" if re.match(r"(?:large_|fixed_size_)?binary|bytes", str(error)) else error
+        )
+        raise DataError(
+            f"{where}: column '{name}' has unsupported type {kind} (expected a number, string or date); "
+            f"exclude it with drop={name}, or expand it into numeric columns"
+        ) from None

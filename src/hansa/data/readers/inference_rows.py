@@ -98,7 +98,7 @@ def read(
     """Read and encode new rows; return the table, the features and the indices of the rows that were kept.
 
     Args:
-        source: the path of a file in any table format, a ``sql:`` source as a path, or a data frame.
+        source: the path of a file in any table format or of a Parquet folder, a ``sql:`` source as a path, or a data frame.
         recipe: the training data's recipe.
         float64: keep the features unrounded, for a model that was trained on float64; see :mod:`hansa.data.forms`.
 
@@ -130,7 +130,7 @@ def _read_table(source: Any, recipe: Mapping[str, Any], options: TableOptions) -
         name = "the data frame"
         return read_frame(source, (), name), name
 
-    if source.is_file():
+    if source.is_file() or source.is_dir():
         layout = _parse_section(CsvDialect, recipe.get("layout", {}))
         reader_options = {**recipe.get("formats", {}), "csv": {"layout": layout}}
         return read_new_rows(source, options, reader_options), source.name

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -12,18 +11,23 @@ from urllib.parse import parse_qsl
 import numpy as np
 import numpy.typing as npt
 
-from hansa.config.source_strings import add_scheme
+from hansa.config.file_patterns import get_root
+from hansa.config.source_strings import split_source
 from hansa.data.dataset import Dataset
 from hansa.data.memory_mapped import write_npy_header
-from hansa.data.readers.arrow import read_parquet
+from hansa.data.readers.flattening import flatten_column
+from hansa.data.readers.formats.files import detect_scheme, expand_glob, name_parties
+from hansa.data.readers.formats.parquet import ParquetTable
 from hansa.data.readers.raw_table import INDEX_COLUMN, concatenate_tables
 from hansa.data.readers.table import build
 from hansa.data.readers.table_options import TableOptions
-from hansa.errors import DataError, MissingExtra
+from hansa.errors import DataError
 
 Array = npt.NDArray[Any]
 _BATCH_BYTES: Final = 1 << 22
 """Bytes of features that are read at a time."""
+_SAMPLE_ROWS: Final = 256
+"""The number of leading rows from which the features' names and types are taken."""
 
 
 def load(source: str, options: Mapping[str, Any], features_path: Path) -> Dataset | None:
@@ -32,8 +36,8 @@ def load(source: str, options: Mapping[str, Any], features_path: Path) -> Datase
     *Guarantees*: the dataset equals the result of :func:`hansa.data.load`, except that its features are on disk.
 
     Args:
-        source: the source string. Streaming requires Parquet files with numeric features, and no options other than
-            ``target``, ``party`` and ``drop``.
+        source: the source string. Streaming requires Parquet files or folders with numeric features, and no options
+            other than ``target``, ``party`` and ``drop``.
         options: additional source options.
         features_path: a new file for the features.
 
@@ -41,60 +45,43 @@ def load(source: str, options: Mapping[str, Any], features_path: Path) -> Datase
         DataError: a value is missing, or the files have different columns.
         MissingExtra: pyarrow is not installed.
     """
-    scheme, _, rest = add_scheme(source).partition(":")
-    pattern, _, query = rest.partition("?")
+    scheme, pattern, query = split_source(source)
     merged_options = {**dict(parse_qsl(query)), **options}
-    paths = [Path(path) for path in sorted(glob.glob(pattern))]
     has_supported_options = merged_options.get("target") and merged_options.keys() <= {"target", "party", "drop"}
-    if scheme != "parquet" or not paths or not has_supported_options:
+    if scheme != "parquet" or not has_supported_options:
+        return None
+
+    paths = expand_glob(pattern, scheme)
+    if any(detect_scheme(path, scheme) != scheme for path in paths):
         return None
 
     drop = merged_options.get("drop", ())
     if isinstance(drop, str):
         drop = drop.split(",")
 
-    return _stream_features(
-        source=f"parquet:{pattern}",
-        paths=paths,
-        features_path=features_path,
-        target=merged_options["target"],
-        party=merged_options.get("party", ""),
-        drop=[name.strip() for name in drop],
+    table_options = TableOptions(
+        merged_options["target"], merged_options.get("party", ""), drop=tuple(name.strip() for name in drop)
     )
+    named_columns = {column for _, column in table_options.named_columns}
+    tables = [ParquetTable(path, get_root(pattern), named_columns) for path in paths]
+    if not all(table.rows and named_columns <= set(table.names) for table in tables):
+        return None  # the in-memory reader finds a nested column or a range index, or reports the error
 
+    columns = [name for name in tables[0].names if name not in named_columns and not INDEX_COLUMN.fullmatch(name)]
+    for table in tables:
+        if table.names != tables[0].names:
+            raise DataError(f"{table.path} and {paths[0]} have different columns")
 
-def _stream_features(
-    source: str, paths: Sequence[Path], features_path: Path, target: str, party: str, drop: Sequence[str]
-) -> Dataset | None:
-    """Copy the features to ``features_path``, and return a dataset that maps them; None unless all are numeric."""
+    features = _list_features(tables, columns)
+    if not features:
+        return None
+
+    skeleton = _build_skeleton(f"parquet:{pattern}", tables, features[0], replace(table_options, drop=()))
     try:
-        from pyarrow import ArrowException, parquet, types
-    except ImportError as error:
-        raise MissingExtra(f"source parquet:{paths[0]}", "parquet") from error
-
-    try:
-        files = [parquet.ParquetFile(path, pre_buffer=False) for path in paths]
-        schema = files[0].schema_arrow
-        for path, file in zip(paths, files, strict=True):
-            if file.schema_arrow.names != schema.names:
-                raise DataError(f"{path} and {paths[0]} have different columns")
-
-        named_columns = {name for name in (target, party, *drop) if name}
-        if not named_columns <= set(schema.names):
-            return None  # the in-memory reader reports the error and suggests a column
-
-        features = [name for name in schema.names if name not in named_columns and not INDEX_COLUMN.fullmatch(name)]
-        feature_types = (schema.field(name).type for name in features)
-        if not features or not all(types.is_integer(kind) or types.is_floating(kind) for kind in feature_types):
-            return None
-
-        skeleton = _build_skeleton(source, paths, features[0], target, party)
-        _copy_features(paths, files, features, features_path)
+        _copy_features(tables, columns, features, features_path)
         x = np.load(features_path, mmap_mode="r", allow_pickle=False)
-    except (ArrowException, OSError) as error:
-        raise DataError(
-            f"{paths[0]} cannot be read as Parquet, or cannot be copied to {features_path.parent}: {error}"
-        ) from error
+    except OSError as error:
+        raise DataError(f"{paths[0]} cannot be copied to {features_path.parent}: {error}") from error
 
     # Replace the skeleton's placeholder feature by the real ones, recorded as plain numeric columns.
     recipe = {"columns": features, "reading": {"target": "", "codebook": {name: {} for name in features}}}
@@ -102,26 +89,59 @@ def _stream_features(
     return replace(skeleton, x=np.asarray(x), features=tuple(features), codes=codes, recipe=recipe)
 
 
-def _copy_features(paths: Sequence[Path], files: Sequence[Any], features: list[str], features_path: Path) -> None:
-    """Write the feature columns of the open Parquet ``files`` to one float32 ``.npy`` file, a batch at a time."""
+def _list_features(tables: Sequence[ParquetTable], columns: Sequence[str]) -> list[str]:
+    """Return the names of some columns once they are flattened; empty unless they are distinct and all numeric."""
+    from pyarrow import types
+
+    features: list[str] = []
+    for table in tables:
+        sample = next((batch for batch in table.iter_batches(columns, _SAMPLE_ROWS) if batch.num_rows), None)
+        flat_columns = [] if sample is None else _flatten(sample, table)
+        if not all(types.is_integer(column.type) or types.is_floating(column.type) for _, column in flat_columns):
+            return []
+        features = features or [name for name, _ in flat_columns]
+
+    return features if len(set(features)) == len(features) else []
+
+
+def _flatten(batch: Any, table: ParquetTable) -> list[tuple[str, Any]]:
+    flat_columns: list[tuple[str, Any]] = []
+    for name, column in zip(batch.column_names, batch.columns, strict=True):
+        flat_columns += flatten_column(name, column, drop=(), where=str(table.path))
+    return flat_columns
+
+
+def _copy_features(
+    tables: Sequence[ParquetTable], columns: Sequence[str], features: list[str], features_path: Path
+) -> None:
+    """Write the ``features``, which are the flattened ``columns``, to one float32 ``.npy`` file, a batch at a time."""
     dtype = np.dtype(np.float32)
-    total_rows = sum(file.metadata.num_rows for file in files)
     batch_size = max(1, _BATCH_BYTES // (dtype.itemsize * len(features)))
 
     rows_written = 0
     with features_path.open("wb") as output:
-        write_npy_header(output, dtype, (total_rows, len(features)))
-        for path, file in zip(paths, files, strict=True):
-            for batch in file.iter_batches(batch_size, columns=features, use_threads=False):
+        write_npy_header(output, dtype, (sum(table.rows for table in tables), len(features)))
+        for table in tables:
+            for batch in table.iter_batches(columns, batch_size):
+                if not batch.num_rows:
+                    continue
+
+                flat_columns = _flatten(batch, table)
+                if [name for name, _ in flat_columns] != features:
+                    raise DataError(
+                        f"{table.path}: from row {rows_written} of the table on, a list or struct is missing or has "
+                        "another length than in the first rows"
+                    )
+
                 rows = np.empty((batch.num_rows, len(features)), dtype)
                 with np.errstate(over="ignore"):  # float32 overflow becomes inf, which is rejected below
-                    for column, name in enumerate(features):
-                        rows[:, column] = batch.column(name).to_numpy(zero_copy_only=False)
+                    for index, (_, values) in enumerate(flat_columns):
+                        rows[:, index] = values.to_numpy()
 
                 if not np.isfinite(rows).all():
                     row, column = np.argwhere(~np.isfinite(rows))[0]
                     raise DataError(
-                        f"{path}: column '{features[column]}' has a missing or non-finite float32 value in row "
+                        f"{table.path}: column '{features[column]}' has a missing or non-finite float32 value in row "
                         f"{rows_written + row} of the table"
                     )
 
@@ -129,12 +149,14 @@ def _copy_features(paths: Sequence[Path], files: Sequence[Any], features: list[s
                 rows_written += batch.num_rows
 
 
-def _build_skeleton(source: str, paths: Sequence[Path], feature: str, target: str, party: str) -> Dataset:
+def _build_skeleton(source: str, tables: Sequence[ParquetTable], feature: str, options: TableOptions) -> Dataset:
     """Build the dataset with one all-zero placeholder feature, to encode targets and parties as a full read would."""
-    needed_columns = [target]
-    if party and party != target:
-        needed_columns.append(party)
+    needed_columns = list(dict.fromkeys(column for _, column in options.named_columns))
 
-    tables = [read_parquet(path, drop=(), only=needed_columns) for path in paths]
-    tables = [replace(table, columns={**table.columns, feature: ["0"] * len(table.origins)}) for table in tables]
-    return build(concatenate_tables(tables), TableOptions(target, party), source)
+    raw_tables = []
+    for table in tables:
+        raw_table = table.read(drop=(), only=needed_columns)
+        raw_tables.append(replace(raw_table, columns={**raw_table.columns, feature: ["0"] * table.rows}))
+
+    raw_tables = name_parties(raw_tables, [table.path for table in tables], source)
+    return build(concatenate_tables(raw_tables), options, source)

@@ -25,6 +25,7 @@ from typing import Any, Final, Literal, final
 from urllib.parse import parse_qsl, quote, urlencode
 
 from hansa.config import schema
+from hansa.config.file_patterns import iter_folder, match_paths, match_tables
 from hansa.config.plan_files import LAZY, resolve_lazy_options, resolve_lazy_source
 from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, add_scheme, redact, split_path, split_source
 from hansa.data import Partitioner
@@ -278,28 +279,30 @@ def missing_files(binding: Binding) -> list[str]:
     >>> missing_files(Binding("csv:/no/such/hearts.csv")), missing_files(Binding("sklearn:iris"))
     (['/no/such/hearts.csv'], [])
     """
-    return [pattern for pattern in _list_patterns(binding) if not _expand_pattern(pattern)]
+    return [pattern for scheme, pattern in _list_patterns(binding) if not _expand_pattern(scheme, pattern)]
 
 
 def stat_files(binding: Binding) -> list[tuple[str, int, int]]:
     """Return the path, size and modification time of each existing file that a binding names."""
     stats = []
-    for path in sorted(path for pattern in _list_patterns(binding) for path in _expand_pattern(pattern)):
+    for path in sorted(
+        path for scheme, pattern in _list_patterns(binding) for path in _expand_pattern(scheme, pattern)
+    ):
         with contextlib.suppress(OSError):
             status = os.stat(path)
             stats.append((path, status.st_size, status.st_mtime_ns))
     return stats
 
 
-def _list_patterns(binding: Binding) -> list[str]:
-    """Return the files, or patterns of files, that a binding names."""
+def _list_patterns(binding: Binding) -> list[tuple[str, str]]:
+    """Return the files, folders or patterns that a binding names, each with its source's scheme."""
     scheme, location, query = split_source(binding.source)
     if scheme in ("folder", "text"):
         path = location
     else:
         _, path = split_path(scheme, location)
 
-    patterns = [path] if path else []
+    patterns = [(scheme, path)] if path else []
     for source in (binding.train, binding.public):
         if source:
             patterns += _list_patterns(Binding(source))
@@ -307,14 +310,20 @@ def _list_patterns(binding: Binding) -> list[str]:
     if scheme in TABLE_SCHEMES:
         option_paths = [binding.options.get(key) for key in FILE_OPTIONS]
         option_paths += [value for key, value in parse_qsl(query) if key in FILE_OPTIONS]
-        patterns += [candidate for candidate in option_paths if isinstance(candidate, str) and candidate]
+        patterns += [(scheme, candidate) for candidate in option_paths if isinstance(candidate, str) and candidate]
 
     return patterns
 
 
-def _expand_pattern(pattern: str) -> list[str]:
-    """Return the files that a pattern matches. An existing path is taken literally, even if it looks like a pattern."""
-    return [pattern] if os.path.exists(pattern) else glob.glob(pattern)
+def _expand_pattern(scheme: str, pattern: str) -> list[str]:
+    """Return the paths that a pattern matches. The folder of a table stands for its files, which change without it."""
+    if scheme not in TABLE_SCHEMES:
+        return match_paths(pattern)
+
+    files: list[Path] = []
+    for table in match_tables(pattern, folders=scheme == "parquet" or os.path.isdir(pattern)):
+        files += iter_folder(table) if table.is_dir() else [table]
+    return list(map(str, files))
 
 
 def binds_data(table: Mapping[str, Any]) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -17,21 +17,6 @@ def is_pandas_frame(value: object) -> bool:
     return any(
         kind.__name__ == "DataFrame" and kind.__module__.split(".")[0] == "pandas" for kind in type(value).__mro__
     )
-
-
-def iter_pandas_columns(frame: Any, index_levels: Collection[str] | None) -> Iterator[tuple[str, Any]]:
-    """Yield each column with its name, and then the named index levels in ``index_levels``; None selects all."""
-    names = list(map(str, frame.columns))
-    yield from zip(names, (column for _, column in frame.items()), strict=True)
-
-    for number, level in enumerate(frame.index.names):
-        name = f"__index_level_{number}__" if level is None else str(level)
-        if index_levels is None:
-            is_wanted = level is not None
-        else:
-            is_wanted = name in index_levels
-        if is_wanted and name not in names:
-            yield name, frame.index.get_level_values(number).to_series()
 
 
 def convert_pandas_column(column: Any) -> Sequence[str]:

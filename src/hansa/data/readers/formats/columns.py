@@ -85,6 +85,8 @@ def build_table(
 
 def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableOptions) -> Any:
     """Convert a column to an Arrow array of one type. Values of mixed types become text."""
+    if isinstance(values, pa.ChunkedArray):
+        return values
     if isinstance(values, np.ndarray) and values.dtype.kind in "iuf":
         return pa.array(values, from_pandas=True)
 

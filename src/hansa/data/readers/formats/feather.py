@@ -14,8 +14,11 @@ from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
 
 
-def read_feather(path: Path, options: TableOptions) -> RawTable:
-    """Read one file in the Feather format (version 1 or 2) or the Arrow IPC streaming format."""
+def read_feather(path: Path, options: TableOptions, *, whole_index: bool = False) -> RawTable:
+    """Read one file in the Feather format (version 1 or 2) or the Arrow IPC streaming format.
+
+    With ``whole_index``, every named level of a pandas index is kept, also if no option names it.
+    """
     pa = import_library("pyarrow", f"reading {path}", "parquet")
     feather = import_library("pyarrow.feather", f"reading {path}", "parquet")
     try:
@@ -31,7 +34,7 @@ def read_feather(path: Path, options: TableOptions) -> RawTable:
     except (pa.ArrowException, OSError, ValueError) as error:
         raise DataError(f"{path} cannot be read as Feather or Arrow IPC: {error}") from error
 
-    requested = {column for _, column in options.named_columns}
+    requested = None if whole_index else {column for _, column in options.named_columns}
     return replace(read_frame(table, options.unread, path.name, requested), files=(path.stem,))
 
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import glob
 import inspect
+import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from hansa.config.file_patterns import get_root, match_tables
 from hansa.config.source_strings import find_scheme
-from hansa.data.readers.arrow import read_parquet
 from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.names import match_columns
@@ -20,6 +21,7 @@ from hansa.data.readers.formats.excel import has_sheet, read_excel
 from hansa.data.readers.formats.feather import read_feather
 from hansa.data.readers.formats.json_lines import read_json_lines
 from hansa.data.readers.formats.libsvm import read_libsvm
+from hansa.data.readers.formats.parquet import is_parquet_folder, read_parquet
 from hansa.data.readers.formats.readstat import read_statistics_file
 from hansa.data.readers.formats.sniffing import sniff_scheme
 from hansa.data.readers.formats.sql import read_sqlite
@@ -48,7 +50,7 @@ def _read_csv(path: Path, options: TableOptions, layout: CsvDialect | None = Non
 
 _READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
     "csv": _read_csv,
-    "parquet": lambda path, options: read_parquet(path, options.unread),
+    "parquet": read_parquet,
     "feather": read_feather,
     "jsonl": read_json_lines,
     "excel": read_excel,
@@ -62,6 +64,9 @@ _UNSET_VALUES: Final = ("", 0, (), "auto")
 
 def detect_scheme(path: Path, declared: str) -> str:
     """Return a file's format: by its content, or else CSV if its suffix says so, or else the declared scheme."""
+    if path.is_dir():  # no other format has folders
+        return "parquet"
+
     sniffed = sniff_scheme(path)
     if sniffed:
         return sniffed
@@ -98,13 +103,24 @@ def adapt_options(
 
 
 def read_files(
-    paths: Sequence[Path], options: TableOptions, scheme: str, reader_options: Mapping[str, Any]
+    paths: Sequence[Path], options: TableOptions, scheme: str, reader_options: Mapping[str, Any], pattern: str = ""
 ) -> list[RawTable]:
-    """Read one table per file. ``reader_options`` apply to the files that have the format ``scheme``."""
+    """Read one table per file or Parquet folder.
+
+    Args:
+        paths: the files.
+        options: the source's options.
+        scheme, reader_options: a format, and the options for the files that have it.
+        pattern: the pattern that found the files. Folders such as ``ward=east`` that its wildcards matched are
+            partition keys of Parquet files.
+    """
     formats = [detect_scheme(path, scheme) for path in paths]
 
     def get_options(file_format: str) -> Mapping[str, Any]:
-        return reader_options if file_format == scheme else {}
+        format_options = reader_options if file_format == scheme else {}
+        if file_format == "parquet" and pattern:
+            return {**format_options, "root": get_root(pattern)}
+        return format_options
 
     # LIBSVM files are read together, so that they get the same columns.
     tables: dict[int, RawTable] = {}
@@ -129,6 +145,8 @@ def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mappi
     options = replace(options, drop=(), target=target, party="", weight="", split_by="random")
 
     reader_options: dict[str, Any] = {"sort": False} if scheme == "sql" else dict(formats.get(scheme, {}))
+    if scheme in ("parquet", "feather"):
+        reader_options["whole_index"] = True
     if "sheet" in reader_options and not has_sheet(path, reader_options["sheet"]):
         del reader_options["sheet"]
 
@@ -167,7 +185,10 @@ def require_file(path: str) -> Path:
     if candidate.is_file():
         return candidate
     if candidate.is_dir():
-        raise DataError(f"{path} is a folder; specify a file in it, or a glob such as {path.rstrip('/')}/*")
+        raise DataError(
+            f"{path} is a folder; specify a file in it, or a glob such as {path.rstrip('/')}/*. Only parquet: reads a "
+            "folder as one table"
+        )
 
     folder = candidate.parent
     if not folder.is_dir():
@@ -177,13 +198,52 @@ def require_file(path: str) -> Path:
     raise DataError(f"the file {path} does not exist: {nearest(candidate.name, neighbours)}")
 
 
-def expand_glob(pattern: str) -> list[Path]:
-    """Return the files that match a pattern, in sorted order."""
-    if Path(pattern).is_file() or not glob.has_magic(pattern):
-        return [require_file(pattern)]
+def require_table(path: str) -> Path:
+    """Like :func:`require_file`, but also accept a folder of Parquet files."""
+    return Path(path) if is_parquet_folder(Path(path)) else require_file(path)
 
-    paths = [Path(path) for path in sorted(glob.glob(pattern)) if Path(path).is_file()]
-    paths = [path for path in paths if not path.name.startswith("~$")]  # the lock file of an open workbook
+
+def expand_glob(pattern: str, scheme: str) -> list[Path]:
+    """Return the tables that match a pattern, in sorted order. A Parquet table may be a folder."""
+    has_folders = scheme == "parquet"
+    if Path(pattern).exists() or not glob.has_magic(pattern):
+        return [Path(pattern) if has_folders and Path(pattern).is_dir() else require_file(pattern)]
+
+    paths = match_tables(pattern, folders=has_folders)
     if not paths:
         raise DataError(f"no file matches {pattern}")
     return paths
+
+
+def name_parties(tables: Sequence[RawTable], paths: Sequence[Path], source: str) -> list[RawTable]:
+    """Give the tables of several files distinct party names.
+
+    A party is named after its file. If two files have the same name, each party gets the parts of its path that differ
+    between the files: ``north/visits.csv`` becomes ``north``, or ``north-visits`` if some file has another name.
+
+    Raises:
+        DataError: two files in one folder differ only in their suffix.
+    """
+    if len({table.files[0] for table in tables}) == len(tables):
+        return list(tables)
+
+    common_folder = Path(os.path.commonpath([path.absolute().parent for path in paths]))
+    has_one_stem = len({table.files[0] for table in tables}) == 1
+
+    renamed: dict[str, RawTable] = {}
+    path_by_party: dict[str, Path] = {}
+    for table, path in zip(tables, paths, strict=True):
+        folders = path.absolute().parent.relative_to(common_folder).parts
+        words = folders if has_one_stem and folders else (*folders, table.files[0])
+        party = "-".join(words)
+        if party in path_by_party:
+            raise DataError(
+                f"{source}: {path_by_party[party]} and {path} have the same name, but file names are used as party "
+                "names; rename one"
+            )
+
+        locations = tuple("/".join([*folders, location]) for location in table.origins.files)
+        renamed[party] = replace(table, files=(party,), origins=replace(table.origins, files=locations))
+        path_by_party[party] = path
+
+    return list(renamed.values())

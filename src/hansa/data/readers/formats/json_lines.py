@@ -11,6 +11,7 @@ from typing import Any
 
 from hansa.config.text_files import explain_syntax_error
 from hansa.data.readers.csv import read_decoded
+from hansa.data.readers.flattening import flatten_values
 from hansa.data.readers.formats.columns import build_table, check_dense_size, get_stem
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
@@ -23,7 +24,10 @@ _log = logging.getLogger(__name__)
 
 
 def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") -> RawTable:
-    """Read one object per row. Nested objects become columns such as ``lab.sodium``, and an absent key is missing."""
+    """Read one object per row, in which an absent key is missing.
+
+    Nested objects become columns such as ``lab.sodium``, and arrays of one length become ``vector.0`` and so on.
+    """
     text = read_decoded(path, encoding)
     is_array = text.lstrip().startswith("[")
     unit = "record" if is_array else "line"
@@ -53,11 +57,12 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
         columns = _keep_usual_columns(columns, usual_keys, options, path)
 
     _complete_columns(columns, len(row_numbers))
+    names, flat_columns = flatten_values(columns.items(), options.unread, str(path))
 
     origins = RowOrigins.of(f"{path.name}, {unit}", row_numbers)
     return build_table(
-        names=list(columns),
-        columns=list(columns.values()),
+        names=names,
+        columns=flat_columns,
         origins=origins,
         where=str(path),
         stem=get_stem(path),

@@ -14,7 +14,7 @@ from hansa.data.option_values import Names, parse_count, parse_list
 from hansa.data.readers.arrow import is_frame, read_frame
 from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.detection.names import align_columns
-from hansa.data.readers.formats.files import adapt_options, expand_glob, read_files, require_file
+from hansa.data.readers.formats.files import adapt_options, expand_glob, name_parties, read_files, require_table
 from hansa.data.readers.formats.libsvm import LABEL
 from hansa.data.readers.formats.shared_options import parse_table_options, takes_table_options
 from hansa.data.readers.formats.sql import build_query, read_postgresql, resolve_connection
@@ -45,7 +45,8 @@ def csv(
 
     Args:
         rest: a file or a glob pattern (``hospitals/*.csv``). With a pattern, each file is one party unless the plan has
-            a partitioner. Files may be compressed with gzip, bzip2 or xz, or be a zip archive of one file.
+            a partitioner, and ``**`` matches folders at any depth. Files may be compressed with gzip, bzip2 or xz, or
+            be a zip archive of one file.
         header: the column names, if the file has no header row.
         delimiter: the field separator, or ``tab`` or ``space``; empty detects it from the first lines.
         encoding: the text encoding, such as ``cp1252``; empty detects UTF-8, UTF-16 and Western cp1252.
@@ -61,13 +62,15 @@ def csv(
 
 @takes_table_options
 def parquet(rest: Any, *, test: Any = "", **options: Any) -> Dataset:
-    """Read a Parquet file, or several with the same columns. The options are as for :func:`csv`.
+    """Read a Parquet file or folder, or several with the same columns. The options are as for :func:`csv`.
 
-    List, struct, binary and duration columns are rejected unless they are listed in ``drop``.
+    A folder is one table, whose partition keys (``ward=east``) are columns. A struct gives columns such as
+    ``lab.sodium``, and lists of one length give ``vector.0``, ``vector.1`` and so on. Other lists, maps and binary values
+    that are not text are rejected unless they are listed in ``drop``.
 
     Args:
-        rest: a file or a glob pattern; in Python also a data frame, or a mapping from party names to frames. A pandas
-            index becomes a column only if an option names it.
+        rest: a file, a folder or a glob pattern; in Python also a data frame, or a mapping from party names to frames. A
+            pandas index becomes a column only if an option names it.
         test: as for :func:`csv`, or a data frame if ``rest`` is one.
     """
     table_options = parse_table_options(**options)
@@ -237,7 +240,7 @@ def _require_frames(frames: Mapping[Any, Any]) -> None:
 
 def _find_test_file(test: str) -> list[Path]:
     """Return the file that the option ``test`` names, as a list that is empty if the option is not set."""
-    return [require_file(test)] if test else []
+    return [require_table(test)] if test else []
 
 
 def _load_files(
@@ -245,17 +248,15 @@ def _load_files(
 ) -> Dataset:
     """Read the files that match ``pattern`` as one dataset, with the file ``test`` as its predefined test set."""
     name = f"{scheme}:{pattern}"
-    paths = expand_glob(pattern)
+    paths = expand_glob(pattern, scheme)
     scheme, reader_options = adapt_options(paths, scheme, reader_options)
     if scheme == "libsvm":
         options = replace(options, target=options.target or LABEL)
 
-    all_tables = read_files(paths + _find_test_file(test), options, scheme, reader_options)
-    tables = [screen_table(table, options) for table in all_tables[: len(paths)]]
+    all_tables = read_files(paths + _find_test_file(test), options, scheme, reader_options, pattern)
+    tables = [screen_table(table, options) for table in name_parties(all_tables[: len(paths)], paths, name)]
     test_tables = all_tables[len(paths) :]
     del all_tables  # screening may have replaced the tables by smaller ones
-    if len({table.files[0] for table in tables}) < len(tables):
-        raise DataError(f"{name}: two files have the same name, but file names are used as party names; rename one")
 
     dataset = _build(tables, test_tables, options, name)
 

@@ -1,0 +1,168 @@
+"""Turn nested and binary columns into the flat columns that a table holds.
+
+==================================  ==========================================
+a struct ``lab``                    ``lab.sodium``, ``lab.potassium``, ...
+lists ``vector`` of one length      ``vector.0``, ``vector.1``, ...
+binary values that are UTF-8 text   text; Impala and MySQL store strings so
+==================================  ==========================================
+
+Any other column is passed on unchanged, so that its reader accepts or rejects it. When rows are screened, no single row
+may decide how a column is read, so a minority of lists with another length, or of values that are no text, is missing.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Any, Final
+from uuid import UUID
+
+import numpy as np
+
+from hansa.data.readers import limits
+from hansa.data.readers.row_screening import is_screening
+from hansa.errors import DataError
+
+_CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
+"""Short binary values are often valid UTF-8 by chance, but then they have control characters."""
+_NESTED_OR_BINARY: Final = frozenset({list, tuple, np.ndarray, dict, bytes})
+
+
+def flatten_column(name: str, column: Any, drop: Collection[str], where: str) -> Iterator[tuple[str, Any]]:
+    """Yield the flat columns of an Arrow ``ChunkedArray``, each with its name.
+
+    Args:
+        name, column: the column.
+        drop: names that are not expanded, so that ``drop=lab`` excludes a whole struct.
+        where: the table's name in errors.
+
+    Raises:
+        DataError: the column's lists differ in length.
+    """
+    import pyarrow as pa
+    from pyarrow import types
+
+    if name in drop:
+        yield name, column
+        return
+
+    kind = column.type
+    value_type = kind.value_type if types.is_dictionary(kind) else kind
+    extension = getattr(kind, "extension_name", "")
+    if types.is_struct(kind):
+        for field, child in zip(kind, column.flatten(), strict=True):
+            yield from flatten_column(f"{name}.{field.name}", child, drop, where)
+    elif re.match(r"(?:large_|fixed_size_)?list", str(kind)):
+        for element_name, elements in _split_lists(name, column, where):
+            yield from flatten_column(element_name, elements, drop, where)
+    elif re.match(r"(?:large_|fixed_size_)?binary", str(value_type)):
+        yield name, _decode_text(column)
+    elif extension == "arrow.uuid":
+        texts = [None if value is None else str(UUID(bytes=value)) for value in _get_storage(column).to_pylist()]
+        yield name, pa.chunked_array([texts], pa.string())
+    elif extension in ("arrow.fixed_shape_tensor", "arrow.json", "arrow.bool8"):
+        yield from flatten_column(name, _get_storage(column), drop, where)
+    else:
+        yield name, column
+
+
+def flatten_objects(name: str, values: Sequence[Any], drop: Collection[str], where: str) -> dict[str, Any] | None:
+    """Like :func:`flatten_column` for Python values, such as those of JSON or a database.
+
+    Returns:
+        The flat Arrow columns by name. None if the values are flat already, or have no flat form.
+    """
+    if name in drop or _NESTED_OR_BINARY.isdisjoint(map(type, values)):
+        return None
+
+    try:
+        import pyarrow as pa
+    except ImportError:  # a pandas frame is read without it
+        return None
+
+    try:
+        column = pa.chunked_array([pa.array(values, from_pandas=True)])
+    except (pa.ArrowException, ValueError, TypeError, OverflowError):  # the values have no common type
+        return None
+
+    columns = dict(flatten_column(name, column, drop, where))
+    is_still_binary = any(pa.types.is_binary(flat.type) for key, flat in columns.items() if key not in drop)
+    return None if is_still_binary else columns
+
+
+def flatten_values(
+    columns: Iterable[tuple[str, Any]], drop: Collection[str], where: str
+) -> tuple[list[str], list[Any]]:
+    """Apply :func:`flatten_objects` to each list among a table's columns, and return the new names and columns."""
+    names: list[str] = []
+    flat_columns: list[Any] = []
+    for name, values in columns:
+        flattened = flatten_objects(name, values, drop, where) if isinstance(values, list) else None
+        if flattened is None:
+            flattened = {name: values}
+        names += flattened.keys()
+        flat_columns += flattened.values()
+    return names, flat_columns
+
+
+def _get_storage(column: Any) -> Any:
+    """Return the values of a column with an extension type, in their ordinary Arrow type."""
+    import pyarrow as pa
+
+    return pa.chunked_array([chunk.storage for chunk in column.chunks], column.type.storage_type)
+
+
+def _split_lists(name: str, column: Any, where: str) -> Iterator[tuple[str, Any]]:
+    """Yield one column for each position of the lists. A row with a null or an empty list is missing in all of them."""
+    import pyarrow as pa
+    from pyarrow import compute
+
+    lengths = compute.list_value_length(column).fill_null(0).to_numpy().astype(np.int64)
+    distinct, counts = np.unique(lengths[lengths > 0], return_counts=True)
+    if not len(distinct):
+        yield name, pa.chunked_array([pa.nulls(len(column))])
+        return
+
+    length = int(distinct[counts.argmax()])
+    is_tolerated = is_screening() and 2 * counts.max() > counts.sum()
+    if len(distinct) > 1 and not is_tolerated:
+        raise DataError(
+            f"{where}: column '{name}' holds lists of different lengths ({distinct[0]} to {distinct[-1]}), so its values "
+            f"do not form columns; exclude it with drop={name}, or expand it into numeric columns"
+        )
+
+    limits.check_columns(where, length)
+    elements = compute.list_flatten(column)
+    if elements.num_chunks > 1:
+        elements = pa.chunked_array([elements.combine_chunks()])  # take() would do this once for each position
+
+    starts = np.cumsum(lengths) - lengths
+    is_missing = lengths != length
+    for position in range(length):
+        yield f"{name}.{position}", elements.take(pa.array(starts + position, mask=is_missing))
+
+
+def _decode_text(column: Any) -> Any:
+    """Return a binary column as strings if its values are text, and otherwise unchanged."""
+    import pyarrow as pa
+
+    encoded = column if pa.types.is_dictionary(column.type) else column.cast(pa.large_binary()).dictionary_encode()
+    encoded = encoded.combine_chunks()
+    texts = [_decode_value(value or b"") for value in encoded.dictionary.to_pylist()]
+
+    is_text = np.array([text is not None for text in texts], bool)[encoded.indices.drop_null().to_numpy()]
+    is_tolerated = is_screening() and 2 * is_text.sum() > len(is_text)
+    if not is_text.all() and not is_tolerated:
+        return column
+
+    dictionary = pa.array([text or "" for text in texts], pa.large_string())
+    return pa.chunked_array([pa.DictionaryArray.from_arrays(encoded.indices, dictionary)])
+
+
+def _decode_value(value: bytes) -> str | None:
+    """Return the text in a binary value, or None if it holds none."""
+    try:
+        text = value.decode()
+    except UnicodeDecodeError:
+        return None
+    return None if _CONTROL_CHARACTER.search(text) else text
