@@ -11,8 +11,8 @@ import pytest
 import hansa as hs
 from hansa.config.plan_files import resolve_source_paths
 from hansa.data.readers import inference_rows, parquet_streaming
+from hansa.data.readers.formats.parquet import ParquetTable
 from hansa.data.readers.row_screening import screen_rows
-from hansa.deployment.process.logs import write_logs
 from hansa.deployment.worker import binding
 from hansa.errors import DataError
 
@@ -89,6 +89,12 @@ def test_delta_encoded_strings_count_towards_the_size_limit(monkeypatch):
         hs.data.load("t.parquet", target="ill")
 
 
+@pytest.mark.parametrize("name", ["lab.sodium", ".hidden", "__filename"])
+def test_column_names_have_no_special_meaning(name):
+    write("t.parquet", {name: ["a", "b"] * 2, "age": [1, 2, 3, 4], "ill": ILL})
+    assert hs.data.load("t.parquet", target="ill").features == (f"{name}=a", f"{name}=b", "age")
+
+
 def test_spark_timestamps_do_not_wrap_around():
     moments = [datetime(1600, 1, 1), datetime(9999, 12, 31)] * 2
     write("t.parquet", {"until": moments, "ill": ILL}, use_deprecated_int96_timestamps=True, store_schema=False)
@@ -150,15 +156,31 @@ def test_partition_keys_keep_their_text_and_may_be_missing():
     assert dataset.columns["code"].tolist() == ["007", "007"]
 
 
-def test_parts_may_differ_in_width_of_types_and_in_added_columns(capsys):
+def test_typed_partition_keys_equal_the_columns_of_a_flat_file():
+    frame = pd.DataFrame({"ill": ILL, "smokes": [False, False, True, True], "dose": [0.5, 1.5, 2.5, 3.5]})
+    frame["day"] = pd.date_range("2024-02-28", periods=4).date
+    frame.to_parquet("t", partition_cols=["smokes", "dose", "day"])
+    assert_same(hs.data.load("parquet:t", target="ill"), hs.data.load(frame, target="ill"))
+
+
+def test_parts_may_differ_in_width_of_types_and_in_added_columns():
     write("t/0.parquet", {"age": pa.array([1, 2], pa.int8()), "note": pa.nulls(2), "ill": [0, 1]})
     write("t/1.parquet", {"ill": [1, 0], "note": ["a", "b"], "age": [3.5, 400], "dose": [5, 7]})
     Path("t/README.txt").write_text("an export")
-    with write_logs("json"):
+    with pytest.warns(UserWarning, match="not Parquet: README.txt"):
         table = hs.data.load("parquet:t", target="ill", missing="mean").raw.table
     assert table["age"].values.tolist() == [1, 2, 3.5, 400]
     assert len(table["dose"].values) == 4 and table["dose"].values[2:].tolist() == [5, 7]
-    assert "README.txt" in capsys.readouterr().err
+
+
+def test_categoricals_of_several_parts_keep_their_order():
+    for part in range(2):
+        grade = pd.Categorical(["severe", "weak"] * 50, ["weak", "moderate", "severe"], ordered=True)
+        town = pd.Categorical([f"town {part}-{row}" for row in range(100)])
+        write(f"t/{part}.parquet", pd.DataFrame({"grade": grade, "town": town}))
+    table = ParquetTable(Path("t")).read(drop=())
+    assert table.columns["grade"].order == ("weak", "moderate", "severe")
+    assert list(table.columns["town"]) == pd.concat(map(pd.read_parquet, sorted(Path("t").iterdir())))["town"].tolist()
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ Spark, DuckDB, Hive and pandas write a large table as a folder of *parts*. A sub
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection, Iterator, Mapping, Sequence
+import warnings
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -33,10 +33,11 @@ _ROWS_PER_BATCH: Final = 1 << 20
 _ROWS_PER_CHECKED_BATCH: Final = 1 << 12
 """The batch size for delta-encoded strings, whose size in memory is only known once they are decoded."""
 _MISSING_KEY: Final = "__HIVE_DEFAULT_PARTITION__"
+_RESERVED_NAMES: Final = frozenset({"__filename", "__fragment_index", "__batch_index", "__last_in_fragment"})
+"""A dataset adds these columns to each scan, and so cannot scan a file that has one itself."""
+_BOOLEANS: Final = {"true": True, "false": False, "": None}
 _TRANSACTION_LOGS: Final = {"Delta Lake": "_delta_log", "Hudi": ".hoodie", "Iceberg": "metadata/*.metadata.json"}
 """The log by which each table format is recognized. Their folders keep the parts with deleted and replaced rows."""
-
-_log = logging.getLogger(__name__)
 
 
 def read_parquet(path: Path, options: TableOptions, *, root: Path | None = None, whole_index: bool = False) -> RawTable:
@@ -80,26 +81,40 @@ class ParquetTable:
         key_root = root if root is not None and path.is_relative_to(root) else path
         self._keys = [_parse_keys(part, key_root) for part in self._parts]
 
-        self._metadata = []
+        self._row_groups: list[Any] = []
+        self._part_rows = []
+        categoricals = []
         for part in self._parts:
             with self._reporting_errors(part):
-                self._metadata.append(self._open(part, dictionaries=()).metadata)
-        self.rows: int = sum(metadata.num_rows for metadata in self._metadata)
+                fragment = self._open(part, dictionaries=())
+                metadata = fragment.metadata
+                row_groups = [metadata.row_group(index) for index in range(metadata.num_row_groups)]
+                categoricals.append(set(_list_categoricals(fragment.physical_schema)))
+
+            self._row_groups += row_groups
+            self._part_rows.append(sum(group.num_rows for group in row_groups))  # some writers leave the total at 0
+        self.rows: int = sum(self._part_rows)
 
         # Decoding a dictionary could repeat one long string in every row, so strings stay dictionary-encoded. PyArrow
         # cannot do that for the delta encodings.
         strings = [chunk for chunk in self._iter_chunks() if chunk.physical_type == "BYTE_ARRAY"]
         self._delta_strings = {chunk.path_in_schema for chunk in strings if "DELTA" in "".join(chunk.encodings)}
-        self._dictionaries = {chunk.path_in_schema for chunk in strings} - self._delta_strings
+        dictionaries = {chunk.path_in_schema for chunk in strings} - self._delta_strings
 
         with self._reporting_errors(path):
-            self._schemas = [self._open(part, self._dictionaries).physical_schema for part in self._parts]
+            # A categorical is a dictionary already, and asking for one would discard the order of its categories.
+            self._fragments = [
+                self._open(part, dictionaries - names) for part, names in zip(self._parts, categoricals, strict=True)
+            ]
+            self._schemas = [fragment.physical_schema for fragment in self._fragments]
             self._schema = self._unify_schemas()
             unwanted = list_unwanted_index(self._schema, index_levels)
 
-        self._key_names = list(
-            dict.fromkeys(key for keys in self._keys for key in keys if key not in self._schema.names)
-        )
+        stored = set(self._schema.names)
+        self._key_names = list(dict.fromkeys(key for keys in self._keys for key in keys if key not in stored))
+        self._boolean_keys = {
+            key for key in self._key_names if all(keys.get(key, "") in _BOOLEANS for keys in self._keys)
+        }
         self.names: list[str] = [name for name in self._schema.names if name not in unwanted] + self._key_names
         limits.check_columns(path, len(self.names))
 
@@ -129,25 +144,35 @@ class ParquetTable:
 
     def iter_batches(self, names: Sequence[str], rows: int) -> Iterator[Any]:
         """Yield some columns as Arrow tables of at most ``rows`` rows, in the order of the parts."""
-        for part, schema, keys in zip(self._parts, self._schemas, self._keys, strict=True):
-            # A projection keeps a name such as lab.sodium from being taken for the path of a nested field.
-            stored = set(schema.names)
-            projection = {name: self._ds.field(name) for name in names if name in stored}
-
+        for part, fragment, keys in zip(self._parts, self._fragments, self._keys, strict=True):
+            stored = set(fragment.physical_schema.names)
+            scanned = [name for name in names if name in stored]
             with self._reporting_errors(part):
-                fragment = self._open(part, self._dictionaries)
-                batches = fragment.to_batches(columns=projection, batch_size=rows, batch_readahead=0, use_threads=False)
-                for batch in batches:
-                    columns = dict(zip(projection, batch.columns, strict=True))
-                    yield self._pa.table(
-                        {name: self._conform(name, columns.get(name), len(batch), keys) for name in names}
-                    )
+                for batch in self._scan(fragment, scanned, rows):
+                    columns = dict(zip(batch.schema.names, batch.columns, strict=True))
+                    conformed = {name: self._conform(name, columns.get(name), len(batch), keys) for name in names}
+                    yield self._pa.table(conformed)
+
+    def _scan(self, fragment: Any, names: Sequence[str], rows: int) -> Any:
+        """Return an iterator over the record batches of some columns of one part."""
+        if _RESERVED_NAMES.isdisjoint(fragment.physical_schema.names):
+            # A projection keeps a name such as lab.sodium from being taken for the path of a nested field.
+            projection = {name: self._ds.field(name) for name in names}
+            return fragment.to_batches(columns=projection, batch_size=rows, batch_readahead=0, use_threads=False)
+
+        from pyarrow.parquet import ParquetFile
+
+        dictionaries = list(fragment.format.read_options.dictionary_columns)
+        file = ParquetFile(fragment.path, read_dictionary=dictionaries, coerce_int96_timestamp_unit="us")
+        return file.iter_batches(rows, columns=names, use_threads=False)
 
     def _conform(self, name: str, column: Any, rows: int, keys: Mapping[str, str]) -> Any:
         """Return one part's column with the type that it has in the whole table; ``column`` is None if the part lacks it."""
         pa = self._pa
+        if name in self._boolean_keys:
+            return pa.repeat(pa.scalar(_BOOLEANS[keys.get(name, "")], pa.bool_()), rows)
         if name in self._key_names:
-            # A key stays text, which is then read like a cell of a CSV file. Arrow would turn the code 007 into 7.
+            # Any other key stays text, and is read like a cell of a CSV file. Arrow would turn the code 007 into 7.
             return pa.DictionaryArray.from_arrays(np.zeros(rows, np.int32), [keys.get(name, "")])
 
         kind = self._schema.field(name).type
@@ -211,9 +236,8 @@ class ParquetTable:
 
     def _iter_chunks(self) -> Iterator[Any]:
         """Yield the metadata of each column in each row group."""
-        for metadata in self._metadata:
-            for group in map(metadata.row_group, range(metadata.num_row_groups)):
-                yield from map(group.column, range(group.num_columns))
+        for group in self._row_groups:
+            yield from map(group.column, range(group.num_columns))
 
     def _open(self, part: Path, dictionaries: Collection[str]) -> Any:
         """Return one file as a fragment of a dataset, with the string columns ``dictionaries`` dictionary-encoded."""
@@ -242,14 +266,21 @@ class ParquetTable:
                 )
 
         # A writer may type a part without rows arbitrarily.
-        filled = [schema for schema, metadata in zip(self._schemas, self._metadata, strict=True) if metadata.num_rows]
-        return self._pa.unify_schemas(sorted(filled, key=len, reverse=True) or [widest], promote_options="permissive")
+        filled = [schema for schema, rows in zip(self._schemas, self._part_rows, strict=True) if rows] or [widest]
+        unified = self._pa.unify_schemas(sorted(filled, key=len, reverse=True), promote_options="permissive")
+
+        # Each part's categories may fit in 8 bits although those of all parts do not.
+        for index, field in enumerate(unified):
+            if self._pa.types.is_dictionary(field.type):
+                kind = self._pa.dictionary(self._pa.int32(), field.type.value_type, field.type.ordered)
+                unified = unified.set(index, field.with_type(kind)) if kind != field.type else unified
+        return unified
 
     def _restore_range_index(self) -> list[tuple[str, Any]]:
         """Return the wanted pandas index that every part stores as a range, if there is one."""
         ranges = [
-            dict(restore_range_index(schema, metadata.num_rows, self._index_levels))
-            for schema, metadata in zip(self._schemas, self._metadata, strict=True)
+            dict(restore_range_index(schema, rows, self._index_levels))
+            for schema, rows in zip(self._schemas, self._part_rows, strict=True)
         ]
         names = [name for name in ranges[0] if all(name in part for part in ranges) and name not in self.names]
         return [(name, self._pa.chunked_array([part[name].chunk(0) for part in ranges])) for name in names]
@@ -267,6 +298,15 @@ class ParquetTable:
 def is_parquet_folder(path: Path) -> bool:
     """Return whether a path is a folder with a Parquet file at any depth."""
     return path.is_dir() and any(map(_is_part, iter_folder(path)))
+
+
+def _list_categoricals(fields: Iterable[Any], prefix: str = "") -> Iterator[str]:
+    """Yield the paths of the fields that a file's own schema declares as dictionaries, also inside structs."""
+    for field in fields:
+        if str(field.type).startswith("dictionary"):
+            yield prefix + field.name
+        elif str(field.type).startswith("struct"):
+            yield from _list_categoricals(field.type, f"{prefix}{field.name}.")
 
 
 def _list_parts(folder: Path) -> list[Path]:
@@ -289,7 +329,7 @@ def _list_parts(folder: Path) -> list[Path]:
     if not parts:
         raise DataError(f"the folder {folder} holds no Parquet file")
     if others:
-        _log.warning("%s: ignored the files that are not Parquet: %s", folder, join_names(others))
+        warnings.warn(f"{folder}: ignoring the files that are not Parquet: {join_names(others)}", stacklevel=2)
     return parts
 
 
