@@ -61,6 +61,7 @@ nav:
       - Quickstart: guide.md
       - Federate a PyTorch script: pytorch-script.md
       - Bring your own script: script.md
+      - Harmonize three sites' exports: harmonize.md
       - Write your own server loop: server-loop.md
       - Run a Flower app: flower.md
       - Move an NVFlare job: nvflare.md
@@ -72,6 +73,7 @@ nav:
       - Converting a Flower app: flower-conversion.md
   - User guide:
       - Data and non-IID partitioning: data.md
+      - Cohorts, variables and column mappings: cohorts.md
       - Models and LoRA fine-tuning: models.md
       - A fleet of devices: devices.md
       - Models that devices can train: device-models.md

@@ -40,6 +40,9 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | `[[aggregation]]` | The [stages](components/stages.md) of the pipeline, in order; by default the weighted mean | yes |
 | `[privacy]` | A [differential privacy budget](#privacy) | yes |
 | `[inputs]` | Earlier runs or model files to start from, as `"run:NAME"` or `"file:PATH"` | yes |
+| `[cohort]` | The [criteria](cohorts.md#cohort) that a row must meet, as SQL conditions | yes |
+| `[variables]` | [Derived columns](cohorts.md#variables), as SQL expressions, recodings or bands | yes |
+| `target`, `features` | [What a model predicts, and from what](cohorts.md#training); by default as each site's source says | yes |
 | `[codebook]` | Categories, fill values and scales on which the parties' tables agree | yes |
 | `name` | A label for the run | yes |
 | `[data]` | The [data of a simulation](#data) | yes |

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, final
 
@@ -30,6 +32,7 @@ from hansa.core.params import Params
 from hansa.core.pipeline import stages
 from hansa.core.privacy.events import Mechanism
 from hansa.core.rng import Key
+from hansa.core.study import Study
 from hansa.core.table import Table
 from hansa.data import FederatedData
 from hansa.data.federated import Origin
@@ -44,6 +47,11 @@ from hansa.simulation.plan_data import load_data, split_for_plan
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
 from hansa.simulation.simulate import simulate
+
+
+def _read_without(read: Callable[[Study], FederatedData], party: str, study: Study) -> FederatedData:
+    """Read the data again with a plan's study, and remove the party from that too."""
+    return WithoutParty(read(study), party)
 
 
 @final
@@ -70,10 +78,16 @@ class WithoutParty(FederatedData):
         self.standardize = data.standardize
         self.mixed_by = data.mixed_by
 
+        self.origin = Origin(study=data.origin.study)
+        if data.origin.read_again is not None:
+            self.origin = replace(self.origin, read_again=partial(_read_without, data.origin.read_again, party))
+
         # A query reads a party's source table instead of its examples, so that must be empty too.
         if data.origin.tables is not None:
             raw = RawData(error=data.origin.raw.error)
-            self.origin = Origin(inferred_classes=data.origin.inferred_classes, raw=raw, tables=self._get_table)
+            self.origin = replace(
+                self.origin, inferred_classes=data.origin.inferred_classes, raw=raw, tables=self._get_table
+            )
 
     def _get_table(self, party: int) -> Table:
         """Return a party's source table, without rows for the removed party."""

@@ -65,5 +65,6 @@ def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedD
     # The table may have been exported again since the run, so it is encoded with the signature that the node recorded.
     run_id = str(run.table("settings").get("run", ""))
     entries = make_entries(home, run_id, inputs={}) if run_id.isalnum() else {}
-    data, party = population(read(datasets[name].plain(codebook)), entries)
-    return convert_form(data, choose_form(run.parse_plan())), party
+    plan = run.parse_plan()
+    data, party = population(read(datasets[name].plain(codebook)).for_study(plan.study), entries)
+    return convert_form(data, choose_form(plan)), party

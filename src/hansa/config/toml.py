@@ -241,7 +241,7 @@ def to_toml(table: Mapping[str, Any]) -> str:
 
 
 def _format_assignments(table: Mapping[str, Any]) -> str:
-    return "".join(f"{key} = {inline(value)}\n" for key, value in table.items())
+    return "".join(f"{_format_key(key)} = {inline(value)}\n" for key, value in table.items())
 
 
 def respell_text(text: str, spelling: Spelling) -> str:

@@ -76,6 +76,24 @@ def read(value: str | Mapping[str, Any]) -> dict[str, CodebookEntry]:
     return dict(codes)
 
 
+def read_agreed(path: Path) -> dict[str, Any]:
+    """Return, as plain data, the codebook in a file that holds one alone or under ``[codebook]``, as a plan does.
+
+    The entries for a plan's variables are left out, because they describe no column of a site's table.
+
+    Raises:
+        DataError: the file or an entry is invalid, or the codebook is empty.
+    """
+    tables = _read_file(path)
+    if isinstance(tables, Mapping) and ("codebook" in tables or "protocol" in tables):
+        variables = tables.get("variables", {})
+        tables = {name: entry for name, entry in tables.get("codebook", {}).items() if name not in variables}
+
+    if not read(tables):
+        raise DataError(f"{path} holds no codebook; list each column, as in sex.categories = [...] or age = {{}}")
+    return dict(tables)
+
+
 def _read_file(path: Path) -> Any:
     text = ""
     try:

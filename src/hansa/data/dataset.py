@@ -8,8 +8,9 @@ no example is copied per party.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Protocol, final, runtime_checkable
 
 import numpy as np
@@ -22,6 +23,7 @@ from hansa.core import fitted_steps
 from hansa.core.examples import Examples, has_index_names
 from hansa.core.party import Roster
 from hansa.core.rng import Key
+from hansa.core.study import Study
 from hansa.data import conversion
 from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
 from hansa.data.raw import (
@@ -186,6 +188,11 @@ class Dataset:
         rows = rows.astype(np.int32 if len(self) < 2**31 else np.int64, copy=False)
         x, central_test = standardize_features(self, rows, assignment, train)
 
+        origin = self._describe_origin(assignment, rows, seed, test)
+        if self.has_table and self.raw.read_again is not None:
+            read_again = partial(_partition_again, self.raw.read_again, how, parties=parties, seed=seed, test=test)
+            origin = replace(origin, read_again=read_again)
+
         return Packed(
             x,
             self.y,
@@ -201,7 +208,7 @@ class Dataset:
             central=central_test,
             recipe=build_recipe(self, rows, assignment, train),
             weights=self.weights,
-            origin=self._describe_origin(assignment, rows, seed, test),
+            origin=origin,
         )
 
     def _split_rows(self, assignment: Assignment, sizes: IntArray, test: float, rng: Key) -> tuple[Array, IntArray]:
@@ -242,8 +249,14 @@ class Dataset:
             options=self.options if self.test is None else (*self.options, "test"),
             tables=PartyTables(self.raw, rows, assignment.offsets, assignment.names) if self.has_table else None,
             persons=self.persons,
+            study=self.raw.study,
             test_persons=None if self.test is None else self.test.persons,
         )
+
+
+def _partition_again(read: Callable[[Study], Dataset], how: Partitioner, study: Study, **split: Any) -> FederatedData:
+    """Read a table source with a study, and partition it as it was partitioned without."""
+    return read(study).partition(how, **split)
 
 
 @final

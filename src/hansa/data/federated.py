@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.examples import Examples, Shard
+from hansa.core.study import Study
 from hansa.core.table import Table
 from hansa.data.raw import RawData
 from hansa.errors import DataError
@@ -49,6 +50,8 @@ class Origin:
         tables: maps a party's index to its typed table; None unless every party's source is a table.
         options: the entries of :data:`hansa.core.capabilities.OPTIONS` that the examples do not show.
         persons, test_persons: the person of each row of ``x``, and of the predefined test set; None if they are unknown.
+        study: the study from which the features were computed; empty for none.
+        read_again: reads the same tables with a plan's study and divides them alike; None for data from other sources.
     """
 
     test: float = 0.0
@@ -69,6 +72,8 @@ class Origin:
     options: Sequence[str] = field(default=(), kw_only=True)
     persons: Array | None = field(default=None, kw_only=True)
     test_persons: Array | None = field(default=None, kw_only=True)
+    study: Study = field(default=Study(), kw_only=True)
+    read_again: Callable[[Study], FederatedData] | None = field(default=None, kw_only=True)
 
 
 class FederatedData(ABC):

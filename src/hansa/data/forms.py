@@ -13,15 +13,18 @@ and the unrounded values beside them, in a :class:`~hansa.data.raw.RawData`. If 
 only recorded there, as ``raw.error``. :func:`choose_form` picks a plan's form, and :func:`convert_form` produces it, or
 raises the recorded error if that form needs features. Horizontal data is ``Packed``, and vertical data is ``Columns``.
 
+A plan's cohort and variables reach training through the source's option ``study``, before the features are encoded. A query
+gets them from :func:`select_study`, which applies them to each party's table.
+
 A plan whose driver both trains and queries reads its learner's form, and :func:`add_table` adds the table to each shard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Literal, TypeAlias, TypeVar, final
+from typing import Any, Literal, TypeAlias, TypeVar, final
 
 import numpy as np
 import numpy.typing as npt
@@ -33,6 +36,7 @@ from hansa.core.examples import Examples, Shard
 from hansa.core.learner import Learner, SupportsGradients, SupportsPredict
 from hansa.core.pipeline import stages
 from hansa.core.rng import Key
+from hansa.core.study import CohortSelector, Study
 from hansa.core.table import Reading, Table
 from hansa.data.dataset import Dataset, Partitioner
 from hansa.data.federated import FederatedData, Packed
@@ -230,6 +234,54 @@ def _attach_tables(data: FederatedData) -> FederatedData:
     return data if isinstance(data, Tables) else Tables(data, tables)
 
 
+def add_plan_study(source: str, options: Mapping[str, Any], study: Study) -> dict[str, Any]:
+    """Add a plan's study to the options of a table source. Any other source fails :func:`prepare_for` later."""
+    if study and add_scheme(source).partition(":")[0] in TABLE_SCHEMES:
+        return {**options, "study": study.to_dict()}
+    return dict(options)
+
+
+def select_study(data: FederatedData, study: Study, *, hides_auxiliary: bool = False) -> FederatedData:
+    """Return data in the form ``table`` in which each party's table is its cohort, with the study's variables.
+
+    Args:
+        data: the data, in the form ``table``.
+        study: the study; an empty one stands for that with which the data was read, if any.
+        hides_auxiliary: whether the columns that name the party, weight or split are hidden, as they are at a node.
+
+    Raises:
+        DataError: the study is not empty, and the data has no tables.
+    """
+    study = study or data.origin.study
+    if isinstance(data, Tables):
+        is_selected = data.study == study and data.hides_auxiliary == hides_auxiliary
+        return data if is_selected else Tables(data.source, data.tables, study, hides_auxiliary=hides_auxiliary)
+
+    if study:
+        raise DataError("a cohort and variables need named columns, but these data have none; use a table source")
+    return data
+
+
+def prepare_for(data: FederatedData, study: Study) -> FederatedData:
+    """Return data whose features come from a study's cohort and variables. Tables that were read without it are read again.
+
+    Raises:
+        DataError: the data does not come from tables.
+    """
+    if not study or data.origin.study == study:
+        return data
+
+    if data.origin.read_again is None:
+        raise DataError(
+            f"the plan sets {' and '.join(study.to_dict())}, so training needs the source's table, which these data lack;"
+            " use a table source, such as csv: or a data frame"
+        )
+
+    prepared = data.origin.read_again(study)
+    prepared.spec = data.spec
+    return prepared
+
+
 def detach_tables(data: FederatedData) -> FederatedData:
     """Return ``data`` without its tables, for a caller that alters the examples. A query then reads those.
 
@@ -238,7 +290,7 @@ def detach_tables(data: FederatedData) -> FederatedData:
     """
     if not isinstance(data, Tables):
         return data
-    if data.origin.raw.error:
+    if data.origin.raw.error or data.study:
         raise DataError(
             "a query reads the source's table, so its examples cannot be altered; remove the attack or audit"
         )
@@ -356,11 +408,22 @@ class Tables(FederatedData):
     Args:
         data: the partitioned data, kept as ``source``.
         tables: maps a party's index to its table.
+        study, hides_auxiliary: as for :func:`select_study`.
     """
 
-    def __init__(self, data: FederatedData, tables: Callable[[int], Table]) -> None:
+    def __init__(
+        self,
+        data: FederatedData,
+        tables: Callable[[int], Table],
+        study: Study | None = None,
+        *,
+        hides_auxiliary: bool = False,
+    ) -> None:
         self.source = data
-        self._tables = tables
+        self.tables = tables
+        self.study = study or Study()
+        self.hides_auxiliary = hides_auxiliary
+        self._selector = CohortSelector(self.study)
         self.names = data.names
         self.classes = data.classes
         self.features = data.features
@@ -370,13 +433,19 @@ class Tables(FederatedData):
 
     def shard(self, party: int) -> Shard:
         shard = self.source.shard(party)
-        table = self._tables(party)
-        has_declared_classes = self.classes and not self.origin.inferred_classes
+        table = self.tables(party)
+        if self.hides_auxiliary:
+            table = table.hide_auxiliary()
+
+        # The classes describe the source's target only if no study has replaced it, now or when the data was read.
+        keeps_target = not self.study.replaces_target(table.target) and not self.origin.study
+        has_declared_classes = keeps_target and self.classes and not self.origin.inferred_classes
         if has_declared_classes and table.target not in table.ordinal:
             table = table.with_classes(self.classes)
+        table = self._selector.select(table)
 
         # If the table yielded no features, the shard's classes were only made up by _add_partition_keys.
-        classes = () if self.origin.raw.error else shard.classes
+        classes = shard.classes if keeps_target and not self.origin.raw.error else ()
 
         # No preprocessing has touched the table, so no row of it depends on another.
         return structs.replace(shard, table=table, classes=classes, mixed_by="")

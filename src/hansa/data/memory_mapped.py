@@ -21,7 +21,7 @@ import json
 import os
 import shutil
 from collections.abc import Callable, Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -35,6 +35,7 @@ from hansa.core import fitted_steps
 from hansa.core.examples import Examples, Shard
 from hansa.core.file_format import KEY, FileFormat
 from hansa.core.party import Roster
+from hansa.core.study import Study
 from hansa.core.table import Column, ColumnKind, Table
 from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
 from hansa.data.raw import PartyTables, RawData
@@ -49,7 +50,9 @@ _MAX_DUPLICATED_CELLS: Final = 1 << 22
 """A larger matrix is stored only as features, unless they are standardized; a query then reads those."""
 _METADATA_FILE: Final = "population.json"
 _ORIGIN_FIELDS: Final = [
-    field.name for field in fields(Origin) if field.name not in ("groups", "unscaled", "raw", "tables", "identities")
+    field.name
+    for field in fields(Origin)
+    if field.name not in ("groups", "unscaled", "raw", "tables", "identities", "study", "read_again")
 ]
 """The fields of an :class:`Origin` that are stored in the metadata as they are."""
 _COPY_BLOCK_BYTES: Final = 1 << 24
@@ -190,6 +193,9 @@ def _write_files(folder: Path, data: Packed) -> None:
         **table_entry,
         "files": _digest_files(folder),  # after all arrays are written
     }
+    if data.origin.study:
+        metadata["study"] = data.origin.study.to_dict()
+
     (folder / _METADATA_FILE).write_text(json.dumps(FORMAT.mark(metadata)), encoding="utf-8")
 
 
@@ -355,6 +361,7 @@ def _map_population(folder: Path, metadata: dict[str, Any]) -> Packed:
     tables = _read_tables(folder, metadata["table"]) if "table" in metadata else {}
     if "origin" in metadata:
         origin = Origin(**metadata["origin"], groups=_map_array(folder, "groups", optional=True), **tables)
+        origin = replace(origin, study=Study.from_dict(metadata.get("study", {})))
     else:
         origin = _describe_unknown_origin(offsets, train)
 

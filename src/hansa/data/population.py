@@ -26,6 +26,7 @@ from hansa.config.spellings import TABLE_SOURCE
 from hansa.core import fitted_steps
 from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.rng import Key
+from hansa.core.study import Study
 from hansa.data import conversion
 from hansa.data.dataset import Assignment, Dataset, arrays, check_test_fraction, shuffle_within_parties
 from hansa.data.federated import TEST, FederatedData, Origin, Packed
@@ -104,6 +105,50 @@ def from_parties(
     """
     check_test_fraction(test)
     _require_mapping(parties)
+    federate_parties = partial(
+        _federate_parties,
+        seed=seed,
+        test=test,
+        classes=classes,
+        features=features,
+        standardize=standardize,
+        split_by=split_by,
+        missing=missing,
+    )
+    federated = federate_parties(parties)
+
+    sources = {name: value.raw for name, value in parties.items() if isinstance(value, Dataset) and value.has_table}
+    readers = {name: raw.read_again for name, raw in sources.items() if raw.read_again is not None}
+    if len(readers) == len(parties):
+        studies = {raw.study for raw in sources.values()}
+        study = studies.pop() if len(studies) == 1 else Study()
+        read_again = partial(_federate_again, readers, federate_parties)
+        federated.origin = replace(federated.origin, study=study, read_again=read_again)
+
+    return federated
+
+
+def _federate_again(
+    readers: Mapping[str, Callable[[Study], Dataset]], federate_parties: Callable[..., FederatedData], study: Study
+) -> FederatedData:
+    """Read each party's table with a study, and federate the results as the tables were federated without it."""
+    federated = federate_parties({name: read(study) for name, read in readers.items()})
+    federated.origin = replace(federated.origin, study=study)
+    return federated
+
+
+def _federate_parties(
+    parties: Mapping[str, Any],
+    *,
+    seed: int,
+    test: float,
+    classes: Sequence[str],
+    features: Sequence[str],
+    standardize: str,
+    split_by: str,
+    missing: str,
+) -> FederatedData:
+    """Choose between tables for queries, arrays and lazy data; the arguments are those of :func:`from_parties`."""
     if any(isinstance(value, Dataset) and value.raw.error for value in parties.values()):
         return _federate_tables(parties)
 

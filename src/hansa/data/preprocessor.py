@@ -14,6 +14,7 @@ from hansa.data.dataset import Dataset
 from hansa.data.federated import FederatedData
 from hansa.data.readers import inference_rows
 from hansa.data.readers.arrow import is_frame
+from hansa.data.readers.derived.variables import list_input_columns
 from hansa.data.readers.limits import report_memory_error
 from hansa.errors import DataError
 
@@ -67,7 +68,7 @@ class Preprocessor:
     @property
     def columns(self) -> tuple[str, ...]:
         """The columns that a table must have."""
-        return tuple(self.recipe["columns"])
+        return list_input_columns(self.recipe)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the plain form, which JSON can store."""

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 import numpy as np
 
 from hansa.core.examples import Examples
+from hansa.core.study import Study
 from hansa.core.table import Column, Table
 from hansa.core.tensor import Array
 
@@ -66,6 +67,8 @@ class RawData:
         derived: the dataset's ``x`` and ``y``. If a caller replaces either, the table no longer describes the dataset.
         targets: the unrounded regression targets, like ``float64``; None if the source has none.
         source: for a table with ids, its :class:`~hansa.data.readers.encoding.source_table.SourceTable`.
+        study: the study from which the features were computed; empty for none.
+        read_again: for a table source, reads it once more with a plan's study, and returns the new dataset.
     """
 
     float64: Float64Features | None = None
@@ -77,6 +80,8 @@ class RawData:
     derived: tuple[Array, Array] | None = None
     targets: Float64Features | None = None
     source: Any = None
+    study: Study = field(default=Study())
+    read_again: Callable[[Study], Any] | None = None
 
     @property
     def has_table(self) -> bool:

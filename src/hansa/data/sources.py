@@ -23,6 +23,7 @@ import numpy as np
 
 from hansa.config import registry
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact, split_source
+from hansa.core.study import Study
 from hansa.data.dataset import Dataset, arrays
 from hansa.data.federated import FederatedData
 from hansa.data.lazy.deferred import DeferredDataset, defer, is_lazy
@@ -80,7 +81,7 @@ def load(source: object, **options: Any) -> Dataset:
     if is_frame(source) or isinstance(source, Mapping):
         _require_options("a data frame", parquet, options)
         with report_memory_error("the data frame"):
-            return parquet(source, **options)
+            return _remember_source(parquet(source, **options), source, options)
 
     if callable(source):
         return _to_dataset(source(**options), getattr(source, "__name__", "callable"))
@@ -122,7 +123,18 @@ def _load_source_string(source: str, options: Mapping[str, Any]) -> Any:
     function: Source = registry.find("sources", scheme)
     _require_options(f"source '{scheme}'", function, merged_options)
     with report_memory_error(redact(f"{scheme}:{rest}")):
-        return function(rest, **merged_options)
+        loaded = function(rest, **merged_options)
+    return _remember_source(loaded, source, options) if scheme in TABLE_SCHEMES else loaded
+
+
+def _remember_source(dataset: Dataset, source: object, options: Mapping[str, Any]) -> Dataset:
+    """Let a table be read again, so that a plan's study also applies to data that was loaded without the plan."""
+    read_again = partial(_load_with_study, source, dict(options))
+    return replace(dataset, raw=replace(dataset.raw, read_again=read_again))
+
+
+def _load_with_study(source: object, options: Mapping[str, Any], study: Study) -> Dataset:
+    return load(source, **{**options, "study": study})
 
 
 def _parse_sql_options(location: str, query: str) -> tuple[str, list[tuple[str, str]]]:

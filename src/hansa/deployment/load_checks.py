@@ -11,13 +11,15 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from hansa.config import registry
+from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.core.examples import LocalData, Shard
 from hansa.deployment.worker import binding, loading
+from hansa.deployment.worker.mapping_check import Finding, check_mapping
 from hansa.errors import HansaError, nearest
 
 IMPORT_TIMEOUT: Final = 120.0
@@ -25,10 +27,11 @@ IMPORT_TIMEOUT: Final = 120.0
 
 
 class LoadResult(NamedTuple):
-    """Whether a check failed, and a description of what it found."""
+    """Whether a check failed, and a description of what it found, or else its findings, each with a verdict."""
 
     failed: bool
     text: str
+    findings: Sequence[Finding] = ()
 
 
 def _failure(text: str) -> LoadResult:
@@ -53,6 +56,11 @@ def try_load(table: Mapping[str, Any], is_node: bool, timeout: float | None) -> 
 def try_publish(table: Mapping[str, Any], timeout: float | None) -> LoadResult:
     """Check that the catalogue gets the column names that a data binding means to publish."""
     return _run_in_subprocess({"published": table}, timeout)
+
+
+def try_mapping(table: Mapping[str, Any], codebook: Mapping[str, Any], timeout: float | None) -> LoadResult:
+    """Check a data binding's column mapping against its files, and against a codebook or else the binding's own."""
+    return _run_in_subprocess({"mapped": table, "codebook": codebook}, timeout)
 
 
 def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None) -> LoadResult:
@@ -85,7 +93,11 @@ def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None) -> Loa
 def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
     """Load a data binding, and count its examples."""
     try:
-        shard = loading.load(binding.read(table), is_node, lazy="unless in memory")
+        bound = binding.read(table)
+        if is_node and _leaves_target_to_plans(bound):
+            return _describe_table(loading.load(bound, is_node, form="table"))
+
+        shard = loading.load(bound, is_node, lazy="unless in memory")
         if isinstance(shard.train, LocalData):
             return _describe_lazy(shard)
     except HansaError as error:
@@ -99,6 +111,33 @@ def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
 
     shape = "x".join(str(size) for size in examples.x.shape[1:]) or "1"
     return _success(f"{len(train):,} training and {len(test):,} test examples of {shape} features")
+
+
+def _leaves_target_to_plans(bound: binding.Binding) -> bool:
+    """Return whether a binding is a horizontal table without a target, which a plan must then name to train."""
+    scheme, _, _ = bound.source.partition(":")
+    has_builtin_target = scheme == "libsvm"
+    has_role = bound.target or bound.source_options.get("ids")
+    return scheme in TABLE_SCHEMES and not has_builtin_target and not has_role
+
+
+def _describe_table(shard: Shard) -> LoadResult:
+    table = shard.table
+    assert table is not None
+    return _success(
+        f"{len(table):,} rows of {len(table.names):,} columns; it names no target, so it serves queries, and plans that"
+        " set their own target"
+    )
+
+
+def _check_mapping(table: Mapping[str, Any], codebook: Mapping[str, Any]) -> LoadResult:
+    try:
+        findings = check_mapping(binding.read(table), codebook)
+    except HansaError as error:
+        return _failure(_to_one_line(error))
+
+    has_problem = any(verdict == "problem" for verdict, _ in findings)
+    return LoadResult(failed=has_problem, text="", findings=findings)
 
 
 def _check_published_names(table: Mapping[str, Any]) -> LoadResult:
@@ -166,12 +205,14 @@ def _to_one_line(error: Exception) -> str:
 
 
 def _main() -> None:
-    """Answer the request of :func:`try_import`, :func:`try_load` or :func:`try_publish` on the standard input."""
+    """Answer the request of one of the ``try_`` functions on the standard input."""
     request = json.load(sys.stdin)
     if "code" in request:
         result = _import(request["code"], request["folder"])
     elif "published" in request:
         result = _check_published_names(request["published"])
+    elif "mapped" in request:
+        result = _check_mapping(request["mapped"], request["codebook"])
     else:
         result = _load(request["binding"], request["is_node"])
     print(json.dumps(result._asdict()))  # noqa: T201

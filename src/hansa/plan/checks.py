@@ -14,6 +14,7 @@ from hansa.core.initial_model import GRAPHS, SCHEME, UNTRAINED, files_of
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation, Protocol
+from hansa.core.study import Study
 from hansa.plan import digests
 from hansa.plan.defaults import NoLearner, make_plain_mean
 
@@ -117,3 +118,23 @@ def check_inputs(inputs: Mapping[str, str]) -> list[str]:
                 f"[inputs] {name}: a file can only supply a model, so the input must be named model or layers"
             )
     return errors
+
+
+def check_study(protocol: Protocol, study: Study) -> list[str]:
+    """Return an error if the protocol's parties cannot apply the plan's cohort, variables, target or features."""
+    if not study:
+        return []
+
+    settings = " and ".join(study.to_dict())
+    terms = protocol.terms()
+    if terms.has_devices:
+        return [f"a fleet's devices evaluate no SQL; remove {settings}, and prepare the examples in the app"]
+
+    is_vertical = terms.common is not None or getattr(protocol, "reads_source", False)
+    if is_vertical:
+        remedy = "let each party derive its own with the option columns of its source"
+        return [f"the parties of a vertical protocol hold different columns, so none can apply {settings}; {remedy}"]
+
+    if study.features and "learner" not in protocol.uses:
+        return ["features selects the inputs of a [learner], which this plan lacks; name the columns in the query"]
+    return []

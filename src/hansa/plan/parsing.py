@@ -21,6 +21,7 @@ from hansa.config.toml import Lines, tables_of
 from hansa.core.learner import Learner
 from hansa.core.pipeline_typing import compose
 from hansa.core.protocol import Protocol
+from hansa.core.study import STUDY_KEYS, parse_study
 from hansa.errors import ConfigError, PlanError
 from hansa.plan.bundled_code import names_user_code, wrap_learner
 from hansa.plan.data_spec import DataSpec
@@ -32,7 +33,7 @@ ATTACK: Final = "attack"
 
 _PLAN_KEYS: Final = frozenset(
     {"name", "seed", "protocol", "learner", "aggregation", "data", "inputs", "codebook", "privacy", "code"}
-    | {"published_constructions_only"}
+    | {"published_constructions_only", *STUDY_KEYS}
 )
 
 
@@ -117,6 +118,7 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
     if "privacy" in document:
         values["privacy"] = schema.read(registry.find("budgets", "privacy"), document["privacy"], "privacy", note)
 
+    values |= parse_study(document, note).to_dict()
     values["aggregation"] = _parse_aggregation(document.get("aggregation", [{"name": "mean"}]), note)
     if "data" in document:
         values["data"] = _parse_data_spec(document["data"], folder, note)

@@ -31,6 +31,7 @@ from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.construction import Construction
 from hansa.core.privacy.events import Mechanism
 from hansa.core.protocol import Aggregation, Protocol
+from hansa.core.study import Study, parse_study
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError
 from hansa.plan import checks, digests
@@ -81,6 +82,13 @@ class Plan:
         code: a folder with the learner's or the driver's source files, which are sent with the plan as a bundle. It is read at once,
             and replaced by the bundle's digest, ``"sha256:..."``.
         bundle: the files behind ``code``; None in a plan that was received from someone else.
+        cohort: the SQL conditions that a row must meet, by name, such as ``{"adults": "age >= 18"}``.
+        variables: derived columns by name, each a SQL expression or a recoding; see :class:`~hansa.core.study.Study`.
+        target: the column or variable to predict, in place of the one that each party's source names.
+        features: the columns and variables from which a model predicts; empty for all that the target does not depend on.
+
+    Attributes:
+        study: ``cohort``, ``variables``, ``target`` and ``features``, parsed.
 
     Raises:
         PlanError: the parts are incompatible; the error lists every reason.
@@ -99,6 +107,11 @@ class Plan:
     published_constructions_only: bool = field(default=False, kw_only=True)
     code: str | Path = field(default="", kw_only=True)
     bundle: Bundle | None = field(default=None, kw_only=True, compare=False, repr=False)
+    cohort: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+    variables: Mapping[str, str | Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
+    target: str = field(default="", kw_only=True)
+    features: Sequence[str] = field(default=(), kw_only=True)
+    study: Study = field(default=Study(), init=False, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self, "name", "seed", "data", "published_constructions_only")
@@ -111,6 +124,8 @@ class Plan:
             errors = self._check_parts()
         if not errors:
             errors = self._attach_code()
+        if not errors:
+            errors = self._attach_study()
         errors += checks.check_inputs(self.inputs)
         if errors:
             raise PlanError(errors)
@@ -184,6 +199,19 @@ class Plan:
         else:
             self._set(code=code.digest, bundle=code.bundle, learner=learner)
         return []
+
+    def _attach_study(self) -> list[str]:
+        """Parse the cohort and the variables, and give their settings the form that TOML reads back. Return the errors."""
+        errors: list[str] = []
+        written = {"cohort": self.cohort, "variables": self.variables, "target": self.target, "features": self.features}
+        study = parse_study(written, lambda place, message: errors.append(f"[{place}] {message}"))
+        if errors:
+            return errors
+
+        settings = study.to_dict()
+        self._set(study=study, features=study.features)
+        self._set(cohort=settings.get("cohort", {}), variables=settings.get("variables", {}))
+        return checks.check_study(self.protocol, study)
 
     def _names_learner_code(self) -> bool:
         """Return whether the plan has a learner whose settings name the user's own code."""
@@ -288,6 +316,9 @@ class Plan:
     def digests(self) -> tuple[str, ...]:
         """The digest, followed by any other that an earlier release gave this plan; each of them identifies it."""
         table = plain(self)
+        if self.study:  # the order of its definitions matters, but the canonical JSON sorts the keys of a table
+            table["study"] = self.study.digest
+
         former = digests.former_table(table)
         if former == table:
             return (digests.digest_table(table),)
@@ -427,6 +458,7 @@ def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
         table["data"] = schema.write(plan.data, defaults)
     if plan.inputs:
         table["inputs"] = dict(plan.inputs)
+    table |= plan.study.to_dict()
     if plan.codebook:
         table["codebook"] = {column: dict(code) for column, code in plan.codebook.items()}
     if plan.privacy is not None:

@@ -215,6 +215,8 @@ class Federation:
         aggregation: Aggregation[Any, Any] | None = None,
         record_level_dp: RecordLevelDP | None = None,
         min_rows: int = 5,
+        cohort: Mapping[str, str] | None = None,
+        variables: Mapping[str, str | Mapping[str, Any]] | None = None,
         timeout: float | None = None,
         progress: bool | None = None,
         **options: Any,
@@ -226,6 +228,7 @@ class Federation:
             data: the name under which the nodes bind their dataset.
             aggregation: by default secure aggregation, so that the hub sees only totals.
             record_level_dp, min_rows: as for :class:`~hansa.analytics.Analysis`.
+            cohort, variables: as for :class:`~hansa.Plan`.
             timeout, progress: as for :meth:`Job.wait`.
             options: as for :meth:`submit`, such as ``parties``.
 
@@ -240,6 +243,8 @@ class Federation:
             protocol,
             aggregation=aggregation or (clip(1.0) | secure_sum()),
             name=get_former_class_name(type(query)).lower(),  # the name enters the digest, so it ignores renames
+            cohort=cohort or {},
+            variables=variables or {},
         )
         try:
             job = self.submit(plan, data, **options)

@@ -25,6 +25,7 @@ from hansa.deployment.wire.events import join_names
 from hansa.errors import HansaError, nearest
 from hansa.plan import Plan
 from hansa.plan.queries import has_queries, only_queries
+from hansa.remote.study_columns import apply_study, list_missing_columns
 
 _PLACEHOLDERS: Final[Mapping[ColumnType, tuple[str, ...]]] = {
     "boolean": ("false", "true"),
@@ -213,6 +214,12 @@ def _check_tables(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry]])
                 yield _Fault(owner, message, is_certain=True)
         return
 
+    if plan.study:
+        for owner, dataset in tables:
+            for message in list_missing_columns(plan.study, dataset):
+                yield _Fault(owner, message, _lists_all_columns(owner, dataset))
+        tables = [(owner, apply_study(plan.study, dataset)) for owner, dataset in tables]
+
     trains = "learner" in plan.protocol.uses
     for owner, dataset in tables:
         yield from _check_codebook(plan, owner, dataset)
@@ -222,7 +229,7 @@ def _check_tables(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry]])
                 doubt = "" if is_certain else " (its owner may not have published all columns)"
                 yield _Fault(owner, message + doubt, is_certain)
         if trains and not dataset.target:
-            message = f"{dataset.name!r} has no target column; its owner must set the option target"
+            message = f"{dataset.name!r} has no target column; set target in the plan, or its owner must set the option target"
             yield _Fault(owner, message, is_certain=not dataset.ids)  # a table with IDs may be loaded without a target
 
     if trains:

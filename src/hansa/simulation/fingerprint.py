@@ -37,6 +37,8 @@ def fingerprint(plan: plans.Plan, data: FederatedData, settings: Simulation, *, 
         # An attack that is not registered has no name of its own.
         "attacks": [{"name": type(attack).__name__, **schema.write(attack)} for attack in settings.attacks],
     }
+    if plan.study:  # the order of its definitions matters, which the sorted keys below would lose
+        content["study"] = plan.study.digest
     if trains_and_queries(plan):
         content["tables"] = digest_tables(plan, data)
     elif tables and has_queries(plan):

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from hansa.core.examples import Examples, Shard
 from hansa.data import FederatedData
-from hansa.data.federated import TRAIN
+from hansa.data.federated import TRAIN, Origin
 from hansa.data.forms import detach_tables
 
 
@@ -43,6 +43,7 @@ class TransformedData(FederatedData):
         self.recipe = data.recipe
         self.standardize = data.standardize
         self.mixed_by = data.mixed_by
+        self.origin = Origin(study=data.origin.study)
 
     def shard(self, party: int) -> Shard:
         original = self.data.shard(party)

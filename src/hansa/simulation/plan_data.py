@@ -16,7 +16,16 @@ from hansa.core.examples import Shard, require_independent_rows
 from hansa.core.table import Reading
 from hansa.data import ByColumn, Columns, Dataset, FederatedData, from_parties, load
 from hansa.data.codebook import add_plan_codebook
-from hansa.data.forms import Tables, check_shard, choose_form, convert_form, read_for_query
+from hansa.data.forms import (
+    Tables,
+    add_plan_study,
+    check_shard,
+    choose_form,
+    convert_form,
+    prepare_for,
+    read_for_query,
+    select_study,
+)
 from hansa.data.lazy.choice import reads_lazily, require_arrays
 from hansa.data.lazy.deferred import DeferredParties
 from hansa.data.lazy.parties import LocalDataset, LocalParties
@@ -166,16 +175,25 @@ def select_form(plan: Plan, data: FederatedData) -> FederatedData:
     if isinstance(data, DeferredParties):
         data = data.lazy if reads_lazily(plan, data.in_memory) else data.arrays
     form = choose_form(plan)
+    if form == "table":
+        return _convert_for_queries(plan, data)
+
+    data = prepare_for(data, plan.study)
     if form == "float64":  # a DP split hashes the float32 features, as it does at a node
         data = split_for_plan(plan, data)
     return convert_form(data, form)
+
+
+def _convert_for_queries(plan: Plan, data: FederatedData) -> FederatedData:
+    """Return ``data`` in the form ``table``, with the plan's cohort and variables."""
+    return select_study(convert_form(data, "table"), plan.study)
 
 
 def select_query_data(plan: Plan, role_data: Mapping[str, FederatedData]) -> dict[str, FederatedData]:
     """Return each role's data in the form ``table`` if the plan needs that beside its learner's form; else nothing."""
     if not trains_and_queries(plan):
         return {}
-    return {role: convert_form(data, "table") for role, data in role_data.items()}
+    return {role: _convert_for_queries(plan, data) for role, data in role_data.items()}
 
 
 def check_query_data(plan: Plan, data: FederatedData) -> None:
@@ -202,7 +220,7 @@ def check_query_data(plan: Plan, data: FederatedData) -> None:
 def _list_readings(plan: Plan, data: FederatedData) -> Iterator[tuple[Shard, Reading]]:
     """Yield the shard of each of the first parties, with how the plan's queries read its columns."""
     if trains_and_queries(plan):
-        data = convert_form(data, "table")
+        data = _convert_for_queries(plan, data)
 
     for party in range(min(len(data), _MAX_CHECKED_PARTIES)):
         shard = data.shard(party)
@@ -242,9 +260,9 @@ def split_for_audit(plan: Plan, data: FederatedData) -> FederatedData:
 
 
 def split_for_plan(plan: Plan, data: FederatedData) -> FederatedData:
-    """Return ``data`` with the train/test split that ``plan`` trains on; it differs only under differential privacy."""
+    """Return ``data`` with the cohort that ``plan`` trains on, and its train/test split, which differs only under DP."""
     if "learner" in plan.protocol.uses:
-        return split_for_unit(data, plan.dp_unit)
+        return split_for_unit(prepare_for(data, plan.study), plan.dp_unit)
     return data
 
 
@@ -283,6 +301,9 @@ def _find_target_column(plan: Plan) -> str:
     if plan.data is None or split_source(plan.data.source)[0] not in TABLE_SCHEMES:
         return ""
 
+    if plan.target:
+        return plan.target
+
     query = plan.data.source.partition("?")[2]
     options = {**dict(parse_qsl(query)), **plan.data.options}
     return str(options.get("target", ""))
@@ -297,6 +318,7 @@ def read_source(
 ) -> Any:
     """Read a data source, resolving relative paths against the plan's folder."""
     options = add_plan_codebook(source, options, plan.codebook)
+    options = add_plan_study(source, options, plan.study)
     folder = None if plan.data is None else plan.data.folder
     if folder is not None:
         source, options = resolve_source_paths(source, folder), resolve_option_paths(source, options, folder)

@@ -13,6 +13,7 @@ from hansa.core.examples import LocalData
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.protocol import Protocol
+from hansa.core.study import find_study_problems
 from hansa.data import Columns, FederatedData
 from hansa.data.federated import Packed
 from hansa.data.forms import check_options, check_support
@@ -24,6 +25,7 @@ from hansa.simulation.settings import Simulation
 
 _MAX_MAGNITUDE: Final = 1e3
 """The mean absolute value of a feature above which gradient descent is likely to lose accuracy."""
+_MAX_CHECKED_PARTIES: Final = 100
 _SAMPLE_ROWS: Final = 200
 """The approximate number of rows from which the features' magnitudes are estimated."""
 
@@ -53,6 +55,8 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
         texts += _list_scale_warnings(plan, data)
     texts += _check_role_settings(plan)
     texts += _list_codebook_warnings(plan, role_data)
+    for data in role_data.values():
+        texts += _list_study_warnings(plan, data)
 
     for text in dict.fromkeys(texts):
         warnings.warn(text, stacklevel=3)
@@ -117,6 +121,23 @@ def _check_role_settings(plan: Plan) -> list[str]:
         for name in ("partition", "parties")
         if getattr(spec, name) is not None
     ]
+
+
+def _list_study_warnings(plan: Plan, data: FederatedData) -> list[str]:
+    """Warn of the plan's criteria and variables that give NULL or never match, as a node warns its owner."""
+    tables = data.origin.tables
+    if not plan.study or tables is None:
+        return []
+
+    # Parties that were drawn from one source are checked together, since a small party may lack a label by chance.
+    if data.origin.raw.has_table and not data.origin.natural:
+        return find_study_problems(plan.study, data.origin.raw.get_table())
+
+    texts = []
+    for party in range(min(len(data), _MAX_CHECKED_PARTIES)):
+        problems = find_study_problems(plan.study, tables(party))
+        texts += [f"at party '{data.names[party]}', {problem}" for problem in problems]
+    return texts
 
 
 def _list_codebook_warnings(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[str]:

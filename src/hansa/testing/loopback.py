@@ -24,9 +24,10 @@ from hansa.core.params import Params
 from hansa.core.patterns.progress import decode_progress
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Progress, Role
+from hansa.core.study import Study
 from hansa.core.table import Reading
 from hansa.data import FederatedData
-from hansa.data.forms import add_table, convert_form
+from hansa.data.forms import add_table, convert_form, prepare_for, select_study
 from hansa.data.lazy.choice import reads_lazily
 from hansa.data.lazy.deferred import DeferredParties
 from hansa.data.neighbours import split_for_unit
@@ -47,7 +48,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.data_shape import shape_of, shape_of_reading
 from hansa.deployment.wire.worker_messages import Body, Described, Measured, Receiver, Result, Setup
-from hansa.deployment.worker.binding import DP_UNIT, FORM, WITH_TABLE, Binding
+from hansa.deployment.worker.binding import DP_UNIT, FORM, STUDY, WITH_TABLE, Binding
 from hansa.deployment.worker.inline import InlineWorker, InlineWorkers
 from hansa.errors import ConfigError, RunError
 from hansa.plan import Plan
@@ -346,10 +347,16 @@ class _Workers:
 
     def _load(self, table: Mapping[str, Any], owns: bool) -> Shard:
         """Return the party's shard if its role ``owns`` data, and otherwise only the central test set."""
-        split = split_for_unit(self._data, table.get(DP_UNIT, ""))
-        data = convert_form(split, table.get(FORM, "features"))
+        study = table.get(STUDY, Study())
+        form = table.get(FORM, "features")
+        prepared = self._data if form == "table" else prepare_for(self._data, study)
+
+        data = convert_form(split_for_unit(prepared, table.get(DP_UNIT, "")), form)
+        if form == "table":
+            data = select_study(data, study)
         if owns and table.get(WITH_TABLE):
-            return add_table(data.shard(self._index), convert_form(self._data, "table").shard(self._index))
+            query_data = select_study(convert_form(prepared, "table"), study)
+            return add_table(data.shard(self._index), query_data.shard(self._index))
         if owns:
             return data.shard(self._index)
 

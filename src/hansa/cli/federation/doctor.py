@@ -24,6 +24,10 @@ def doctor(
     deep: Annotated[
         bool, typer.Option("--deep", help="Also verify every stored result and checkpoint, and the audit log.")
     ] = False,
+    codebook: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Check a node's tables and column mappings against this codebook or plan."),
+    ] = None,
 ) -> None:
     """Diagnose a home, a failed run, or a plan's code.
 
@@ -32,7 +36,11 @@ def doctor(
     if deep and run:
         raise typer.BadParameter("it checks a whole home, so it takes no run or plan", param_hint="--deep")
 
+    if codebook and run:
+        raise typer.BadParameter("it checks a node's tables, so it takes no run or plan", param_hint="--codebook")
+
     home_dir = home_of(home, "hansa doctor")
+    from hansa.data.codebook import read_agreed
     from hansa.deployment import client, doctor
     from hansa.deployment.wire import api
 
@@ -45,7 +53,8 @@ def doctor(
         client.watch(credentials, view.run, events.append, follow=False)
         findings = doctor.post_mortem(view, events)
     else:
-        findings = doctor.diagnose(home_dir, deep=deep)
+        agreed = None if codebook is None else read_agreed(codebook)
+        findings = doctor.diagnose(home_dir, deep=deep, codebook=agreed)
 
     # Each finding is shown as soon as it is made, since later checks may take time.
     reported: list[doctor.Diagnostic] = []

@@ -51,6 +51,11 @@ class Expression:
         """The column's name if the expression is nothing but a column, and None otherwise."""
         return self.tree.name if isinstance(self.tree, Name) else None
 
+    @property
+    def is_condition(self) -> bool:
+        """Whether its value is true, false or NULL, whatever the columns hold."""
+        return self.tree.type == "boolean"
+
     def suggest_quotes(self, name: str) -> str:
         """Return a hint for an unknown column that stands where text is usual, and an empty string for any other.
 

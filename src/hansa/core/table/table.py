@@ -6,6 +6,7 @@ import copy
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, final
 
 import numpy as np
@@ -77,6 +78,7 @@ class Table:
     Attributes:
         peers: the tables of all parties, if they were read separately in one process.
         hidden: the columns that a query may not name.
+        source_key: an object that is the same for all selections of one source's rows.
         attrition: how the plan's criteria selected these rows; None if the plan has no criteria.
         variables: the names of the columns that the plan derived. Its author chose their values as a function of each row.
     """
@@ -96,6 +98,7 @@ class Table:
         "ordinal",
         "outcomes",
         "peers",
+        "source_key",
         "target",
         "threshold",
         "variables",
@@ -119,6 +122,7 @@ class Table:
     ) -> None:
         self._columns = dict(columns)  # shared with selections of rows, so each column is converted once
         self._source_size = size
+        self.source_key = object()
 
         # The selected rows of the source; None for all.
         self._rows: Array | None = None
@@ -185,6 +189,11 @@ class Table:
             return self._persons
         return self._persons[self._rows]
 
+    @property
+    def source_rows(self) -> Array:
+        """The index of each row in the source."""
+        return np.arange(self._size) if self._rows is None else self._rows
+
     def with_persons(self, persons: Array) -> Table:
         """Return the table with :attr:`persons`, which is given for all rows of the source."""
         identified = copy.copy(self)
@@ -193,10 +202,31 @@ class Table:
 
     def with_variables(self, variables: Mapping[str, Callable[[], Column]]) -> Table:
         """Return the table with a plan's variables, each given for all rows of the source. One may replace a column."""
+        # The other columns are read through this table, so that each is still converted only once.
+        source = self.take_all()
+        columns = {name: partial(source.__getitem__, name) for name in self._columns}
+
         extended = copy.copy(self)
-        extended._columns = {**self._columns, **variables}
+        extended._columns = {**columns, **variables}
         extended.variables = self.variables | frozenset(variables)
+
+        # What the source says of a column does not describe the variable that replaces it.
+        extended.ordinal = {name: order for name, order in self.ordinal.items() if name not in variables}
+        extended.omitted = {name: option for name, option in self.omitted.items() if name not in variables}
+        if self.target in variables:
+            extended.threshold = None
         return extended
+
+    def with_target(self, target: str) -> Table:
+        """Return the table with another target than the one that its source names."""
+        if target == self.target:
+            return self
+
+        retargeted = copy.copy(self)
+        retargeted.target = target
+        retargeted.threshold = None
+        retargeted.outcomes = frozenset()
+        return retargeted
 
     def select_cohort(self, criteria: tuple[str, ...], excluded_by: Array) -> Table:
         """Return the rows that no criterion excludes, with their :attr:`attrition`."""

@@ -5,6 +5,7 @@ A dataset's *recipe* describes this preprocessing. It is plain data, so that it 
 ==================  ==========================================================================
 ``columns``         the table columns used as features, in order
 ``reading``         the parsing options, with a code for each column
+``variables``       the plan's variables among them, as SQL; see :mod:`~hansa.data.readers.derived.variables`
 ``declared_fills``  the columns whose ``fill`` comes from a codebook, not from the rows
 ``layout``          the CSV dialect
 ``formats``         the reader options of another table format, by scheme
@@ -30,8 +31,10 @@ import numpy.typing as npt
 
 from hansa.config import schema
 from hansa.core.tensor import Array
+from hansa.data.codebook import CodebookEntry
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.csv import CsvDialect
+from hansa.data.readers.derived.variables import derive_new_rows, list_input_columns
 from hansa.data.readers.encoding.recipe import encode_new_rows
 from hansa.data.readers.formats.files import detect_scheme, read_new_rows
 from hansa.data.readers.formats.sql import read_query
@@ -107,14 +110,23 @@ def read(
     """
     options = recall_formats(parse_options(recipe), recipe)
 
-    table, name = _read_table(source, recipe, options)
+    file_options = options
+    if "variables" in recipe:  # a reader recognizes the header by the columns that the file must have
+        inputs = list_input_columns(recipe)
+        codebook = {name: options.codebook.get(name, CodebookEntry()) for name in inputs}
+        file_options = replace(options, codebook=codebook)
+    table, name = _read_table(source, recipe, file_options)
 
     is_csv_file = isinstance(source, Path) and source.is_file() and detect_scheme(source, "csv") == "csv"
     if not is_csv_file:
         # Typed columns do not use the number format of the training CSV.
         options = replace(options, spelling=replace(options.spelling, decimal=".", thousands=""))
 
-    x, rows = encode_new_rows(table, options, recipe["columns"], name, standardized="mean" in recipe)
+    with_variables = table
+    if "variables" in recipe:
+        with_variables, options = derive_new_rows(table, recipe, options, name)
+
+    x, rows = encode_new_rows(with_variables, options, recipe["columns"], name, standardized="mean" in recipe)
     x /= recipe.get("scale", 1.0)
     if "mean" in recipe:
         x = (x - np.array(recipe["mean"])) / np.array(recipe["deviation"])

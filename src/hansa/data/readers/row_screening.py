@@ -79,12 +79,56 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
         return _screen_cells(table, options, screen)
     if options.ids:
         return table
+    _reject_outcomes(options)
+
+    table = mark_screened(match_columns(table, list_named_columns(options)))
+    invalid = _find_invalid(table, options, screen)
+    rows = _select_valid_rows(invalid, len(table.origins), lambda row: table.origins[row])
+    if rows is None:
+        return table
+
+    columns = {name: take_cells(cells, rows) for name, cells in table.columns.items()}
+    return replace(table, columns=columns, origins=table.origins.select(rows))
+
+
+def screen_cells(table: RawTable, options: TableOptions) -> RawTable:
+    """Blank the invalid cells of a table that expressions will read; outside :func:`screen_rows`, return it unchanged."""
+    screen = _ACTIVE.get()
+    if screen is None:
+        return table
+    return mark_screened(_screen_cells(table, options, screen))
+
+
+def find_valid_rows(table: RawTable, options: TableOptions) -> Mask:
+    """Return the mask of a study table's valid rows, within :func:`screen_rows`.
+
+    A plan decides which rows and values this table has. So there is no error even if most rows are invalid, unlike in
+    :func:`screen_table`.
+    """
+    screen = _ACTIVE.get()
+    assert screen is not None
+    _reject_outcomes(options)
+
+    invalid = _find_invalid(table, options, screen)
+    _log_skipped_rows(invalid, len(table.origins), lambda row: table.origins[row])
+    is_invalid: Mask = np.logical_or.reduce(list(invalid.values()))
+    return ~is_invalid
+
+
+def mark_screened(table: RawTable) -> RawTable:
+    """Within :func:`screen_rows`, tell the parsers that no single cell may decide how the others are read."""
+    if not is_screening():
+        return table
+    return replace(table, layouts=[replace(layout, is_screened=True) for layout in table.layouts])
+
+
+def _reject_outcomes(options: TableOptions) -> None:
     if options.event or options.exposure:
         raise DataError("event= and exposure= are not supported under row-level differential privacy; remove them")
 
-    table = match_columns(table, list_named_columns(options))
-    table = replace(table, layouts=[replace(layout, is_screened=True) for layout in table.layouts])
 
+def _find_invalid(table: RawTable, options: TableOptions, screen: Screen) -> dict[str, Mask]:
+    """Return the mask of the invalid cells of each column that training reads."""
     names = list_feature_columns(table, options)
     if options.target in table.columns:
         names.append(options.target)
@@ -96,12 +140,7 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
         markers = options.spelling.missing_markers(name, table.columns[name])
         invalid[name] = np.array([text in markers for text in table.columns[name]], bool)
 
-    rows = _select_valid_rows(invalid, len(table.origins), lambda row: table.origins[row])
-    if rows is None:
-        return table
-
-    columns = {name: take_cells(cells, rows) for name, cells in table.columns.items()}
-    return replace(table, columns=columns, origins=table.origins.select(rows))
+    return invalid
 
 
 def _screen_cells(table: RawTable, options: TableOptions, screen: Screen) -> RawTable:
@@ -183,6 +222,13 @@ def _select_valid_rows(
     if not 0 < skipped.sum() < size / 2:
         return None
 
+    _log_skipped_rows(invalid, size, locate)
+    record_skipped_rows(int(skipped.sum()))
+    return np.flatnonzero(~skipped)
+
+
+def _log_skipped_rows(invalid: Mapping[str, Mask], size: int, locate: Callable[[int], str]) -> None:
+    """Tell the owner of each column's invalid cells; the arguments are those of :func:`_select_valid_rows`."""
     for name, mask in invalid.items():
         if mask.any():
             _log.warning(
@@ -193,6 +239,3 @@ def _select_valid_rows(
                 locate(int(mask.argmax())),
                 name,
             )
-
-    record_skipped_rows(int(skipped.sum()))
-    return np.flatnonzero(~skipped)

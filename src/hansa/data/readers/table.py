@@ -61,11 +61,21 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
     Raises:
         DataError: a column or option is unknown, or a value is missing or cannot be parsed.
     """
+    table, options = prepare(table, options, held_out)
+    return build_prepared(table, options, name, held_out)
+
+
+def prepare(table: RawTable, options: TableOptions, held_out: int) -> tuple[RawTable, TableOptions]:
+    """Return a source's table with its columns spelled and ordered for the run, and the options that parse it."""
     table, options = attach_evidence(table, options)
-    table = order_and_digest(table, options, held_out)
+    return order_and_digest(table, options, held_out), options
+
+
+def build_prepared(table: RawTable, options: TableOptions, name: str, held_out: int) -> Dataset:
+    """Do as :func:`build` does, with options that already have the table's evidence."""
     is_for_query = skips_features()  # the caller is inside `hansa.data.raw.skip_features`
     is_vertical = bool(options.ids) and not held_out and not is_for_query
-    _check_options(table, options, name, keys_only=is_vertical)
+    check_options(table, options, name, keys_only=is_vertical)
 
     options = _declare_typed_dates(table, options)
     try:
@@ -134,7 +144,7 @@ def _build_with_ids(table: RawTable, options: TableOptions, name: str) -> Datase
 
 def _build_checked_dataset(table: RawTable, options: TableOptions, name: str) -> Dataset:
     """Check all options, including those that a prediction does not need, and build a dataset with features."""
-    _check_options(table, options, name)
+    check_options(table, options, name)
     return _build_dataset(table, options, name, held_out=0)
 
 
@@ -145,7 +155,7 @@ def _build_placeholder(table: RawTable, options: TableOptions, name: str, error:
         reason = f"{name}: {reason}"
 
     try:
-        _check_options(table, options, name)
+        check_options(table, options, name)
     except DataError:
         # A misspelled drop= must not expose the column to a query, so this dataset has no columns at all.
         empty = np.zeros((len(table.origins), 0), np.float32)
@@ -488,7 +498,7 @@ def _select_test_set(encoded: _EncodedRows, persons: Array | None) -> Examples |
     return Examples(encoded.x[is_test], targets, weights=weights, persons=test_persons)
 
 
-def _check_options(table: RawTable, options: TableOptions, name: str, *, keys_only: bool = False) -> None:
+def check_options(table: RawTable, options: TableOptions, name: str, *, keys_only: bool = False) -> None:
     """Check the options' values and columns; with ``keys_only``, only the columns that a prediction needs too."""
     for option, column in options.named_columns:
         is_required = not keys_only or option in ("ids", "target", "party", "person")

@@ -23,7 +23,8 @@ from hansa.data.readers.table_options import TableOptions
 
 def list_named_columns(options: TableOptions) -> dict[str, None]:
     """Return the columns that the options name, as an ordered set."""
-    return dict.fromkeys(column for _, column in options.named_columns)
+    named = [column for _, column in options.named_columns]
+    return dict.fromkeys([*named, *options.inputs])
 
 
 def attach_evidence(table: RawTable, options: TableOptions) -> tuple[RawTable, TableOptions]:

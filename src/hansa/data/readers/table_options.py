@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 from typing import final
 
 from hansa.config.aliases import accepts_former_spellings
+from hansa.config.schema import ASIDE
 from hansa.config.spellings import renames_of
+from hansa.core.study import Definition, Study
 from hansa.data.codebook import CodebookEntry
 from hansa.data.readers.value_format import ValueFormat
 from hansa.data.train_test_split import get_split_column
@@ -39,6 +41,9 @@ class TableOptions:
         ids: the row identifier columns, which are not features. A table with ids needs no target.
         event, event_value, exposure: see :mod:`hansa.data.readers.encoding.outcomes`; the columns are not features.
         person: the column that identifies each row's person; see :mod:`hansa.data.readers.persons`. It is added to ``drop``.
+        columns: the site's column mapping; see :mod:`hansa.data.readers.derived.mapping`.
+        study: a plan's cohort and variables; see :mod:`hansa.data.readers.derived.study_table`.
+        inputs: the columns that expressions read, by which a reader recognizes the header and the sheet.
     """
 
     target: str
@@ -61,6 +66,9 @@ class TableOptions:
     exposure: str = ""
     person: str = field(default="", kw_only=True)
     codebook_mismatch: str = field(default="error", kw_only=True)
+    columns: tuple[Definition, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
+    study: Study = field(default=Study(), kw_only=True, metadata={ASIDE: True})
+    inputs: tuple[str, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
     encoded: frozenset[str] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:

@@ -7,8 +7,9 @@ A new check is a function in the module for its subject, and one line in :func:`
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 from hansa.deployment.audit_log.reader import LOG_FILE
 from hansa.deployment.client import credentials_at
@@ -42,8 +43,14 @@ from hansa.deployment.machine.upgrade import needs_upgrade
 from hansa.errors import ConfigError, HansaError
 
 
-def diagnose(home: Path, *, deep: bool = False) -> Iterator[Diagnostic]:
-    """Check a home, and its connection to the hub. ``deep`` also verifies all that a hub or a node stores."""
+def diagnose(home: Path, *, deep: bool = False, codebook: Mapping[str, Any] | None = None) -> Iterator[Diagnostic]:
+    """Check a home, and its connection to the hub.
+
+    Args:
+        home: the home.
+        deep: whether to verify all that a hub or a node stores.
+        codebook: a codebook that each of a node's tables must fit.
+    """
     yield from check_software()
     yield from check_home(home)
     if not home.is_dir():
@@ -63,7 +70,7 @@ def diagnose(home: Path, *, deep: bool = False) -> Iterator[Diagnostic]:
     try:
         credentials = credentials_at(home, renew=False)
     except ConfigError:  # node.toml is invalid, so the route to the hub is unknown
-        yield from check_node(home)
+        yield from check_node(home, codebook=codebook)
         return
     except HansaError as error:
         yield Diagnostic("problem", "identity", str(error))
@@ -75,12 +82,14 @@ def diagnose(home: Path, *, deep: bool = False) -> Iterator[Diagnostic]:
     yield from check_pins(credentials)
     if credentials.identity.kind == "node":
         yield from check_cosigned_checkpoints(credentials)
-        yield from check_node(home)
+        yield from check_node(home, codebook=codebook)
+    elif codebook:
+        yield Diagnostic("problem", "codebook", f"{home} is not the home of a node, so it has no mapping to check")
     if not is_hub:
         yield from check_remote_hub(credentials)
 
 
-def check_node(home: Path) -> Iterator[Diagnostic]:
+def check_node(home: Path, *, codebook: Mapping[str, Any] | None = None) -> Iterator[Diagnostic]:
     """Check a node's settings file, and then everything that it configures."""
     try:
         settings = load_node(home / "node.toml")
@@ -103,7 +112,7 @@ def check_node(home: Path) -> Iterator[Diagnostic]:
     yield from check_witnessed_log(home)
     yield from check_gateway(home, settings.gateway)
     if settings.data or settings.gateway.listen is None:  # a gateway needs no data
-        yield from check_data(settings.data, is_node=True, timeout=settings.limits.data_load_timeout)
+        yield from check_data(settings.data, is_node=True, timeout=settings.limits.data_load_timeout, codebook=codebook)
     yield from check_budgets(home, settings)
 
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from hansa import plan as plans
 from hansa.config import registry
+from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.core.initial_model import SCHEME
 from hansa.deployment.doctor.diagnostic import Diagnostic
-from hansa.deployment.load_checks import try_import, try_load, try_publish
+from hansa.deployment.load_checks import try_import, try_load, try_mapping, try_publish
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.worker.binding import Binding
 
@@ -64,12 +65,28 @@ def check_code(references: Sequence[str], about: str, folder: Path | None = None
         yield Diagnostic("problem" if result.failed else "ok", about, f"{reference}: {result.text}")
 
 
-def check_data(bindings: Mapping[str, Binding], *, is_node: bool, timeout: float | None = None) -> Iterator[Diagnostic]:
-    """Load each configured dataset in a subprocess, and report the result."""
+def check_data(
+    bindings: Mapping[str, Binding],
+    *,
+    is_node: bool,
+    timeout: float | None = None,
+    codebook: Mapping[str, Any] | None = None,
+) -> Iterator[Diagnostic]:
+    """Load each configured dataset in a subprocess, and report the result. Each table must fit ``codebook``, if given."""
     if is_node and not bindings:
         yield Diagnostic("warning", "data", "node.toml binds no dataset; a run that needs data cannot use this node")
 
     for name, binding in bindings.items():
+        scheme, _, _ = binding.source.partition(":")
+        if scheme in TABLE_SCHEMES and (codebook or "columns" in binding.source_options):
+            mapping = try_mapping(binding.plain(), codebook or {}, timeout)
+            for verdict, text in mapping.findings:
+                yield Diagnostic(verdict, f"data.{name}", text)
+            if mapping.text:
+                yield Diagnostic("problem", f"data.{name}", mapping.text)
+            if mapping.failed:  # loading would only repeat the first problem
+                continue
+
         result = try_load(binding.plain(), is_node, timeout)
         yield Diagnostic("problem" if result.failed else "ok", f"data.{name}", result.text)
 

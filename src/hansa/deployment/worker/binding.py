@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import glob
+import json
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -28,9 +29,12 @@ from hansa.config import schema
 from hansa.config.file_patterns import iter_folder, match_paths, match_tables
 from hansa.config.plan_files import LAZY, resolve_lazy_options, resolve_lazy_source
 from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, add_scheme, redact, split_path, split_source
+from hansa.core.study import Study
 from hansa.data import Partitioner
 from hansa.data.codebook import add_plan_codebook
 from hansa.data.dataset import check_test_fraction
+from hansa.data.forms import add_plan_study
+from hansa.data.readers.formats.shared_options import parse_mapping
 from hansa.deployment.wire.catalogue import MAX_DESCRIPTION_CHARS
 from hansa.deployment.wire.data_version import MAX_LABEL_CHARS
 from hansa.errors import ConfigError, DataError
@@ -54,6 +58,8 @@ FORM: Final = "@form"
 """The entry with the form of :mod:`hansa.data.forms` that the plan reads; absent for features."""
 WITH_TABLE: Final = "@with_table"
 """The entry that adds the typed table to a shard for training, because the plan's driver may query it."""
+STUDY: Final = "@study"
+"""The entry with the plan's :class:`~hansa.core.study.Study`. A worker adds it itself, since a message would lose its order."""
 PLAN: Final = "@plan"
 """The entry with a plan's text and the code that it may import, from which a worker derives the two forms."""
 VERSION_CHECK: Final = "@version_check"
@@ -92,6 +98,9 @@ class Binding:
             data's version, so changing it counts as a change of the data.
         on_change: what an approved run does when the rows have changed: ``"withdraw"`` voids a waiting approval and leaves
             a running run; ``"continue"`` uses the new rows, and records that.
+        columns: the mapping from the consortium's column names to expressions over this table's. Only these columns are
+            visible. It becomes the option of that name, which only tables have.
+        study: the study of the run that reads the data. It is no setting; :meth:`for_study` sets it.
 
     Raises:
         DataError: the settings are inconsistent.
@@ -112,6 +121,8 @@ class Binding:
     person: str = field(default="", kw_only=True)
     version: str = field(default="", kw_only=True)
     on_change: Literal["withdraw", "continue"] = field(default="withdraw", kw_only=True)
+    columns: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    study: Study = field(default=Study(), kw_only=True, metadata={schema.ASIDE: True})
 
     def __post_init__(self) -> None:
         for name in ("source", "train", "public"):
@@ -146,8 +157,31 @@ class Binding:
         if self.parties is not None and self.parties < 1:
             raise DataError(f"parties must be at least 1, not {self.parties}")
 
+        is_table = self.source.partition(":")[0] in TABLE_SCHEMES
+        if is_table and "study" in self.source_options and not self.study:
+            raise DataError("each plan sets the option study; to offer only some rows, bind a file or query with those")
+
         if self.person:
             self._pass_person_to_source()
+        if self.columns or isinstance(self.options.get("columns"), Mapping):
+            self._pass_columns_to_source()
+
+    def _pass_columns_to_source(self) -> None:
+        """Move the mapping to the source's options, as JSON text, because a message would sort the keys of a table."""
+        scheme, _, _ = self.source.partition(":")
+        if scheme not in TABLE_SCHEMES:
+            if self.columns:
+                raise DataError(f"columns maps the columns of a table, and a {scheme}: source has none; bind a table")
+            return  # the option belongs to the user's own code
+        if self.columns and "columns" in self.options:
+            raise DataError("columns and options.columns are both set; remove one")
+
+        mapping = self.columns or self.options["columns"]
+        parse_mapping(mapping)
+        object.__setattr__(
+            self, "options", {**self.options, "columns": json.dumps(mapping, ensure_ascii=False, default=str)}
+        )
+        object.__setattr__(self, "columns", {})
 
     def _pass_person_to_source(self) -> None:
         """Add ``person`` to the source's options."""
@@ -175,6 +209,15 @@ class Binding:
     def target(self) -> str:
         """The column that the source names as its target; empty for none."""
         return str(self.source_options.get("target", ""))
+
+    def for_study(self, study: Study) -> Binding:
+        """Return the binding as a run with this study reads it."""
+        if not study:
+            return self
+
+        # The binding's classes belong to its own target.
+        classes = () if study.replaces_target(self.target) else self.classes
+        return replace(self, options=add_plan_study(self.source, self.options, study), classes=classes, study=study)
 
     def plain(self, codebook: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Serialize the binding to plain data for a message. The inverse is :func:`read`.
@@ -332,5 +375,6 @@ def binds_data(table: Mapping[str, Any]) -> bool:
 
 
 def read_serialized(table: Mapping[str, Any]) -> Binding:
-    """Like :func:`read`, but ignore the entries that a machine adds."""
-    return read({key: value for key, value in table.items() if not key.startswith("@")})
+    """Like :func:`read`, but apply :data:`STUDY`, and ignore the other entries that a machine adds."""
+    binding = read({key: value for key, value in table.items() if not key.startswith("@")})
+    return binding.for_study(table.get(STUDY, Study()))

@@ -14,8 +14,9 @@ from functools import partial
 from typing import Any, final
 
 from hansa.config.source_strings import TABLE_SCHEMES, redact
+from hansa.core.study import Study
 from hansa.data import Dataset, FederatedData
-from hansa.data.forms import Form
+from hansa.data.forms import Form, add_plan_study, convert_form, prepare_for, require_form, select_study
 from hansa.data.lazy.parties import LocalDataset
 from hansa.data.readers.row_screening import screen_rows
 from hansa.data.readers.table_digest import digest_tables, sort_columns
@@ -93,7 +94,19 @@ def read_bound_data(
             version = _make_version(binding, check, sources)
             fingerprints.require_approved(check, version, may_change=_may_change(binding, sources, form))
 
-        return BoundData(partition_source(sources.own, binding, form), sources.extras, version, sources.rows)
+        federated = partition_source(sources.own, binding, form)
+        if binding.study:
+            _require_study(federated, binding.study, form)
+        return BoundData(federated, sources.extras, version, sources.rows)
+
+
+def _require_study(data: FederatedData, study: Study, form: Form) -> None:
+    """Reject data from which the run would get other rows or columns than the plan's study defines."""
+    require_form(data, form)
+    if form == "table":
+        select_study(convert_form(data, form), study)
+    else:
+        prepare_for(data, study)
 
 
 def _read_sources(binding: Binding, order: Sequence[str], screen: str, lazy: str, form: Form) -> _Sources:
@@ -125,7 +138,7 @@ def _list_extras(binding: Binding) -> dict[str, tuple[str, Mapping[str, Any]]]:
     """Return the binding's further sources with their options, by the name of the setting."""
     extras: dict[str, tuple[str, Mapping[str, Any]]] = {}
     if binding.train:
-        extras["train"] = (binding.train, {})
+        extras["train"] = (binding.train, add_plan_study(binding.train, {}, binding.study))
 
     if binding.public:
         scheme, _, _ = binding.source.partition(":")

@@ -6,12 +6,11 @@ from dataclasses import replace
 from functools import partial
 
 import numpy as np
-from msgspec import structs
 
 from hansa.config.source_strings import redact
 from hansa.core.examples import Examples, Shard
 from hansa.data import IID, Columns, Dataset, FederatedData
-from hansa.data.forms import Form, read_for_query
+from hansa.data.forms import Form, Tables, read_for_query, select_study
 from hansa.data.lazy.deferred import DeferredDataset
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.sources import load_party
@@ -21,10 +20,9 @@ from hansa.errors import DataError, nearest
 
 def get_own_shard(binding: Binding, data: FederatedData) -> Shard:
     """Return this party's shard. Its table hides the columns that name the party, weight or split, so no query reads them."""
-    shard = data.shard(get_party_index(binding, data))
-    if shard.table is None:
-        return shard
-    return structs.replace(shard, table=shard.table.hide_auxiliary())
+    if isinstance(data, Tables):
+        data = select_study(data, binding.study, hides_auxiliary=True)
+    return data.shard(get_party_index(binding, data))
 
 
 def read_source(binding: Binding, lazy: str, form: Form) -> Dataset | LocalDataset:

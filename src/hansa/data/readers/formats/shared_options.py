@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import inspect
+import json
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import numpy as np
 
 from hansa.config.aliases import accepts_spellings_of
+from hansa.core.study import Definition, Study, parse_definitions
 from hansa.data import codebook as codebooks
 from hansa.data.option_values import Names, parse_flag, parse_list, parse_number
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.value_format import ValueFormat
-from hansa.errors import DataError
+from hansa.errors import ConfigError, DataError
 
 Function = TypeVar("Function", bound=Callable[..., Any])
+MAX_MAPPED_COLUMNS: Final = 10_000
 
 
 def parse_table_options(
@@ -45,6 +48,8 @@ def parse_table_options(
     event_value: Names = "",
     exposure: str = "",
     person: str = "",
+    columns: str | Mapping[str, Any] = "",
+    study: Study | Mapping[str, Any] | None = None,
 ) -> TableOptions:
     """Parse the options that define how a table becomes a dataset.
 
@@ -83,6 +88,9 @@ def parse_table_options(
             targets and predictions are then rates per unit of exposure, which multiplies the sample weights.
         person: the column that identifies each row's person, so that ``min_rows`` counts people and not rows. It is not
             a feature, and no query can read it.
+        columns: a mapping from agreed column names to SQL expressions or recodings of the file's columns, or its JSON text.
+            Only these columns are visible, and the options above that give columns a role use their names.
+        study: a plan's cohort, variables, target and features, as ``plan.study``. A run sets this option itself.
     """
     return TableOptions(
         target=_parse_column("target", target),
@@ -105,7 +113,46 @@ def parse_table_options(
         event_value=parse_list(str(event_value) if isinstance(event_value, int) else event_value),
         exposure=_parse_column("exposure", exposure),
         person=_parse_column("person", person),
+        columns=parse_mapping(columns),
+        study=_parse_study(study),
     )
+
+
+def parse_mapping(columns: str | Mapping[str, Any]) -> tuple[Definition, ...]:
+    """Parse the option ``columns``.
+
+    Raises:
+        DataError: the mapping is invalid; the message lists every mistake.
+    """
+    table: object = columns
+    if isinstance(columns, str):
+        try:
+            table = json.loads(columns or "{}")
+        except ValueError:
+            raise DataError(
+                'columns must be a table of names and SQL expressions, such as { age = "alter" }; to leave columns out'
+                " of a table, use drop"
+            ) from None
+
+    mistakes: list[str] = []
+    mapping = parse_definitions(
+        table, "columns", lambda place, text: mistakes.append(f"{place}: {text}"), max_entries=MAX_MAPPED_COLUMNS
+    )
+    if mistakes:
+        raise DataError("\n".join(mistakes))
+    return mapping
+
+
+def _parse_study(study: Study | Mapping[str, Any] | None) -> Study:
+    if isinstance(study, Study):
+        return study
+    if study is not None and not isinstance(study, Mapping):
+        raise DataError("study must be a plan's study, as in study=plan.study")
+
+    try:
+        return Study.from_dict(study or {})
+    except ConfigError as error:
+        raise DataError(str(error)) from None
 
 
 def takes_table_options(source: Function) -> Function:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,13 +13,16 @@ from hansa.data.dataset import Dataset
 from hansa.data.option_values import Names, parse_count, parse_list
 from hansa.data.readers.arrow import is_frame, read_frame
 from hansa.data.readers.csv import CsvDialect
+from hansa.data.readers.derived.mapping import apply_mapping, get_file_options, get_mapped_options
+from hansa.data.readers.derived.study_table import build_with_study
+from hansa.data.readers.derived.variables import get_source_options
 from hansa.data.readers.detection.names import align_columns
 from hansa.data.readers.formats.files import adapt_options, expand_glob, name_parties, read_files, require_table
 from hansa.data.readers.formats.libsvm import LABEL
 from hansa.data.readers.formats.shared_options import parse_table_options, takes_table_options
 from hansa.data.readers.formats.sql import build_query, read_postgresql, resolve_connection
 from hansa.data.readers.raw_table import RawTable, concatenate_tables
-from hansa.data.readers.row_screening import screen_table
+from hansa.data.readers.row_screening import screen_cells, screen_table
 from hansa.data.readers.table import build
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
@@ -56,7 +59,10 @@ def csv(
     dialect = CsvDialect(
         header=parse_list(header), delimiter=delimiter, encoding=encoding, skiprows=parse_count("skiprows", skiprows)
     )
-    dataset = _load_files("csv", rest, test, parse_table_options(**options), {"layout": dialect})
+    table_options = parse_table_options(**options)
+    dataset = _load_files("csv", rest, test, table_options, {"layout": dialect})
+    if table_options.columns:  # a model reads the mapped table, which does not have the layout of this site's file
+        return dataset
     return replace(dataset, recipe={**dataset.recipe, "layout": schema.write(dialect)})
 
 
@@ -80,14 +86,15 @@ def parquet(rest: Any, *, test: Any = "", **options: Any) -> Dataset:
     frames = rest if isinstance(rest, Mapping) else {type(rest).__name__: rest}
     _require_frames(frames)
 
-    requested = {column for _, column in table_options.named_columns}
+    file_options = get_file_options(table_options)
+    requested = set(list_named_columns(file_options))
     if is_frame(test):
-        test_tables = [read_frame(test, table_options.unread, "test", requested)]
+        test_tables = [read_frame(test, file_options.unread, "test", requested)]
     else:
-        test_tables = read_files(_find_test_file(test), table_options, "parquet", {})
+        test_tables = read_files(_find_test_file(test), file_options, "parquet", {})
 
-    tables = [read_frame(frame, table_options.unread, str(name), requested) for name, frame in frames.items()]
-    return _build(tables, test_tables, table_options, "the data frame")
+    tables = [read_frame(frame, file_options.unread, str(name), requested) for name, frame in frames.items()]
+    return _build(tables, test_tables, table_options, "the data frame", screens=False)
 
 
 @takes_table_options
@@ -221,8 +228,9 @@ def sql(
     if not is_connection_string(connection):
         return _load_files("sql", connection, test, table_options, {"query": statement})
 
-    rows = screen_table(read_postgresql(connection, statement, name, table_options), table_options)
-    test_tables = read_files(_find_test_file(test), table_options, "sql", {"query": statement})
+    file_options = get_file_options(table_options)
+    rows = read_postgresql(connection, statement, name, file_options)
+    test_tables = read_files(_find_test_file(test), file_options, "sql", {"query": statement})
     return _build([rows], test_tables, table_options, name)
 
 
@@ -253,10 +261,9 @@ def _load_files(
     if scheme == "libsvm":
         options = replace(options, target=options.target or LABEL)
 
-    all_tables = read_files(paths + _find_test_file(test), options, scheme, reader_options, pattern)
-    tables = [screen_table(table, options) for table in name_parties(all_tables[: len(paths)], paths, name)]
-    test_tables = all_tables[len(paths) :]
-    del all_tables  # screening may have replaced the tables by smaller ones
+    tables = read_files(paths + _find_test_file(test), get_file_options(options), scheme, reader_options, pattern)
+    test_tables = tables[len(paths) :]
+    tables = name_parties(tables[: len(paths)], paths, name)
 
     dataset = _build(tables, test_tables, options, name)
 
@@ -264,13 +271,31 @@ def _load_files(
     stored_options = {
         key: value for key, value in reader_options.items() if value and key not in ("layout", "query", "catalog")
     }
-    if stored_options:
+    if stored_options and not options.columns:
         return replace(dataset, recipe={**dataset.recipe, "formats": {scheme: stored_options}})
     return dataset
 
 
-def _build(tables: Sequence[RawTable], test_tables: Sequence[RawTable], options: TableOptions, name: str) -> Dataset:
-    """Join the tables under one spelling of their columns, with the test rows last, and convert them to a dataset."""
+def _build(
+    tables: list[RawTable], test_tables: list[RawTable], options: TableOptions, name: str, *, screens: bool = True
+) -> Dataset:
+    """Map and screen the tables, join them with the test rows last, and convert them to a dataset.
+
+    Each step replaces the entries of the lists, which frees the memory of the tables as they were read.
+    """
+    if options.columns:
+        tables[:] = [apply_mapping(table, options) for table in tables]
+        test_tables[:] = [apply_mapping(table, options) for table in test_tables]
+        options = get_mapped_options(options)
+
+    # The rows of a study are screened later, once its variables are known.
+    source_options = get_source_options(options)
+    screen = screen_cells if options.study else screen_table
+    if screens:
+        tables[:] = [screen(table, source_options) for table in tables]
+
     test_rows = sum(len(table.origins) for table in test_tables)
-    aligned = align_columns([*tables, *test_tables], list_named_columns(options))
+    aligned = align_columns([*tables, *test_tables], list_named_columns(source_options))
+    if options.study:
+        return build_with_study(concatenate_tables(aligned), options, name, test_rows)
     return build(concatenate_tables(aligned), options, name, test_rows)

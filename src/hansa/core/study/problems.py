@@ -1,0 +1,41 @@
+"""Finds the definitions of a study that give NULL, or never match, because of what a table holds."""
+
+from __future__ import annotations
+
+from hansa.core.expressions import find_problems
+from hansa.core.study.selection import add_variables, make_column_reader
+from hansa.core.study.study import Study
+from hansa.core.study.unlisted import count_unlisted, describe_counts
+from hansa.core.table import Table
+
+
+def find_study_problems(study: Study, table: Table) -> list[str]:
+    """Return a sentence for each problem. They quote values, so they are only for someone who may see the table.
+
+    Args:
+        study: the study.
+        table: a source's table, without the study's variables.
+
+    Raises:
+        DataError: a definition reads a column that the table lacks, or that cannot be parsed.
+    """
+    sentences = []
+    for variable in study.variables:
+        read_column = make_column_reader(variable, "variable", table)
+        unlisted = count_unlisted(variable, read_column)
+        if unlisted:
+            sentences.append(
+                f"the variable '{variable.name}' is missing for {describe_counts(unlisted)}, which its recoding does not"
+                " list; add them to recode, or set a default"
+            )
+        if not variable.recoded:
+            problems = find_problems(variable.expression, read_column)
+            sentences += [f"the variable '{variable.name}': {problem}" for problem in problems]
+
+        table = add_variables([variable], table)
+
+    for criterion in study.cohort:
+        problems = find_problems(criterion.expression, make_column_reader(criterion, "criterion", table))
+        sentences += [f"the criterion '{criterion.name}': {problem}" for problem in problems]
+
+    return sentences

@@ -1,0 +1,151 @@
+"""The definitions by which a plan turns each party's table into its study table."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Any, Final, final
+
+from hansa.core.study.definitions import Definition, Note, fold_name, parse_definitions
+from hansa.errors import ConfigError, nearest
+
+MAX_CRITERIA: Final = 100
+MAX_VARIABLES: Final = 500
+STUDY_KEYS: Final = ("target", "features", "cohort", "variables")
+"""The settings of a plan that make up its study."""
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Study:
+    """A plan's cohort and variables, as ``plan.study`` returns them. A study without any definition is false.
+
+    Variables are computed first, in their order. Each can read the table's columns and the variables before it, and hides a
+    column of the same name from then on. The criteria can read all of them.
+
+    Args:
+        cohort: the criteria that a row must meet, in the order in which an attrition table lists them.
+        variables: the derived columns.
+        target: the column or variable to predict; empty for the one that each party's source names.
+        features: the columns and variables from which a model predicts; empty for all that the target does not depend on.
+    """
+
+    cohort: tuple[Definition, ...] = ()
+    variables: tuple[Definition, ...] = ()
+    target: str = ""
+    features: tuple[str, ...] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.cohort or self.variables or self.target or self.features)
+
+    @property
+    def digest(self) -> str:
+        """The SHA-256, in hex, of the definitions in their order. It ignores how the SQL is spaced or capitalized."""
+        criteria = [[criterion.name, criterion.expression.text] for criterion in self.cohort]
+        variables = [[variable.name, variable.expression.text, variable.unit] for variable in self.variables]
+        canonical = json.dumps(["hansa.study/1", criteria, variables, self.target, self.features])
+        return sha256(canonical.encode()).hexdigest()
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The columns of a party's own table that any of the definitions reads."""
+        names = [name for criterion in self.cohort for name in criterion.expression.columns]
+        names += [variable.name for variable in self.variables]
+        if self.target:
+            names.append(self.target)
+        return self.trace_columns([*names, *self.features])
+
+    def find_variable(self, name: str) -> Definition | None:
+        """Return the variable that a name refers to, or None if it refers to a column of the table."""
+        key = fold_name(name)
+        return next((variable for variable in self.variables if fold_name(variable.name) == key), None)
+
+    def replaces_target(self, source_target: str) -> bool:
+        """Return whether the study predicts something other than the column that a source names as its target."""
+        is_other_name = bool(self.target) and fold_name(self.target) != fold_name(source_target)
+        return is_other_name or self.find_variable(source_target) is not None
+
+    def trace_columns(self, names: Iterable[str]) -> tuple[str, ...]:
+        """Return the columns of a party's own table from which these columns and variables are computed."""
+        _, columns = self._trace(names)
+        return columns
+
+    def trace_variables(self, names: Iterable[str]) -> tuple[Definition, ...]:
+        """Return, in their order, the variables that are among ``names`` or that those depend on."""
+        variables, _ = self._trace(names)
+        return variables
+
+    def _trace(self, names: Iterable[str]) -> tuple[tuple[Definition, ...], tuple[str, ...]]:
+        """Go through the variables from last to first, and replace each one that is needed by the names that it reads."""
+        needed = {fold_name(name): name for name in names}
+        variables = []
+        for variable in reversed(self.variables):
+            if needed.pop(fold_name(variable.name), None) is not None:
+                variables.append(variable)
+                needed |= {fold_name(name): name for name in variable.expression.columns}
+
+        return tuple(reversed(variables)), tuple(needed.values())
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the settings as plain data, without the empty ones. The inverse is :meth:`from_dict`."""
+        settings = {
+            "target": self.target,
+            "features": list(self.features),
+            "cohort": {criterion.name: criterion.written for criterion in self.cohort},
+            "variables": {variable.name: variable.written for variable in self.variables},
+        }
+        return {key: value for key, value in settings.items() if value}
+
+    @staticmethod
+    def from_dict(settings: Mapping[str, Any]) -> Study:
+        """Parse a mapping with some of the keys ``cohort``, ``variables``, ``target`` and ``features``.
+
+        >>> Study.from_dict({"cohort": {"adult": "age >= 18"}, "variables": {"age": "months / 12"}}).columns
+        ('months',)
+
+        Raises:
+            ConfigError: a setting is invalid; the message lists every mistake.
+        """
+        for key in settings:
+            if key not in STUDY_KEYS:
+                raise ConfigError(f"a study has no setting '{key}'; {nearest(key, STUDY_KEYS)}")
+
+        mistakes: list[str] = []
+        study = parse_study(settings, lambda place, message: mistakes.append(f"[{place}] {message}"))
+        if mistakes:
+            raise ConfigError("\n".join(mistakes))
+        return study
+
+
+def parse_study(settings: Mapping[str, Any], note: Note) -> Study:
+    """Return the study in a plan's top-level settings, and report each mistake to ``note``."""
+    cohort = parse_definitions(settings.get("cohort", {}), "cohort", note, max_entries=MAX_CRITERIA)
+    for criterion in cohort:
+        if not isinstance(criterion.written, str):
+            note(f"cohort.{criterion.name}", 'a criterion is a SQL condition in quotes, such as "age >= 18"')
+
+    variables = parse_definitions(settings.get("variables", {}), "variables", note, max_entries=MAX_VARIABLES)
+
+    target = settings.get("target", "")
+    if not isinstance(target, str):
+        note("target", f"expected the name of a column or variable, not {target!r}")
+        target = ""
+
+    features = _parse_features(settings.get("features", ()), target, note)
+    return Study(cohort, variables, target, features)
+
+
+def _parse_features(features: object, target: str, note: Note) -> tuple[str, ...]:
+    is_list = isinstance(features, Sequence) and not isinstance(features, str)
+    if not isinstance(features, Sequence) or not is_list or not all(isinstance(name, str) for name in features):
+        note("features", 'expected a list of columns and variables, such as ["age", "sex"]')
+        return ()
+
+    keys = [fold_name(name) for name in features]
+    if len(set(keys)) < len(keys):
+        note("features", "a name occurs twice; list each feature once")
+    if target and fold_name(target) in keys:
+        note("features", f"'{target}' is the target, so it cannot also be a feature")
+    return tuple(features)

@@ -1,0 +1,47 @@
+"""Finds the values that a recoding does not list, and so turns into NULL."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+import numpy as np
+
+from hansa.core.expressions import evaluate, recode
+from hansa.core.study.definitions import Definition
+from hansa.core.table import Column
+
+_MAX_SHOWN_VALUES: Final = 20
+_MAX_VALUE_CHARS: Final = 60
+
+
+def count_unlisted(definition: Definition, read_column: Callable[[str], Column]) -> Counter[str]:
+    """Count the rows of each value that a recoding without a default does not list; empty for any other definition."""
+    if not definition.recoded:
+        return Counter()
+
+    (name,) = definition.expression.columns
+    column = read_column(name)
+
+    # The recoding itself also gives NULL for a listed value that means missing, so it cannot tell the two apart.
+    is_listed = evaluate(recode(name, dict.fromkeys(definition.recoded, 1)), read_column, len(column)).valid
+    unlisted = column.take(np.flatnonzero(column.valid & ~is_listed))
+    return Counter(map(str, unlisted.to_list()))
+
+
+def describe_counts(counts: Counter[str]) -> str:
+    """List the most frequent values with their numbers of rows.
+
+    >>> describe_counts(Counter({"x": 1, "div": 3}))
+    "'div' (3 rows), 'x' (1 row)"
+    """
+    parts = []
+    for value, rows in counts.most_common(_MAX_SHOWN_VALUES):
+        noun = "row" if rows == 1 else "rows"
+        parts.append(f"{value[:_MAX_VALUE_CHARS]!r} ({rows:,} {noun})")
+
+    text = ", ".join(parts)
+    if len(counts) > _MAX_SHOWN_VALUES:
+        text += f" and {len(counts) - _MAX_SHOWN_VALUES:,} more values"
+    return text

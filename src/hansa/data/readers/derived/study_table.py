@@ -1,0 +1,257 @@
+"""Builds the dataset on which a plan with a cohort or variables trains.
+
+The *study table* holds the cohort's rows, with the features, the target and the columns that split or weight the rows. It is
+encoded like any other table, so imputation, categories and scales are fitted on the cohort alone.
+
+The dataset keeps the source's whole table for queries, without the variables. A query applies its plan's study to that
+table itself (see :class:`hansa.data.forms.Tables`), because its answer also counts the rows that the criteria exclude.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from hansa.config import schema
+from hansa.core.study import Study, add_variables, find_exclusions
+from hansa.core.study.selection import require_column
+from hansa.core.table import IN_COHORT, Table
+from hansa.core.tensor import Array
+from hansa.data.codebook import CodebookEntry
+from hansa.data.dataset import Dataset
+from hansa.data.raw import RawData, skips_features
+from hansa.data.readers.cells.typed import take_cells
+from hansa.data.readers.derived.cells import restrict_format, to_cells
+from hansa.data.readers.derived.variables import get_source_options, record_variables
+from hansa.data.readers.encoding.columns import MISSING_CATEGORY
+from hansa.data.readers.encoding.provenance import Provenance
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.row_screening import find_valid_rows, is_screening, mark_screened
+from hansa.data.readers.table import build_prepared, check_options, list_feature_columns, prepare
+from hansa.data.readers.table_evidence import attach_evidence, record_detection
+from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.typed_table import build_typed_table, parse_formatted
+from hansa.data.skipped_rows import record_skipped_rows
+from hansa.data.train_test_split import get_split_column
+from hansa.errors import DataError
+
+
+def build_with_study(table: RawTable, options: TableOptions, name: str, held_out: int) -> Dataset:
+    """Do as :func:`hansa.data.readers.table.build` does, for options that hold a study.
+
+    Raises:
+        DataError: a definition reads a column that the table lacks, or the study table cannot be encoded.
+    """
+    # The digest of the table is taken here, so that a site's data has the same version in every study.
+    table, source_options = prepare(table, get_source_options(options), held_out)
+    if skips_features():
+        return build_prepared(table, source_options, name, held_out)
+
+    check_options(table, source_options, name)
+    if options.ids:
+        raise DataError(
+            f"{name} has ids, so it is a vertical table, and cannot be trained on with a cohort or variables"
+        )
+
+    source = build_typed_table(table, source_options, {})
+    try:
+        return _build_dataset(table, source, options, source_options, name, held_out)
+    except DataError as error:
+        if str(error).startswith(name):
+            raise
+        raise DataError(f"{name}: {error}") from None
+
+
+def _build_dataset(
+    table: RawTable, source: Table, options: TableOptions, source_options: TableOptions, name: str, held_out: int
+) -> Dataset:
+    study = options.study
+    extended = add_variables(study.variables, source.hide_auxiliary())
+    target = _find_target(study, extended, options)
+    features = _list_features(study, extended, list_feature_columns(table, source_options), target)
+
+    study_table = _assemble_columns(table, extended, [*features, target], options)
+    study_options = _adapt_options(options, study_table, extended, target)
+
+    in_cohort = np.flatnonzero(find_exclusions(study.cohort, extended) == IN_COHORT)
+    provenance = Provenance.of(table, source_options, held_out)
+    rows = _screen(study_table, study_options, in_cohort, provenance)
+    train_rows = rows[~provenance.is_test[rows]]
+
+    # Under differential privacy, an error would tell whether anyone meets the criteria.
+    is_placeholder = is_screening() and not len(train_rows)
+    if is_placeholder:
+        rows = train_rows = np.zeros(1, np.intp)
+        cohort_table = _make_placeholder(study_table, study_options, [*features, target])
+    else:
+        _require_rows(train_rows, provenance, study)
+        cohort_table = _take_rows(study_table, rows)
+
+    record_skipped_rows(len(table.origins) - held_out - len(train_rows))
+
+    cohort_table, study_options = attach_evidence(mark_screened(cohort_table), study_options)
+    dataset = build_prepared(cohort_table, study_options, name, held_out=len(rows) - len(train_rows))
+    if is_placeholder:
+        dataset.x[:] = np.nan  # DP-SGD gives such an example a zero gradient
+
+    recipe = _extend_recipe(dataset, table, study, features, source_options)
+    raw = _link_to_source(dataset, source, train_rows, provenance)
+    return replace(dataset, recipe=recipe, raw=replace(raw, study=study))
+
+
+def _find_target(study: Study, table: Table, options: TableOptions) -> str:
+    target = study.target or options.target
+    if not target:
+        raise DataError('training needs a target; set target = "NAME" at the top of the plan, or target= in the source')
+    return require_column(target, table, "the target is")
+
+
+def _list_features(study: Study, table: Table, source_features: Sequence[str], target: str) -> list[str]:
+    """Return the plan's features, or else every column and variable that cannot give the target away.
+
+    Raises:
+        DataError: a listed feature is absent, or it is ambiguous whether a variable is one.
+    """
+    if study.features:
+        features = [require_column(name, table, "one of the features is") for name in study.features]
+        if target in features:
+            raise DataError(f"'{target}' is the target, so it cannot also be one of the features")
+        return features
+
+    target_columns = {table.resolve(name) for name in study.trace_columns([target])}
+    target_variables = {table.resolve(variable.name) for variable in study.trace_variables([target])}
+    variables = [table.resolve(variable.name) for variable in study.variables]
+
+    outcomes = target_columns | {table.target}
+    for name in variables:
+        shared = outcomes.intersection(map(table.resolve, study.trace_columns([name])))
+        if shared and name not in target_variables:
+            raise DataError(
+                f"the variable '{name}' reads '{min(shared)}', which is a target or determines one, so as a feature it"
+                f' could give the target away; set target = "{name}" to predict it, or list the features in the plan'
+            )
+
+    candidates = dict.fromkeys([*source_features, *variables])
+    return [name for name in candidates if name not in target_columns | target_variables]
+
+
+def _assemble_columns(table: RawTable, extended: Table, names: Sequence[str], options: TableOptions) -> RawTable:
+    """Return all rows with these columns and variables, and with the columns to which the options give another role."""
+    columns = {name: to_cells(extended[name]) if name in extended.variables else table.columns[name] for name in names}
+
+    other_roles = [options.party, options.weight, get_split_column(options.split_by), options.person]
+    if not options.study.replaces_target(options.target):
+        other_roles += [options.event, options.exposure]
+    columns |= {name: table.columns[name] for name in other_roles if name and name not in columns}
+
+    # The units and formats of the source's columns are recorded once, from the source's table.
+    layouts = [replace(layout, units={}) for layout in table.layouts]
+    return replace(table, columns=columns, layouts=layouts)
+
+
+def _adapt_options(options: TableOptions, study_table: RawTable, extended: Table, target: str) -> TableOptions:
+    """Return the options of the study table: those of the source that still apply, and the variables' own levels."""
+    file_columns = [name for name in study_table.columns if name not in extended.variables]
+    codebook = {extended.resolve(name): entry for name, entry in options.codebook.items()}
+    codebook = {name: entry for name, entry in codebook.items() if name in study_table.columns}
+
+    # Every party gets the levels that a definition lists, also those that none of its rows has.
+    for name in study_table.columns.keys() & extended.variables:
+        levels = _list_levels(options.study, name, extended, is_target=name == target)
+        if levels and name not in codebook:
+            has_missing_level = options.missing in ("mean", "keep") and name != target
+            codebook[name] = CodebookEntry(_add_missing_level(levels) if has_missing_level else levels)
+
+    adapted = replace(
+        options,
+        study=Study(),
+        target=target,
+        drop=(),
+        encode=tuple(name for name in options.encode if name in file_columns),
+        spelling=restrict_format(options.spelling, file_columns),
+        codebook=codebook,
+    )
+    if options.study.replaces_target(options.target):  # these options describe the source's own target
+        return replace(adapted, threshold=None, task="auto", event="", event_value=(), exposure="")
+    return adapted
+
+
+def _list_levels(study: Study, name: str, table: Table, *, is_target: bool) -> tuple[str, ...]:
+    """Return the values to which a variable's definition limits it: its labels, or 0 and 1 for a condition as the target."""
+    variable = study.find_variable(name)
+    assert variable is not None
+    if is_target and variable.expression.is_condition:
+        return ("0", "1")
+    return table[name].order
+
+
+def _add_missing_level(levels: tuple[str, ...]) -> tuple[str, ...]:
+    return levels if MISSING_CATEGORY in levels else (*levels, MISSING_CATEGORY)
+
+
+def _screen(table: RawTable, options: TableOptions, rows: Array, provenance: Provenance) -> Array:
+    """Return those of the cohort's rows that row screening keeps, which are all of them without differential privacy."""
+    if not is_screening():
+        return rows
+
+    is_test = provenance.is_test[rows]
+    train_rows = rows[~is_test]
+    valid_rows = train_rows[find_valid_rows(_take_rows(table, train_rows), options)]
+    return np.concatenate([valid_rows, rows[is_test]])
+
+
+def _require_rows(train_rows: Array, provenance: Provenance, study: Study) -> None:
+    """Check that the cohort leaves each party of the source a row, because a party cannot train on none."""
+    is_party_row = ~provenance.is_test & ~provenance.owner_missing
+    emptied = np.setdiff1d(provenance.owner[is_party_row], provenance.owner[train_rows])
+    if len(emptied):
+        party = provenance.parties[int(emptied[0])]
+        criteria = ", ".join(f"'{criterion.name}'" for criterion in study.cohort)
+        raise DataError(f"no row of '{party}' meets all criteria ({criteria}); relax one, or leave that party out")
+
+
+def _take_rows(table: RawTable, rows: Array) -> RawTable:
+    if len(rows) == len(table.origins):
+        return table
+
+    columns = {name: take_cells(cells, rows) for name, cells in table.columns.items()}
+    return replace(table, columns=columns, origins=table.origins.select(rows))
+
+
+def _make_placeholder(table: RawTable, options: TableOptions, names: Sequence[str]) -> RawTable:
+    """Return a table of one row, in which each of these columns holds its first declared category, or else zero."""
+    columns = {name: ["1"] for name in table.columns}
+    for name in names:
+        categories = options.codebook.get(name, CodebookEntry()).categories
+        columns[name] = [categories[0] if categories else "0"]
+    return replace(table, columns=columns, origins=table.origins.select(np.zeros(1, np.intp)))
+
+
+def _extend_recipe(
+    dataset: Dataset, table: RawTable, study: Study, features: Sequence[str], source_options: TableOptions
+) -> dict[str, Any]:
+    """Return the recipe with the study's variables, and the formats of the source's columns that it reads."""
+    read_columns = {*study.trace_columns(features), *study.columns}
+    inputs = replace(table, columns={name: cells for name, cells in table.columns.items() if name in read_columns})
+    detection = record_detection(table, parse_formatted(inputs, source_options))
+
+    recipe = {key: value for key, value in dataset.recipe.items() if key != "detected"}
+
+    # New rows are written as the source's are, so the recipe needs its value format, and not that of the study table.
+    if "reading" in recipe:
+        reading = {key: value for key, value in recipe["reading"].items() if key != "spelling"}
+        spelling = schema.write(source_options.spelling)
+        recipe["reading"] = {**reading, "spelling": spelling} if spelling else reading
+
+    return recipe | detection | record_variables(study, features, source_options)
+
+
+def _link_to_source(dataset: Dataset, source: Table, train_rows: Array, provenance: Provenance) -> RawData:
+    """Return the dataset's raw data with the source's whole table in place of the study table."""
+    kept = train_rows if dataset.raw.kept is None else train_rows[dataset.raw.kept]
+    table = source.take(np.flatnonzero(~provenance.is_test))
+    owners = provenance.party_names if dataset.party else None
+    return replace(dataset.raw, table=table, kept=kept, owners=owners)

@@ -1,0 +1,99 @@
+"""Computes a plan's variables from a raw table, in the same way for training rows and for the rows of a prediction."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Any
+
+from hansa.core.study import Study, add_variables
+from hansa.data.readers.derived.cells import restrict_format, to_cells
+from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.table_evidence import attach_evidence, require_recorded_units
+from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.typed_table import build_typed_table, parse_formatted
+from hansa.errors import DataError, nearest
+
+
+def get_source_options(options: TableOptions) -> TableOptions:
+    """Return the options of a table as it is before its study's variables are added.
+
+    A codebook describes the columns that a model or a query reads. Its entry for a variable therefore does not describe a
+    column of that name from which the variable is computed. A source may also name a variable as its target.
+    """
+    study = options.study
+    if not study:
+        return options
+
+    codebook = {name: entry for name, entry in options.codebook.items() if study.find_variable(name) is None}
+    source_options = replace(options, study=Study(), codebook=codebook)
+
+    is_target_derived = study.find_variable(options.target) is not None
+    if is_target_derived and options.target not in study.columns:
+        return replace(source_options, target="")
+    return source_options
+
+
+def record_variables(study: Study, features: Collection[str], source_options: TableOptions) -> dict[str, Any]:
+    """Return the recipe's entry from which :func:`derive_new_rows` computes the variables that the features need."""
+    variables = study.trace_variables(features)
+    if not variables:
+        return {}
+
+    inputs = study.trace_columns(variable.name for variable in variables)
+    categorical = sorted(name for name in inputs if source_options.is_categorical(name))
+
+    # Recipes are stored with sorted keys, so the variables are a list, and each is its canonical SQL.
+    definitions = [[variable.name, variable.expression.text] for variable in variables]
+    return {"variables": {"definitions": definitions, "categorical": categorical}}
+
+
+def get_recorded_study(recipe: Mapping[str, Any]) -> Study:
+    """Return the variables that a recipe computes, as a study; it is empty if the recipe has none."""
+    definitions = recipe.get("variables", {}).get("definitions", ())
+    return Study.from_dict({"variables": dict(definitions)})
+
+
+def list_input_columns(recipe: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the columns that a table must have for a recipe: its features, with each variable replaced by what it reads."""
+    if "variables" not in recipe:
+        return tuple(recipe["columns"])
+    return get_recorded_study(recipe).trace_columns(recipe["columns"])
+
+
+def derive_new_rows(
+    table: RawTable, recipe: Mapping[str, Any], options: TableOptions, name: str
+) -> tuple[RawTable, TableOptions]:
+    """Return new rows with a recipe's variables in place of any columns of their names, and the options that encode them.
+
+    Args:
+        table: the rows.
+        recipe: a recipe that has variables.
+        options: the recipe's options.
+        name: the table's name, for error messages.
+
+    Raises:
+        DataError: a column is absent, cannot be parsed, or states another unit than in training.
+    """
+    study = get_recorded_study(recipe)
+    input_options = TableOptions(
+        target="", encode=tuple(recipe["variables"]["categorical"]), spelling=options.spelling, inputs=study.columns
+    )
+    table, input_options = attach_evidence(table, input_options)
+    for column in study.columns:
+        if column not in table.columns:
+            hint = nearest(column, table.columns)
+            raise DataError(f"{name} has no column '{column}', from which the model computes a variable: {hint}")
+
+    inputs = replace(table, columns={column: table.columns[column] for column in study.columns})
+    try:
+        require_recorded_units(inputs, parse_formatted(inputs, input_options), input_options)
+        extended = add_variables(study.variables, build_typed_table(inputs, input_options, {}))
+        computed = {variable.name: to_cells(extended[extended.resolve(variable.name)]) for variable in study.variables}
+    except DataError as error:
+        raise DataError(f"{name}: {error}") from None
+
+    others = {column: cells for column, cells in table.columns.items() if study.find_variable(column) is None}
+    file_columns = [column for column in recipe["columns"] if study.find_variable(column) is None]
+    spelling = restrict_format(options.spelling, file_columns)
+    return replace(table, columns=others | computed), replace(options, spelling=spelling)

@@ -1,0 +1,40 @@
+"""A published dataset as a plan with a cohort or variables sees it, for the check before submission."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import structs
+
+from hansa.core.study import Study
+from hansa.core.study.definitions import fold_name
+from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry
+from hansa.errors import nearest
+
+
+def list_missing_columns(study: Study, dataset: DatasetEntry) -> Iterator[str]:
+    """Yield a sentence for each column that the study reads and the dataset does not publish."""
+    names = [column.name for column in dataset.columns if column.role != "id"]
+    published = set(map(fold_name, names))
+    for name in study.columns:
+        if fold_name(name) not in published:
+            yield f"the plan's definitions read the column {name!r}, which {dataset.name!r} lacks; {nearest(name, names)}"
+
+
+def apply_study(study: Study, dataset: DatasetEntry) -> DatasetEntry:
+    """Return a dataset's entry with the study's variables, whose types are unknown, and with its target and features."""
+    columns = {fold_name(column.name): column for column in dataset.columns}
+    for variable in study.variables:
+        columns[fold_name(variable.name)] = ColumnEntry(variable.name, "unknown", "feature")
+
+    target = fold_name(study.target or dataset.target)
+    features = set(map(fold_name, study.features))
+    target_columns = set(map(fold_name, study.trace_columns([target])))
+    for key, column in columns.items():
+        is_feature = key in features if features else column.role == "feature" and key not in target_columns
+        if key == target:
+            columns[key] = structs.replace(column, role="target")
+        elif column.role != "id":  # a query can read an outcome, but a model does not
+            columns[key] = structs.replace(column, role="feature" if is_feature else "outcome")
+
+    return structs.replace(dataset, columns=tuple(columns.values()))
