@@ -1,0 +1,109 @@
+"""The tutorial "Harmonize three sites' exports" runs as written, and its plans give the same results on real nodes."""
+
+import asyncio
+import os
+import re
+import runpy
+import subprocess
+import sys
+import tomllib
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.wire.catalogue import ListNodes
+from hansa.deployment.worker import binding
+from hansa.deployment.worker.inline import InlineWorkers
+from hansa.deployment.worker.loading import load_serialized
+from hansa.errors import ConfigError
+from tests.deployment.federation import ANYTHING, drive, federation, rename_parties
+
+PAGE = (Path(__file__).parents[2] / "docs" / "harmonize.md").read_text(encoding="utf-8")
+SITES = ("leeds", "bremen", "tartu")
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    for name, content in re.findall(r'^```\w+ title="(.+?)"\n(.*?)^```$', PAGE, re.MULTILINE | re.DOTALL):
+        (tmp_path / name).write_text(content, encoding="utf-8")
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="the commands need a POSIX shell")
+def test_commands_print_what_the_page_shows(folder):
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    sessions = re.findall(r"^```console\n\$ (.+?)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+    assert len(sessions) == 4
+
+    for command, shown in sessions:
+        process = subprocess.run(
+            command, shell=True, env=environment, capture_output=True, text=True, timeout=600, check=False
+        )
+        assert process.returncode == 0, process.stderr
+        assert process.stdout == shown
+
+
+def bind_sites(folder, plan):
+    """Return each site's binding: Bremen's as the page gives it, and the others' with their mappings from the plan."""
+    tables = {}
+    for site, options in plan.data.sites.items():
+        tables[site] = {"source": f"csv:{options['path']}", "columns": options["columns"]}
+    tables["bremen"] = tomllib.loads((folder / "bremen.toml").read_text(encoding="utf-8"))["data"]["hearts"]
+
+    settings = {"test": 0.0, "publish": ["age", "chol", "sex", "disease"]}
+    return {site: binding.resolve_paths(binding.read(table | settings), folder) for site, table in tables.items()}
+
+
+@pytest.mark.slow
+def test_nodes_give_the_results_of_the_simulation(folder, monkeypatch):
+    monkeypatch.setenv("HANSA_HOME", str(folder / "homes" / "hub"))
+    runpy.run_path("exports.py")
+    query = hs.Plan.load("describe.toml")
+    bindings = bind_sites(folder, query)
+
+    # With full batches, the order in which a simulation and a node hold the rows does not matter.
+    training = hs.Plan(
+        hs.FedAvg(rounds=3, cohort=3),
+        hs.learners.Softmax(batch_size=1000),
+        data=replace(query.data, test=0.0),
+        cohort=query.cohort,
+        variables={"age10": "(age - 55) / 10", "band": {"from": "chol", "cut": [0, 200, 240, 999]}},
+        target="disease",
+        features=["age10", "band", "sex"],
+    )
+    results = {}
+
+    def submit():
+        consortium = hs.connect()
+        results["query"] = consortium.submit(query, "hearts").result(progress=False)
+        results["training"] = consortium.submit(training, "hearts").result(progress=False)
+        with pytest.raises(ConfigError, match="'Geburt'"):
+            consortium.submit(replace(query, cohort={"old": "YEAR(Geburt) < 1940"}), "hearts").result(progress=False)
+
+    async def scenario():
+        parties = rename_parties(hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=3), SITES)
+        async with federation(folder / "homes", parties, start=[]) as fed:
+            (fed.folder / "hub" / "address").write_text(str(fed.address))
+            for site in SITES:
+                fed.workers[site] = InlineWorkers(load_serialized)
+                await fed.start_node(site, NodeSettings({"hearts": bindings[site]}, ANYTHING))
+
+            def list_nodes():
+                return fed.hub.directory.list_nodes("operator", "", ListNodes()).nodes
+
+            await fed.until(lambda: all(node.datasets for node in list_nodes()))
+            await asyncio.to_thread(submit)
+
+    drive(scenario(), 600)
+
+    assert str(results["query"].answer) == str(hs.simulate(query, progress=False).results["server"])
+
+    simulated = hs.simulate(training, progress=False)
+    np.testing.assert_allclose(results["training"].params.flat, simulated.params.flat, atol=1e-5)
+    assert list(results["training"].predict("new.csv")) == list(simulated.predict("new.csv")) == ["no", "yes"]
