@@ -17,6 +17,7 @@ from hansa.core.capabilities import check_components, describe_effective_weights
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.pipeline import stages
 from hansa.core.site import list_programs
+from hansa.core.study import Study
 from hansa.core.terms import Terms, share_of
 from hansa.data import FederatedData
 from hansa.data.forms import check_support
@@ -57,6 +58,7 @@ class Explanation:
         client_weights: how the parties' updates are weighted; empty if the protocol averages none.
         stage_notes: where the aggregation's stages depart from the algorithm, without making the plan wrong.
         has_devices: whether the plan is for a fleet.
+        study: the plan's cohort and variables.
     """
 
     name: str
@@ -77,12 +79,15 @@ class Explanation:
     client_weights: str
     stage_notes: list[str]
     has_devices: bool
+    study: Study
 
     def data(self) -> dict[str, Any]:
         """Return JSON-compatible data, with the canonical names that scripts rely on."""
         disclosures = [msgspec.structs.asdict(disclosure) for disclosure in self.disclosures]
         data = asdict(self) | {"disclosures": disclosures}
-        del data["display_protocol"], data["display_settings"], data["privacy"], data["has_devices"]
+        del data["display_protocol"], data["display_settings"], data["privacy"], data["has_devices"], data["study"]
+        if self.study:
+            data["study"] = {**self.study.to_dict(), "digest": self.study.digest}
 
         return data | {
             "dp": [msgspec.structs.asdict(claim) for claim in self.privacy.dp],
@@ -103,6 +108,7 @@ class Explanation:
         if queries:
             lines += ["", "queries, each of which the driver may run once"]
             lines += [f"  {name} ({text})" for name, text in queries.items()]
+        lines += self._describe_study()
         if self.training:
             lines += ["", "local training", *(f"  {setting.describe()}" for setting in self.training)]
         if self.waits:
@@ -114,6 +120,21 @@ class Explanation:
         if self.remark:
             lines += ["", self.remark]
         return "\n".join(lines)
+
+    def _describe_study(self) -> list[str]:
+        """Return the criteria and variables in the canonical SQL that a node's owner sees."""
+        lines = []
+        if self.study.cohort:
+            lines += ["", "cohort"]
+            lines += [f"  {criterion.name}: {criterion.expression.text}" for criterion in self.study.cohort]
+        if self.study.variables:
+            lines += ["", "variables"]
+            lines += [f"  {variable.name} = {variable.expression.text}" for variable in self.study.variables]
+        if self.study.target:
+            lines += ["", f"target: {self.study.target}"]
+        if self.study.features:
+            lines += ["", f"features: {', '.join(self.study.features)}"]
+        return lines
 
     def _describe_disclosures(self) -> list[str]:
         """Return a paragraph for each receiver, with a line for each type of message that it gets."""
@@ -245,6 +266,7 @@ def explanation(plan: Plan) -> Explanation:
         client_weights=describe_effective_weights(list_requirements(plan.protocol, stages(plan.aggregation))),
         stage_notes=list(list_notes(plan.protocol, stages(plan.aggregation)).values()),
         has_devices=plan.protocol.terms().has_devices,
+        study=plan.study,
     )
 
 

@@ -44,7 +44,7 @@ from hansa.data.raw import (
 )
 from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.detection.party_spellings import align_spellings
-from hansa.data.readers.detection.record import merge_recipes
+from hansa.data.readers.detection.record import merge_recipes, merge_records
 from hansa.data.readers.torch_and_hf import convert_foreign
 from hansa.data.signature.pooling import pool_fills
 from hansa.data.standardization import build_recipe, standardize_features
@@ -195,7 +195,7 @@ def _federate_tables(parties: Mapping[str, Any]) -> FederatedData:
         offsets=offsets,
         train=sizes,
         names=tuple(parties),
-        recipe={},
+        recipe=merge_records({name: dataset.recipe for name, dataset in parties.items()}),
         origin=origin,
     )
 

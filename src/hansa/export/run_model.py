@@ -103,6 +103,9 @@ def _export_onnx(artifact: ModelArtifact, shape: Sequence[int]) -> bytes:
         "plan": artifact.plan_digest,
         "model": artifact.variant,
     }
+    if "variables" in recipe:  # the graph starts at the features, so its caller must compute these
+        metadata["variables"] = json.dumps(dict(recipe["variables"]["definitions"]))
+
     shape = tuple(shape) or tuple(signature.shape)
 
     return to_onnx(artifact.learner, artifact.params, shape, recipe=recipe, facts=metadata, dtype=signature.dtype)

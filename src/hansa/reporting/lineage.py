@@ -50,6 +50,8 @@ def describe_signature(signature: Signature) -> dict[str, str]:
         columns = signature.recipe.get("columns") or signature.features
 
     rows = {"Columns": _join_names(columns), "Classes": _join_names(signature.classes)}
+    definitions = signature.recipe.get("variables", {}).get("definitions", ())
+    rows["Variables"] = "; ".join(f"{name} = {text}" for name, text in definitions)
     if not columns:
         rows["Shape of one example"] = " x ".join(map(str, signature.shape))
     if signature.withheld or "parties" in signature.recipe:

@@ -37,6 +37,7 @@ from hansa.data.neighbours import (
     split_for_unit,
 )
 from hansa.data.readers import parquet_streaming
+from hansa.data.readers.detection.record import require_common_units
 from hansa.data.sources import load_one, load_party
 from hansa.errors import ConfigError, DataError
 from hansa.plan import DataSpec, Plan
@@ -203,6 +204,8 @@ def check_query_data(plan: Plan, data: FederatedData) -> None:
         HansaError: one cannot.
     """
     readings = [reading for _, reading in _list_readings(plan, data)]
+    require_common_units(data.recipe, sorted({*Reading.merge(readings).columns, *plan.study.columns}))
+
     for party, reading in enumerate(readings):
         first = readings[0]
         where = f"parties '{data.names[0]}' and '{data.names[party]}'"

@@ -11,6 +11,7 @@ from msgspec import UNSET, UnsetType, structs
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.examples import LocalData, Shard
+from hansa.core.study.definitions import fold_name
 from hansa.core.table import Reading
 from hansa.data import FederatedData
 from hansa.data.forms import Form, convert_form, require_form
@@ -161,7 +162,10 @@ def _measure_for_queries(binding: Binding, data: FederatedData, check: _Check, d
     shard = get_own_shard(binding, data)
     readings = check(shard, declared_only)
     reading = Reading.merge(readings)
-    units = {name: unit for name, unit in get_units(data.recipe).items() if name in reading.columns}
+
+    # A criterion or a variable depends on the unit of a column as much as a query that reads the column itself.
+    columns_read = set(map(fold_name, [*reading.columns, *binding.study.columns]))
+    units = {name: unit for name, unit in get_units(data.recipe).items() if fold_name(name) in columns_read}
     shape = add_units(shape_of_reading(reading), units)
 
     if shard.table is None:

@@ -157,3 +157,12 @@ def test_doctor_accepts_a_mapping_that_fits(export):
     findings = list(check_data({"hearts": bound}, is_node=True, codebook=CODEBOOK))
     assert [finding.verdict for finding in findings] == ["ok", "ok", "ok"]
     assert "not visible: Nr, Name" in findings[0].text
+
+
+@pytest.mark.parametrize("criterion", [{"high": "chol > 200"}, {}])
+def test_query_on_sites_with_different_units_is_rejected(criterion, export):
+    sites = {"a": load(export), "b": load(export, MAPPING | {"chol": {"from": "chol_mmol", "unit": "mmol/L"}})}
+    column = "age" if criterion else "chol"
+    plan = hs.Plan(hs.analytics.Analysis(query=hs.analytics.Statistics(columns=(column,))), cohort=criterion)
+    with pytest.raises(DataError, match=r"'chol' is in mg/dL in party 'a'"):
+        hs.simulate(plan, hs.data.from_parties(sites), progress=False)

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Final
 
+from hansa.core.table.spelling import fold
 from hansa.data.readers.detection.evidence import ColumnFormat
 from hansa.data.readers.detection.numbers import find_unit_conflict
 from hansa.data.readers.detection.values import UNAMBIGUOUS
@@ -112,13 +113,32 @@ def merge_recipes(recipes: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]
     if any(_omit_spelling(recipe) != _omit_spelling(first) for recipe in others):
         return {}
 
-    # The merged record is keyed by party instead of by file.
+    return {**first, **merge_records(recipes)}
+
+
+def merge_records(recipes: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the ``detected`` entry for all parties' recipes, keyed by party instead of by file; nothing if it is empty."""
     record = {}
     for party, recipe in recipes.items():
         for entry in recipe.get("detected", {}).values():
             record[party] = entry
 
-    return {**first, "detected": record} if record else first
+    return {"detected": record} if record else {}
+
+
+def require_common_units(recipe: Mapping[str, Any], columns: Iterable[str]) -> None:
+    """Check that the files or parties in a recipe's record agree on the units of these columns.
+
+    Raises:
+        DataError: two units differ.
+    """
+    for name in columns:
+        units = {}
+        for party, entry in recipe.get("detected", {}).items():
+            for column, column_format in entry.get("columns", {}).items():
+                if fold(column) == fold(name) and column_format.get("unit"):
+                    units[f"party '{party}'"] = column_format["unit"]
+        require_same_units(name, units)
 
 
 def describe_record(recipe: Mapping[str, Any]) -> list[str]:
