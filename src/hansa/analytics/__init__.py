@@ -1,7 +1,11 @@
 """Federated analytics: statistics over all parties' rows, computed from sums, without sending any row."""
 
 from hansa.aggregation.dp.record_level import RecordLevelDP as RecordLevelDP
+from hansa.analytics.accounting.report import Accounting as Accounting
+from hansa.analytics.accounting.selection import RowFilter as RowFilter
+from hansa.analytics.accounting.selection import RowSelection as RowSelection
 from hansa.analytics.analysis import Analysis as Analysis
+from hansa.analytics.attrition import Attrition as Attrition
 from hansa.analytics.counts import Histogram as Histogram
 from hansa.analytics.data_quality import DataQuality as DataQuality
 from hansa.analytics.data_quality import Drift as Drift
@@ -25,8 +29,10 @@ from hansa.analytics.query import Query as Query
 from hansa.analytics.table import Table as Table
 
 __all__ = [
+    "Accounting",
     "Analysis",
     "Answer",
+    "Attrition",
     "Contingency",
     "Correlation",
     "Cox",
@@ -45,6 +51,8 @@ __all__ = [
     "Query",
     "RecordLevelDP",
     "Regression",
+    "RowFilter",
+    "RowSelection",
     "Statistics",
     "Survival",
     "Table",

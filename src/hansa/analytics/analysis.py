@@ -13,6 +13,11 @@ aggregation it judges pooled counts, so a round then has up to two *exchanges*: 
 query's supports, and one for the query's own sums, whose question carries the findings. The exchanges of round r have the
 numbers 2r - 1 and 2r. The first is left out if the findings of an earlier round still hold.
 
+Two kinds of sums accompany the query's own. Those of the answer's accounting (:mod:`hansa.analytics.accounting.census`) are
+sent once, in the first round in which the query knows its rows. Those with which the parties agree on the spelling of
+categories (:mod:`hansa.analytics.spelling_rules`) are sent in the first round. Neither is sent under noise, or if a party may
+run 0.3.0, and each question says whether they are.
+
 A *cell* is a sum that counts rows. An *optional* sum is one that a party may
 omit, and that is never sent under noise. DP noise can come from two places: each party adds that of
 ``record_level_dp`` to its own sums, and a noise stage in the aggregation gives client-level DP.
@@ -34,9 +39,15 @@ from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import ExactSum, is_noisy, require_linear
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
-from hansa.analytics import output_checks
-from hansa.analytics.output_checks import CHECKER_SHAPES, FLAGS, PARTIAL, PublicState
-from hansa.analytics.query import NOISY, Answer, Query, State, Sums
+from hansa.analytics import output_checks, spelling_rules
+from hansa.analytics.accounting.absent_labels import describe_absent_labels, list_plan_labels
+from hansa.analytics.accounting.census import Census, withhold_counts, withhold_totals
+from hansa.analytics.accounting.report import Accounting
+from hansa.analytics.accounting.row_counts import RowFlow
+from hansa.analytics.attrition import Attrition
+from hansa.analytics.output_checks import CHECKER_SHAPES, FLAGS, PARTIAL, POSITION, PublicState
+from hansa.analytics.query import MERGES_SPELLINGS, NOISY, Answer, Query, State, Sums
+from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.table import Table
 from hansa.analytics.vectors import Shapes, count_elements, flatten, snap_to_integers, unflatten
 from hansa.config import validation
@@ -79,6 +90,14 @@ _TALLY_RANGE: Final = 128
 """Tallies are summed between 2^-128 and 2^128, because they include squares of sample weights."""
 _LAYOUT: Final = 2
 """The current value of :attr:`Inquiry.layout`."""
+_SPELLING_FLAGS: Final = "@spelling flags"
+_NOT_COUNTED_UNDER_NOISE: Final = (
+    "The rows and sites are not counted, and no label is checked, because differential privacy would not cover that."
+)
+_NOT_COUNTED_FOR_OLDER_PEERS: Final = (
+    "The rows and sites are not counted, no label is checked, and categories must be spelled alike at all sites, because a"
+    " machine of the run may have a release before 0.4.0."
+)
 
 
 class Question(Message, frozen=True):
@@ -114,6 +133,7 @@ class Inquiry(Message, frozen=True, omit_defaults=True):
         memory: the state of the aggregation stages.
         agreement: identifies the run and the attempt.
         layout: the version of the queries' states; unset in a checkpoint of 0.2.0, whose query restarts.
+        accounting: that of the answer, once a round has counted the rows.
     """
 
     tag = "hansa.inquiry/1"
@@ -126,6 +146,7 @@ class Inquiry(Message, frozen=True, omit_defaults=True):
     memory: dict[str, Tensor] = field(default_factory=lambda: {})  # noqa: PIE807
     agreement: bytes = field(default_factory=lambda: b"")
     layout: int | UnsetType = UNSET
+    accounting: Accounting | UnsetType = UNSET
 
 
 class LastAnswer(Message, frozen=True):
@@ -160,6 +181,8 @@ class Analysis(Protocol):
     - Small cells are suppressed: no count or mean in an answer is based on 1 to ``min_rows - 1`` rows, and the margins of
       its table do not reveal one (complementary suppression). A regression, correlation or PCA fails if a variable, or a
       combination of flags, singles out so few rows.
+    - An exact answer has an :class:`~hansa.analytics.Accounting` of its rows and sites, whose small counts are suppressed too,
+      and a remark on each label of the plan that some party lacks.
     - With ``mean()``, where the server sees local sums, each party applies these rules to its own rows, and sends zeros for
       what fails. The query fails if fewer than the quorum withheld nothing. For a regression a party needs 10 rows per
       coefficient, because with fewer the sums of a few rounds can be solved for the rows.
@@ -326,6 +349,12 @@ class Analysis(Protocol):
                 "set the columns' range if the query takes one, or remove record_level_dp"
             )
 
+        if self._counts_by_site and (aggregation.is_secure or is_noisy(aggregation)):
+            raise ConfigError(
+                "Analysis: Attrition with by_site shows each site's counts, which this aggregation is meant to hide; "
+                "use the aggregation 'mean', or remove by_site"
+            )
+
         reports_p_values = self.query.tests
         if reports_p_values and self._has_noise(aggregation):
             raise ConfigError(
@@ -339,6 +368,10 @@ class Analysis(Protocol):
                 f"Analysis: the counts for {name} jointly reveal individual rows, so the server must not see a party's "
                 "local counts; end the aggregation with 'secure_sum'"
             )
+
+    @property
+    def _counts_by_site(self) -> bool:
+        return isinstance(self.query, Attrition) and self.query.by_site
 
     def _reveals_local_sums(self, aggregation: Aggregation[Any, Any]) -> bool:
         """Return whether the server sees each party's sums, and no record-level noise protects them."""
@@ -378,8 +411,9 @@ class Analysis(Protocol):
         """Run rounds until the query has its answer, and save a checkpoint after each."""
         clients = me.roster["client"]
         aggregation.admit(clients)
-        initial_state = PublicState(self.query.first())
-        checkpoint = await self._start_or_resume(aggregation, me, initial_state.to_tensors())
+        checkpoint = await self._start_or_resume(
+            aggregation, me, self._make_initial_state(aggregation, me).to_tensors()
+        )
 
         while True:
             round = checkpoint.round + 1
@@ -387,19 +421,27 @@ class Analysis(Protocol):
             state, exchange = await self._run_round(aggregation, me, checkpoint)
             contributors = exchange.contributors
 
-            note = ""
             has_dropouts = len(contributors) < len(checkpoint.parties)
+            rules, has_followed_rules = _settle_spelling_rules(state, exchange.total)
+
+            note = ""
+            accounting: Accounting | UnsetType = UNSET
             if has_dropouts:
                 note = f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} parties"
-                next_state = initial_state
+                next_state = self._make_first_state(is_extended=state.spelling_rules is not None)
+            elif not has_followed_rules:
+                note = "the query restarts, because the parties spell categories differently"
+                next_state = PublicState(self.query.first(), spelling_rules=rules)
             else:
                 state = self._count_partial_parties(aggregation, me, state, exchange)
-                result = self._advance_query(aggregation, state, exchange.total)
+                accounting = checkpoint.accounting or self._build_accounting(aggregation, state, exchange)
+                result = self._advance_query(aggregation, state, exchange)
                 if isinstance(result, Answer):
                     await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}))
+                    answer = self._add_accounting(aggregation, state, result, accounting)
                     dropouts = len(clients) - len(contributors)
-                    return _qualify_answer(result, aggregation, dropouts, state.partial_parties)
-                next_state = self._carry_over(state, result)
+                    return _qualify_answer(answer, aggregation, dropouts, state.partial_parties)
+                next_state = dataclasses.replace(self._carry_over(state, result), spelling_rules=rules)
 
             await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}, note=note))
             checkpoint = Inquiry(
@@ -409,8 +451,74 @@ class Analysis(Protocol):
                 memory=dict(exchange.memory),
                 agreement=me.agreement,
                 layout=_LAYOUT,
+                accounting=accounting,
             )
             await me.save(checkpoint)
+
+    def _make_initial_state(self, aggregation: Aggregation[Any, Any], me: Party) -> PublicState:
+        """Return the state of a new run, which asks for no sums that one of its parties could not send."""
+        # No machine of 0.3.0 takes part in a plan that needs the output checker, or that has a cohort.
+        excludes_older_peers = self.checks_outputs(aggregation) or bool(self.study_outline.criteria)
+        are_peers_current = excludes_older_peers or not me.may_have_older_peers or isinstance(self.query, Attrition)
+        return self._make_first_state(is_extended=are_peers_current and not self._has_noise(aggregation))
+
+    def _make_first_state(self, is_extended: bool) -> PublicState:
+        """Return the state of the query's first round; ``is_extended`` says whether further sums may accompany its own."""
+        undecided = (SpellingRule.UNDECIDED,) * len(self.query.list_hashed_columns())
+        return PublicState(self.query.first(), spelling_rules=undecided if is_extended else None)
+
+    def _plan_census(self, aggregation: Aggregation[Any, Any], state: PublicState, parties: int) -> Census | None:
+        """Return the count of rows that accompanies a round's sums; None if the round has none.
+
+        Raises:
+            MessageRefused: the server asks for a count that the query does not allow.
+        """
+        if not state.counts_rows:
+            return None
+
+        selection = self.query.select_rows(state.query)
+        is_attrition = isinstance(self.query, Attrition)
+        has_noise = self._has_noise(aggregation)
+        if selection is None or (has_noise and not is_attrition):
+            raise MessageRefused("the server asks for counts of rows, which this round may not carry")
+
+        flow = RowFlow(self.study_outline.criteria, selection, applies_weights=not is_attrition)
+        labels = list_plan_labels(self.query, self.study_outline)
+        return Census(flow, labels, slots=parties if self._counts_by_site else 1, is_noisy=has_noise)
+
+    def _build_accounting(
+        self, aggregation: Aggregation[Any, Any], state: PublicState, exchange: _Exchange
+    ) -> Accounting | UnsetType:
+        """Return the accounting, if this round has counted the rows exactly."""
+        sites = len(exchange.contributors)
+        census = self._plan_census(aggregation, state, sites)
+        if census is None or census.is_noisy:
+            return UNSET
+        return census.build_accounting(exchange.total, self._read_criteria(exchange.total), sites)
+
+    def _add_accounting(
+        self, aggregation: Aggregation[Any, Any], state: PublicState, answer: Answer, accounting: Accounting | UnsetType
+    ) -> Answer:
+        """Return the answer with the counts that may stand beside it, or with a remark on why it has none."""
+        if self._has_noise(aggregation):
+            is_attrition = isinstance(self.query, Attrition)
+            return answer.with_remarks("The counts have DP noise." if is_attrition else _NOT_COUNTED_UNDER_NOISE)
+        if state.spelling_rules is None:
+            return answer.with_remarks(_NOT_COUNTED_FOR_OLDER_PEERS)
+
+        selection = self.query.select_rows(state.query)
+        if selection is None or accounting is UNSET:  # only a query of another package can end before it knows its rows
+            return answer
+
+        is_total_revealing = selection.is_total_revealing
+        if state.partial_parties:
+            accounting = withhold_counts(accounting)
+        elif is_total_revealing is not None and accounting.rows_used is not None and self.min_rows > 1:
+            if is_total_revealing(answer, accounting.rows_used, self.min_rows):
+                accounting = withhold_totals(accounting)
+
+        remarks = describe_absent_labels(accounting.absent_labels, accounting.sites, self.min_rows)
+        return replace(answer, accounting=accounting).with_remarks(*remarks)
 
     async def _run_round(
         self, aggregation: Aggregation[Any, Any], me: Party, checkpoint: Inquiry
@@ -421,6 +529,9 @@ class Analysis(Protocol):
             DisclosureError: the pooled tallies allow no sums.
         """
         state = PublicState.from_tensors(checkpoint.state)
+        needs_count = state.spelling_rules is not None and not checkpoint.accounting
+        if needs_count or isinstance(self.query, Attrition):
+            state = dataclasses.replace(state, counts_rows=self.query.select_rows(state.query) is not None)
 
         # Once a secure sum has been revealed, no party may drop out: the sums of a restarted query would differ from the
         # earlier ones by exactly that party's.
@@ -436,13 +547,13 @@ class Analysis(Protocol):
 
         countable = [support for support in unknown if 0 not in support.tally_shape]
         if countable:
-            request = PublicState(state.query, requested=tuple(support.name for support in countable))
+            requested = tuple(support.name for support in countable)
+            request = PublicState(state.query, requested=requested, spelling_rules=state.spelling_rules)
             tallies = await self._ask_and_sum(aggregation, me, checkpoint, request, quorum)
             if len(tallies.contributors) < all_parties:
                 return state, tallies
 
-            criteria = Criteria(min_rows=self.min_rows).with_flags(tallies.total[FLAGS])
-            findings |= assess(countable, tallies.total, criteria)
+            findings |= assess(countable, tallies.total, self._read_criteria(tallies.total))
             checkpoint = replace(checkpoint, memory=dict(tallies.memory))
             quorum = all_parties
 
@@ -466,7 +577,13 @@ class Analysis(Protocol):
             told=dict(aggregation.get_broadcast_settings(checkpoint.memory)),
             parties=len(checkpoint.parties),
         )
-        await broadcast(me, checkpoint.parties, question)
+        # Without secure aggregation a node may not know the other parties, and so cannot find its own position.
+        needs_position = self._counts_by_site or bool(state.spelling_rules)
+        if needs_position and not aggregation.is_secure:
+            for position, party in enumerate(checkpoint.parties):
+                await me.send(party, replace(question, state={**question.state, POSITION: Tensor(np.array(position))}))
+        else:
+            await broadcast(me, checkpoint.parties, question)
 
         try:
             summation = self._make_sum(aggregation, question)
@@ -475,7 +592,9 @@ class Analysis(Protocol):
             if error.round is not None:
                 error.set_round(round)
             raise
-        return _Exchange(unflatten(total, self._list_shapes(aggregation, state)), contributors, memory)
+        return _Exchange(
+            unflatten(total, self._list_shapes(aggregation, state, question.parties)), contributors, memory
+        )
 
     def _count_partial_parties(
         self, aggregation: Aggregation[Any, Any], me: Party, state: PublicState, exchange: _Exchange
@@ -495,15 +614,23 @@ class Analysis(Protocol):
             )
         return dataclasses.replace(state, partial_parties=max(state.partial_parties, partial_parties))
 
-    def _advance_query(self, aggregation: Aggregation[Any, Any], state: PublicState, total: Sums) -> State | Answer:
+    def _advance_query(
+        self, aggregation: Aggregation[Any, Any], state: PublicState, exchange: _Exchange
+    ) -> State | Answer:
         """Return the query's next state, or its answer.
 
         Raises:
             RunError: the query has no answer. If parties withheld sums, the error says so, because its cause, such as a
                 constant column, may hold only for the remaining rows.
         """
+        if isinstance(self.query, Attrition):
+            census = self._plan_census(aggregation, state, len(exchange.contributors))
+            assert census is not None
+            counts = census.read_counts(exchange.total, self._read_criteria(exchange.total))
+            return self.query.tabulate(census.flow, counts, exchange.contributors)
+
         try:
-            return self.query.next(state.query, self._prepare_totals(aggregation, state, total))
+            return self.query.next(state.query, self._prepare_totals(aggregation, state, exchange.total))
         except RunError as error:
             if not state.partial_parties:
                 raise
@@ -560,7 +687,7 @@ class Analysis(Protocol):
             exchanges_per_round = 2 if self._pools_tallies(aggregation) else 1
             self._require_within_agreed_rounds(math.ceil(question.round / exchanges_per_round))
 
-            vector = await self._compute_vector(aggregation, me, state)
+            vector = await self._compute_vector(aggregation, me, question, state)
             if self.record_level_dp is not None:
                 sensitivity = self.query.reach(state.query)
                 vector = await self._add_noise(me, question.round, vector, sensitivity)
@@ -570,33 +697,74 @@ class Analysis(Protocol):
             await me.send(server, Withdraw(question.round, type(error).__name__))
             raise
 
-    async def _compute_vector(self, aggregation: Aggregation[Any, Any], me: Party, state: PublicState) -> Array:
+    async def _compute_vector(
+        self, aggregation: Aggregation[Any, Any], me: Party, question: Question, state: PublicState
+    ) -> Array:
         """Return the vector that this party contributes; under client-level DP, zeros if its rows cause an error."""
-        shapes = self._list_shapes(aggregation, state)
+        if state.spelling_rules is not None and self._has_noise(aggregation):
+            raise MessageRefused("the server asks how categories are spelled, which no noise covers")
+
+        shapes = self._list_shapes(aggregation, state, question.parties)
         if state.requested:
             if not self._pools_tallies(aggregation):
                 raise MessageRefused("the server asks for tallies, which only a secure sum without noise may carry")
             return flatten(await me.compute(self._compute_tallies, me.data, state), shapes)
 
         with conceal_failure(aggregation, me):
-            return flatten(await me.compute(self._compute_sums, aggregation, me.data, state), shapes)
+            position = _find_position(me, question, state)
+            sums = await me.compute(self._compute_sums, aggregation, me.data, state, position, question.parties)
+            return flatten(sums, shapes)
 
         # This is reached only if conceal_failure suppressed an error. One that recurs without rows, such as a misspelt
         # column, reveals nothing about them and is reported.
         await me.compute(_compute_empty_sums, self.query, me.data, state.query)
         return np.zeros(count_elements(shapes))
 
+    def _open_table(self, shard: Shard, state: PublicState, position: int = 0) -> Table:
+        """Return this party's rows as the query reads them in a round."""
+        rules = None
+        if state.spelling_rules is not None:
+            rules = dict(zip(self.query.list_hashed_columns(), state.spelling_rules, strict=True))
+
+        noisy = self.record_level_dp is not None
+        return Table(shard, noisy=noisy, spelling_rules=rules, position=position, study=self.study_outline)
+
     def _compute_tallies(self, shard: Shard, state: PublicState) -> dict[str, Array]:
         """Return this party's tallies of the requested supports, and the criteria by which it wants them judged."""
-        table = Table(shard)
+        table = self._open_table(shard, state)
         checker = self._get_checker(shard)
         tallies = checker.tally(output_checks.list_requested(self.query, state), table)
         self._require_allowed_columns(shard, table)
         return {FLAGS: checker.criteria.to_flags(), **tallies}
 
-    def _compute_sums(self, aggregation: Aggregation[Any, Any], shard: Shard, state: PublicState) -> dict[str, Array]:
+    def _compute_sums(
+        self, aggregation: Aggregation[Any, Any], shard: Shard, state: PublicState, position: int, parties: int
+    ) -> dict[str, Array]:
         """Return this party's sums as they may leave it. No other path leads from its rows to a query's sums."""
-        table = Table(shard, noisy=self.record_level_dp is not None)
+        table = self._open_table(shard, state, position)
+        sums = self._compute_query_sums(aggregation, shard, table, state)
+
+        if _asks_for_spellings(state):
+            columns = map(table.read_column, self.query.list_hashed_columns())
+            sums[_SPELLING_FLAGS] = np.array([spelling_rules.flag_spellings(column) for column in columns])
+
+        census = self._plan_census(aggregation, state, parties)
+        if census is None:
+            return sums
+
+        # Beside sums that the checker has thinned, the counts would tell how many rows it withheld.
+        if sums.get(PARTIAL):
+            return sums | census.make_empty_sums()
+
+        checker = self._get_checker(shard)
+        rules = checker.criteria if self.checks_outputs(aggregation) else Criteria(min_rows=1)
+        judges_locally = not aggregation.is_secure or checker.rules.scope == "site"
+        return sums | census.compute_sums(table, rules, judges_locally=judges_locally)
+
+    def _compute_query_sums(
+        self, aggregation: Aggregation[Any, Any], shard: Shard, table: Table, state: PublicState
+    ) -> dict[str, Array]:
+        """Return the query's own sums as the output checker releases them, and those of the checker."""
         sums = dict(self.query.sums(table, state.query))
         self._require_allowed_columns(shard, table)  # a later round may read other columns than the first
 
@@ -653,12 +821,13 @@ class Analysis(Protocol):
     def _make_sum(self, aggregation: Aggregation[Any, Any], question: Question) -> ExactSum:
         """Return the exact summation for a question's exchange."""
         state = PublicState.from_tensors(question.state)
-        size = count_elements(self._list_shapes(aggregation, state))
+        size = count_elements(self._list_shapes(aggregation, state, question.parties))
 
         # The sum is bound to all public state, so a server that sends different states to the parties cannot unmask it.
         public_state = dict(question.told)
         for name, value in question.state.items():
-            public_state[f"state/{name}"] = value
+            if name != POSITION:
+                public_state[f"state/{name}"] = value
 
         # A query may ask for the range from 2^-exponent to 2^exponent, which spans 2 * exponent bits.
         exponent = self.query.dynamic_range
@@ -681,7 +850,7 @@ class Analysis(Protocol):
             precision=max(PRECISION_BITS, 2 * exponent),
         )
 
-    def _list_shapes(self, aggregation: Aggregation[Any, Any], state: PublicState) -> Shapes:
+    def _list_shapes(self, aggregation: Aggregation[Any, Any], state: PublicState, parties: int) -> Shapes:
         """Return the shapes of the sums that are sent in an exchange."""
         if state.requested:
             return output_checks.list_tally_shapes(output_checks.list_requested(self.query, state))
@@ -691,7 +860,18 @@ class Analysis(Protocol):
             shapes.update(self.query.optional_shapes(state.query))
         if self.checks_outputs(aggregation):
             shapes.update(CHECKER_SHAPES)
+
+        if _asks_for_spellings(state):
+            shapes[_SPELLING_FLAGS] = (len(self.query.list_hashed_columns()), spelling_rules.FLAG_COUNT)
+        census = self._plan_census(aggregation, state, parties)
+        if census is not None:
+            shapes.update(census.shapes)
         return shapes
+
+    def _read_criteria(self, total: Sums) -> Criteria:
+        """Return the criteria by which the server judges counts: the plan's, and those that any party asks for."""
+        criteria = Criteria(min_rows=self.min_rows)
+        return criteria.with_flags(total[FLAGS]) if FLAGS in total else criteria
 
     def _prepare_totals(self, aggregation: Aggregation[Any, Any], state: PublicState, total: Sums) -> Sums:
         """Return the totals that the query gets: without the sums that no party sent, and with NaN for suppressed counts."""
@@ -701,17 +881,39 @@ class Analysis(Protocol):
         sums: dict[str, Array] = {}
         if optional and has_noise:
             sums[NOISY] = np.ones(())  # tells the query that its optional sums were not sent
+        if state.spelling_rules:
+            sums[MERGES_SPELLINGS] = np.ones(())
+
+        query_sums = {*self.query.shapes(state.query), *optional}
         for name, part in total.items():
             is_omitted_by_all = name in optional and not part.any()
-            if is_omitted_by_all or name in CHECKER_SHAPES:
+            if is_omitted_by_all or name not in query_sums:
                 continue
             is_count = name in self.query.cells or name in optional
             sums[name] = snap_to_integers(part) if is_count else part
 
-        criteria = Criteria(min_rows=self.min_rows)
-        if FLAGS in total:
-            criteria = criteria.with_flags(total[FLAGS])
-        return output_checks.suppress(self.query, state, sums, criteria, has_noise)
+        return output_checks.suppress(self.query, state, sums, self._read_criteria(total), has_noise)
+
+
+def _find_position(me: Party, question: Question, state: PublicState) -> int:
+    """Return this party's index among the parties, if the question needs it."""
+    if POSITION in question.state:
+        return int(question.state[POSITION].array)
+    return me.roster["client"].index(me.name) if state.spelling_rules else 0
+
+
+def _asks_for_spellings(state: PublicState) -> bool:
+    """Return whether the parties have yet to agree on which spellings are one category."""
+    return SpellingRule.UNDECIDED in (state.spelling_rules or ())
+
+
+def _settle_spelling_rules(state: PublicState, total: Sums) -> tuple[tuple[SpellingRule, ...] | None, bool]:
+    """Return the rules for the next round, and whether every party has followed them in this one."""
+    if _SPELLING_FLAGS not in total:
+        return state.spelling_rules, True
+
+    outcomes = [spelling_rules.settle_rule(flag_sums) for flag_sums in total[_SPELLING_FLAGS]]
+    return tuple(rule for rule, _ in outcomes), all(is_followed for _, is_followed in outcomes)
 
 
 def _require_declared_categories(table: Table, declared_only: bool) -> None:

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, cast, final
 
 import numpy as np
 
+from hansa.analytics.accounting.selection import RowSelection, require_all_columns
 from hansa.analytics.inference.contingency import Contingency as Contingency  # noqa: PLC0414 - its module in 0.2.0
 from hansa.analytics.inference.labels import Label, normalize_label
 from hansa.analytics.query import (
@@ -67,6 +68,9 @@ class Histogram(Query):
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": (len(self.edges) + 1,)}
+
+    def select_rows(self, state: State) -> RowSelection:
+        return RowSelection([require_all_columns([self.column])])
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
         return declare_bins(self.column, self.edges)

@@ -14,6 +14,7 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
+from hansa.analytics.accounting.selection import RowSelection, require_all_columns
 from hansa.analytics.counts import count_weighted, declare_bins, label_bins, normalize_edges
 from hansa.analytics.inference.labels import Label
 from hansa.analytics.p_values import run_chi_squared_test
@@ -86,6 +87,9 @@ class DataQuality(Query):
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": (len(_CATEGORIES), len(self.columns))}
+
+    def select_rows(self, state: State) -> RowSelection:
+        return RowSelection()
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
         def list_members(table: Table, category: int) -> Array:
@@ -194,6 +198,9 @@ class Drift(Query):
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {} if state else {"weight": (len(self.edges) + 1,)}
+
+    def select_rows(self, state: State) -> RowSelection:
+        return RowSelection([require_all_columns([self.column])])
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
         return declare_bins(self.column, self.edges)

@@ -25,6 +25,7 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
+from hansa.analytics.accounting.selection import RowSelection, select_available_cases
 from hansa.analytics.declarations import QuantileSpacing, read_variables
 from hansa.analytics.query import (
     NOISY,
@@ -122,6 +123,9 @@ class QuantileSketch(Query):
         if "found" in state:
             return {"dates": per_column}
         return {"weighted": per_column, "tiny": per_column}
+
+    def select_rows(self, state: State) -> RowSelection:
+        return select_available_cases(self.columns)
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
         def find_buckets(table: Table) -> Array:

@@ -74,17 +74,23 @@ def declare_clustered_rows(columns: Sequence[str], *, parameters: int) -> list[S
     return [replace(support, only_at_nodes=True) for support in supports]
 
 
+def list_indicators(query: Query) -> list[str]:
+    """Return the column names of a query that have the form ``COLUMN=CATEGORY``."""
+    names: list[str] = []
+    for setting in _COLUMN_SETTINGS:
+        value = getattr(query, setting, ())
+        candidates = value if isinstance(value, tuple | list) else (value,)
+        names += [name for name in candidates if isinstance(name, str) and "=" in name]
+    return names
+
+
 def declare_indicators(query: Query) -> list[Support[Table]]:
     """Return the support of the indicators ``COLUMN=CATEGORY`` that a query names; none if it names none.
 
     An indicator is a subset that the plan chooses, whatever the query then does with it. So every query gets this support
     in addition to its own, and none can forget it.
     """
-    names: list[str] = []
-    for setting in _COLUMN_SETTINGS:
-        value = getattr(query, setting, ())
-        candidates = value if isinstance(value, tuple | list) else (value,)
-        names += [name for name in candidates if isinstance(name, str) and "=" in name]
+    names = list_indicators(query)
 
     def read_indicators(table: Table) -> Array:
         values = np.full((len(table), len(names)), np.nan)

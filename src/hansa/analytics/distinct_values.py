@@ -16,6 +16,7 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
+from hansa.analytics.accounting.selection import RowSelection, find_values, require_all_columns
 from hansa.analytics.query import Answer, Query, State, Sums, get_weights, require_columns
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import encode_values, mix_bits
@@ -65,6 +66,12 @@ class DistinctValues(Query):
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"marked": (self.size,)}
 
+    def select_rows(self, state: State) -> RowSelection:
+        return RowSelection([require_all_columns(self.columns, find_values)])
+
+    def list_hashed_columns(self) -> Sequence[str]:
+        return self.columns
+
     def supports(self, state: State) -> Sequence[Support[Table]]:
         return [Subset("rows", self._find_complete_rows, only_at_nodes=True)]
 
@@ -75,7 +82,7 @@ class DistinctValues(Query):
 
     def sums(self, table: Table, state: State) -> Sums:
         hashes = np.full(len(table), self.seed % 2**64, np.uint64)
-        for column in map(table.read_column, self.columns):
+        for column in map(table.read_keys, self.columns):
             kinds, keys = encode_values(column)
             hashes = mix_bits(mix_bits(hashes ^ kinds.astype(np.uint64)) ^ keys)
 

@@ -23,6 +23,7 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
+from hansa.analytics.accounting.selection import RowSelection
 from hansa.analytics.heavy_hitters import (
     KeyedRows,
     count_indices,
@@ -33,6 +34,7 @@ from hansa.analytics.heavy_hitters import (
     rank_heavy_hitters,
     reaches,
     require_spellable,
+    select_searched_rows,
     spell_strings,
 )
 from hansa.analytics.query import Answer, Query, State, Sums, declare_table, get_weighted
@@ -126,6 +128,12 @@ class FrequencySketch(Query):
     def check(self, table: Table) -> None:
         require_spellable(table, self.column)
         table.read_column(self.column)
+
+    def select_rows(self, state: State) -> RowSelection:
+        return select_searched_rows(self.column)
+
+    def list_hashed_columns(self) -> Sequence[str]:
+        return (self.column,)
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
         return declare_candidates(self.column, state) if state else [declare_table()]

@@ -16,6 +16,7 @@ from typing import ClassVar, Final, NamedTuple, final
 
 import numpy as np
 
+from hansa.analytics.accounting.selection import RowSelection, has_suppressed_value, require_all_columns
 from hansa.analytics.declarations import declare_clustered_rows, find_complete_rows
 from hansa.analytics.query import (
     CHECKS_COMPLEMENTS,
@@ -141,6 +142,9 @@ class GaussianMixture(Query):
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": (self.n_components,)}
+
+    def select_rows(self, state: State) -> RowSelection:
+        return RowSelection([require_all_columns(self.columns)], is_total_revealing=has_suppressed_value)
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
         def find_shares(table: Table) -> Array:

@@ -15,6 +15,7 @@ is empty if the plan lists the values. Otherwise it has one of two forms:
                suppressed    whether any count so far was a small cell
     spelling   kinds, keys   the heavy hitters, with their ``counts``
                flags         the number of omitted values, ``suppressed``, and whether the rows have weights
+               has_votes     present if the parties vote on each string's spelling (:mod:`~hansa.analytics.spelling_votes`)
 
 Reference: Zhu, Kairouz, McMahan, Sun and Li, "Federated Heavy Hitters Discovery with Differential Privacy", AISTATS
 2020.
@@ -28,10 +29,13 @@ from typing import ClassVar, Final, NamedTuple, final
 
 import numpy as np
 
+from hansa.analytics import spelling_votes
+from hansa.analytics.accounting.selection import RowFilter, RowSelection, find_values, require_all_columns
 from hansa.analytics.inference.labels import Label, encode_levels, format_level, normalize_labels
 from hansa.analytics.query import (
     AT_NODE,
     CHECKS_COMPLEMENTS,
+    MERGES_SPELLINGS,
     NOISY,
     Answer,
     Query,
@@ -69,7 +73,7 @@ _MAX_WIDE_PREFIXES: Final = 256
 """Up to this many prefixes are extended by a whole byte."""
 _MAX_NOISY_PREFIXES: Final = 1024
 """Under DP noise at most this many prefixes are kept, since false positives would multiply."""
-_TEXT_BYTES: Final = 256
+_TEXT_BYTES: Final = spelling_votes.MAX_BYTES
 """A longer string is truncated in the answer."""
 _NO_MATCH: Final = -1
 """The index of a row that matches no candidate."""
@@ -85,7 +89,7 @@ class KeyedRows(NamedTuple):
     @staticmethod
     def read(table: Table, name: str) -> KeyedRows:
         """Read a column."""
-        column = table.read_column(name)
+        column = table.read_keys(name)
         weights = get_weights(table)
         kept = column.valid & (weights > 0)
         kinds, keys = encode_values(column)
@@ -206,6 +210,22 @@ class HeavyHitters(Query):
         if not self.values:
             require_spellable(table, self.column)
 
+    def select_rows(self, state: State) -> RowSelection:
+        if not self.values:
+            return select_searched_rows(self.column)
+
+        def find_listed(table: Table) -> Array:
+            return encode_levels(table, self.column, self.values) != _NO_MATCH
+
+        is_listed = RowFilter(f"an unlisted value of {self.column}", find_listed, tests_labels=True)
+        return RowSelection([require_all_columns([self.column], find_values), is_listed])
+
+    def list_labels(self) -> Sequence[tuple[str, Label]]:
+        return [(self.column, value) for value in self.values]
+
+    def list_hashed_columns(self) -> Sequence[str]:
+        return () if self.values else (self.column,)
+
     def supports(self, state: State) -> Sequence[Support[Table]]:
         if is_spelling_round(state):
             return declare_candidates(self.column, state)
@@ -216,18 +236,18 @@ class HeavyHitters(Query):
             mask: Array = table.read_column(self.column).valid & (get_weights(table) > 0)
             return mask
 
-        def find_values(table: Table) -> Array:
+        def find_indices(table: Table) -> Array:
             return np.where(has_value(table), encode_levels(table, self.column, self.values), _NO_MATCH)
 
         rows = Subset(
             "rows",
             has_value,
             description="rows with a value",
-            excluded=lambda table: has_value(table) & (find_values(table) == _NO_MATCH),
+            excluded=lambda table: has_value(table) & (find_indices(table) == _NO_MATCH),
             levels=len(self.values),
             only_at_nodes=True,
         )
-        return [rows, Cells("count", (len(self.values),), find_values, covers=("count", "weight"), margins="rows")]
+        return [rows, Cells("count", (len(self.values),), find_indices, covers=("count", "weight"), margins="rows")]
 
     def sums(self, table: Table, state: State) -> Sums:
         """Return this party's counts of the listed values or of the prefixes' children, or its spelled strings."""
@@ -302,6 +322,15 @@ def is_spelling_round(state: State) -> bool:
     return "counts" in state
 
 
+def select_searched_rows(name: str) -> RowSelection:
+    """Return the rows of a search for frequent values: all that have a value, including those that the answer omits."""
+
+    def omits_few_rows(answer: Answer, rows_used: int, min_rows: int) -> bool:
+        return bool(0 < rows_used - np.nansum(answer.columns["count"]) < min_rows)
+
+    return RowSelection([require_all_columns([name], find_values)], is_total_revealing=omits_few_rows)
+
+
 def declare_candidates(name: str, state: State) -> list[Support[Table]]:
     """Return the supports of a round that counts or spells the values of the state's keys."""
 
@@ -317,9 +346,10 @@ def declare_candidates(name: str, state: State) -> list[Support[Table]]:
     def find_others(table: Table) -> Array:
         return np.where(has_value(table) & (find_candidates(table) == _NO_MATCH), 0, _NO_MATCH)
 
+    covers = ("count", "weight", "bytes", *spelling_votes.BY_KEY)
     return [
         declare_table(),
-        Cells("count", state["keys"].shape, find_candidates, covers=("count", "weight", "bytes"), are_categories=False),
+        Cells("count", state["keys"].shape, find_candidates, covers=covers, are_categories=False),
         Cells("others", (1,), find_others, are_categories=False),
     ]
 
@@ -370,6 +400,8 @@ def rank_heavy_hitters(
     omitted = len(eligible) - len(top)
     flags = np.array([omitted, suppressed, "weight" in total], np.int64)
     state = {"kinds": kinds[top], "keys": keys[top], "counts": counts[top], "flags": flags}
+    if MERGES_SPELLINGS in total and (state["kinds"] == TEXT).any():
+        state["has_votes"] = np.array(True)
 
     if (state["kinds"] == TEXT).any() or AT_NODE in total:
         return state
@@ -378,7 +410,9 @@ def rank_heavy_hitters(
 
 def list_spelling_shapes(state: State) -> Mapping[str, tuple[int, ...]]:
     """Return the shapes of the sums of :func:`spell_strings`."""
-    return {"count": state["keys"].shape, "bytes": (len(state["keys"]), _TEXT_BYTES)}
+    size = len(state["keys"])
+    votes = spelling_votes.list_shapes(size) if "has_votes" in state else {}
+    return {"count": (size,), "bytes": (size, _TEXT_BYTES), **votes}
 
 
 def spell_strings(table: Table, name: str, state: State) -> Sums:
@@ -391,12 +425,16 @@ def spell_strings(table: Table, name: str, state: State) -> Sums:
     sums["count"] += np.bincount(matches[matches != _NO_MATCH], minlength=len(state["keys"]))
 
     index_by_key = {kind_and_key: index for index, kind_and_key in enumerate(_list_keys(state))}
-    for text in table.read_column(name).categories:
+    held_texts = {}
+    for text in table.read_keys(name).categories:
         index = index_by_key.get(encode_text(text))
-        if index is not None:
+        if index is not None and sums["count"][index]:
+            held_texts[text] = index
             spelled = np.frombuffer(text.encode(errors="replace")[:_TEXT_BYTES], np.uint8)
             sums["bytes"][index, : len(spelled)] = sums["count"][index] * spelled
 
+    if "has_votes" in state:
+        sums |= spelling_votes.cast_votes(table, name, held_texts, len(state["keys"]))
     return sums
 
 
@@ -410,7 +448,7 @@ def list_heavy_hitters(state: State, total: Sums) -> Answer:
         if is_suppressed[index]:
             labels.append("")
         elif kind == TEXT:
-            labels.append(_decode_text(total["bytes"][index] / total["count"][index], key))
+            labels.append(_decode_text(total, index, key))
         else:
             labels.append(format_key(kind, key))
 
@@ -445,8 +483,10 @@ def _list_keys(state: State) -> list[tuple[int, int]]:
     return list(zip(state["kinds"].tolist(), state["keys"].tolist(), strict=True))
 
 
-def _decode_text(mean_bytes: Array, key: int) -> str:
+def _decode_text(total: Sums, index: int, key: int) -> str:
     """Return a string from the mean of its rows' bytes. One that does not hash to its key is marked as truncated."""
+    mean_bytes = total["bytes"][index] / total["count"][index]
     spelled = np.rint(mean_bytes).astype(np.uint8).tobytes()
     text = spelled.rstrip(b"\0").decode(errors="ignore")
-    return text if encode_text(text) == (TEXT, key) else f"{text}... ({key:x})"
+    label = spelling_votes.choose_spelling(text, total, index)
+    return label if encode_text(text) == (TEXT, key) else f"{label}... ({key:x})"

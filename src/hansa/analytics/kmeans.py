@@ -21,6 +21,7 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
+from hansa.analytics.accounting.selection import RowSelection, has_suppressed_value, require_all_columns
 from hansa.analytics.declarations import declare_clustered_rows, find_complete_rows
 from hansa.analytics.query import (
     CHECKS_COMPLEMENTS,
@@ -104,6 +105,9 @@ class KMeans(Query):
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": (self.clusters,)}
+
+    def select_rows(self, state: State) -> RowSelection:
+        return RowSelection([require_all_columns(self.columns)], is_total_revealing=has_suppressed_value)
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
         def find_clusters(table: Table) -> Array:

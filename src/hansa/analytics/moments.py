@@ -23,6 +23,7 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
+from hansa.analytics.accounting.selection import RowSelection, require_all_columns, select_available_cases
 from hansa.analytics.counts import count_weighted, find_bins
 from hansa.analytics.declarations import declare_complete_rows, declare_products, declare_values, read_variables
 from hansa.analytics.query import (
@@ -137,6 +138,9 @@ class Statistics(Query):
         if _is_second_pass(state):
             return {}
         return {"weight": (size,), "dates": (size,), "bin weights": (size, self.bins)}
+
+    def select_rows(self, state: State) -> RowSelection:
+        return select_available_cases(self.columns)
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
         moments = ("sum", "squares")
@@ -344,6 +348,9 @@ class CrossProducts(Query):
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {} if _is_second_pass(state) else {"weight": ()}
 
+    def select_rows(self, state: State) -> RowSelection:
+        return RowSelection([require_all_columns(self.columns)])
+
     def supports(self, state: State) -> Sequence[Support[Table]]:
         rows = declare_complete_rows(self.columns, parameters=len(self.columns), min_local_rows=self.fewest)
         return [rows, *declare_products(self.columns, partial(read_variables, names=self.columns, complete=True))]
@@ -404,6 +411,9 @@ class Correlation(CrossProducts):
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": self.shapes(state)["count"]}
+
+    def select_rows(self, state: State) -> RowSelection:
+        return select_available_cases(self.columns)
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
         values = partial(read_variables, names=self.columns)

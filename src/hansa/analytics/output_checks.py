@@ -14,6 +14,7 @@ import numpy as np
 
 from hansa.analytics.declarations import declare_indicators
 from hansa.analytics.query import AT_NODE, CHECKS_COMPLEMENTS, HIDES_EMPTY_CELLS, SUPPRESSED, Query, State, Sums
+from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.table import Table
 from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure import Cells, Criteria, Findings, Steps, Support, Variation
@@ -33,24 +34,33 @@ CHECKER_SHAPES: Final[Shapes] = {FLAGS: (FLAG_COUNT,), PARTIAL: ()}
 
 _FINDING: Final = "@finding/"
 _REQUEST: Final = "@tally/"
+_SPELLING_RULES: Final = "@spelling rules"
+_COUNTS_ROWS: Final = "@counts rows"
+POSITION: Final = "@position"
+"""The entry of a question's state that gives its recipient's index among the parties. It is no part of the public state."""
 
 
 @final
 @dataclass(frozen=True)
 class PublicState:
-    """The content of a question's or a checkpoint's ``state``: the query's own, and the checker's under names with ``@``.
+    """The content of a question's or a checkpoint's ``state``: the query's own, and the protocol's under names with ``@``.
 
     Args:
         query: the query's public state.
         findings: the findings for the pooled tallies, by support.
         requested: the supports that the parties are asked to tally. If there are none, they send the query's sums.
         partial_parties: the largest number of parties that withheld something in a round so far.
+        spelling_rules: the rule for each of the query's hashed columns. It is None if the parties compare exact spellings
+            and count no rows, as they do under noise, and as those of 0.3.0 always do.
+        counts_rows: whether the sums of the answer's accounting accompany the query's in this round.
     """
 
     query: State
     findings: Findings = field(default_factory=dict)
     requested: tuple[str, ...] = ()
     partial_parties: int = 0
+    spelling_rules: tuple[SpellingRule, ...] | None = None
+    counts_rows: bool = False
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the state as a message holds it."""
@@ -59,6 +69,10 @@ class PublicState:
         arrays.update({_REQUEST + name: np.array(True) for name in self.requested})
         if self.partial_parties:
             arrays[PARTIAL] = np.array(self.partial_parties)
+        if self.spelling_rules is not None:
+            arrays[_SPELLING_RULES] = np.array(self.spelling_rules, np.int64)
+        if self.counts_rows:
+            arrays[_COUNTS_ROWS] = np.array(True)
         return {name: Tensor(np.asarray(value)) for name, value in arrays.items()}
 
     @staticmethod
@@ -68,6 +82,7 @@ class PublicState:
         findings = {}
         requested = []
         partial_parties = 0
+        spelling_rules = None
         for name, tensor in tensors.items():
             if name.startswith(_FINDING):
                 findings[name.removeprefix(_FINDING)] = tensor.array
@@ -75,9 +90,19 @@ class PublicState:
                 requested.append(name.removeprefix(_REQUEST))
             elif name == PARTIAL:
                 partial_parties = int(tensor.array)
-            else:
+            elif name == _SPELLING_RULES:
+                spelling_rules = tuple(map(SpellingRule, tensor.array.tolist()))
+            elif name not in (_COUNTS_ROWS, POSITION):
                 query[name] = tensor.array
-        return PublicState(query, findings, tuple(requested), partial_parties)
+
+        return PublicState(
+            query,
+            findings,
+            tuple(requested),
+            partial_parties,
+            spelling_rules=spelling_rules,
+            counts_rows=_COUNTS_ROWS in tensors,
+        )
 
 
 def list_supports(query: Query, state: State) -> list[Support[Table]]:

@@ -24,6 +24,7 @@ from typing import ClassVar, Final, Literal, final
 
 import numpy as np
 
+from hansa.analytics.accounting.selection import RowSelection, select_available_cases
 from hansa.analytics.declarations import QuantileSpacing, declare_values, read_variables
 from hansa.analytics.query import (
     NOISY,
@@ -132,6 +133,9 @@ class Quantiles(Query):
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return dict.fromkeys(("weight", "dates"), (len(self.columns),))
+
+    def select_rows(self, state: State) -> RowSelection:
+        return select_available_cases(self.columns)
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
         supports = [declare_table(), declare_values("rows", self.columns, covers=("up to",))]

@@ -28,6 +28,9 @@ from typing import ClassVar, Final, TypeAlias
 import numpy as np
 from msgspec import UNSET, UnsetType, field, structs
 
+from hansa.analytics.accounting.report import Accounting
+from hansa.analytics.accounting.selection import RowSelection, has_suppressed_value
+from hansa.analytics.inference.labels import Label
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Counts, Subset, Support
 from hansa.core.message import Message
@@ -45,6 +48,8 @@ AT_NODE: Final = "@at_node"
 HIDES_EMPTY_CELLS: Final = "@hide_empty_cells"
 CHECKS_COMPLEMENTS: Final = "@check_complements"
 """Entries of the totals, each present if a node asked for that one of the :class:`~hansa.core.disclosure.Criteria`."""
+MERGES_SPELLINGS: Final = "@merges_spellings"
+"""An entry of the totals, present if the parties compare categories by key; see :meth:`Query.list_hashed_columns`."""
 SUPPRESSED: Final = "@suppressed/"
 """The prefix of the entries of the totals that hold a support's mask; see :func:`get_suppressed`."""
 WEIGHTED: Final = "The rows are weighted as frequencies: a count is a sum of weights."
@@ -73,6 +78,8 @@ class Answer(Message, frozen=True, omit_defaults=True):
             :attr:`sentences`.
         texts: for some columns, one text per row that replaces the number in output: a date, or an integer that
             float64 cannot hold. An empty text keeps the number.
+        accounting: the rows that were read, excluded and used, and the sites that contributed. It is unset, and so false,
+            under DP noise and in a run with a machine of 0.3.0; a remark then says so.
     """
 
     tag = "hansa.answer/1"
@@ -86,6 +93,7 @@ class Answer(Message, frozen=True, omit_defaults=True):
     notes: dict[str, float] = field(default_factory=lambda: {})  # noqa: PIE807
     remarks: list[str] | UnsetType = UNSET
     texts: dict[str, list[str]] | UnsetType = UNSET
+    accounting: Accounting | UnsetType = UNSET
 
     @staticmethod
     def of(
@@ -117,6 +125,10 @@ class Answer(Message, frozen=True, omit_defaults=True):
     def with_remarks(self, *remarks: str) -> Answer:
         """Return the answer with further remarks."""
         return structs.replace(self, remarks=[*self.sentences, *remarks] or UNSET)
+
+    def without_accounting(self) -> Answer:
+        """Return the answer as Hansa 0.3.0 can decode it."""
+        return structs.replace(self, accounting=UNSET)
 
     def get_texts(self, column: str) -> list[str]:
         """Return a column's entries in ``texts``; they are empty where the number is the whole value."""
@@ -159,6 +171,8 @@ class Answer(Message, frozen=True, omit_defaults=True):
 
         lines = ["  ".join(row).rstrip() for row in zip(*padded_columns, strict=True)]
         lines += [f"{name}: {_format_cell(value)}" for name, value in self.notes.items()]
+        if self.accounting:
+            lines.append(str(self.accounting))
         lines += self.sentences
         return "\n".join(lines)
 
@@ -280,6 +294,21 @@ class Query(ABC):
             min_local_rows = self.get_min_local_rows(name, state)
             supports.append(Counts(name, covers=(name,), min_local_rows=min_local_rows, is_required=True))
         return supports
+
+    def select_rows(self, state: State) -> RowSelection | None:
+        """Return which rows of the cohort the query uses, for its answer's accounting; None until a later round settles that.
+
+        By default a query uses every row with a positive weight, and their number is withheld if its answer lacks a value.
+        """
+        return RowSelection(is_total_revealing=has_suppressed_value)
+
+    def list_labels(self) -> Sequence[tuple[str, Label]]:
+        """Return each (column, value) that a setting names, so that the answer can say how many parties lack it."""
+        return ()
+
+    def list_hashed_columns(self) -> Sequence[str]:
+        """Return the columns whose values the parties compare by hash, after reading them with :meth:`Table.read_keys`."""
+        return ()
 
     def check(self, table: Table) -> None:
         """Check before round 1 that a party's columns suit the query. ``table`` has no rows.

@@ -10,6 +10,7 @@ and the columns are taken from the shard's features. Second, DP noise is calibra
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import warnings
 from collections.abc import Mapping, Sequence
@@ -19,8 +20,9 @@ from typing import Final, final
 import numpy as np
 from msgspec.structs import replace
 
+from hansa.analytics.spelling_rules import SpellingRule, choose_rule, find_other_spellings, holds_flags, make_key
 from hansa.core.examples import Examples, Shard, weights_of
-from hansa.core.table import Column, ColumnError, Reading
+from hansa.core.table import Attrition, Column, ColumnError, Reading, StudyOutline
 from hansa.core.tensor import Array
 from hansa.errors import DataError, nearest
 
@@ -69,12 +71,26 @@ class Table:
     Args:
         shard: the party's local data.
         noisy: whether row-level DP noise will be added to the sums.
+        spelling_rules: for each column whose categories the parties compare by hash, which spellings are one category.
+        position: the party's index in the run's roster.
+        study: the outline of the plan's study, whose codebook may order categories.
 
     Attributes:
         inferred: the columns read so far as indices of undeclared categories, each with the count of its rarest one.
     """
 
-    def __init__(self, shard: Shard, *, noisy: bool = False) -> None:
+    def __init__(
+        self,
+        shard: Shard,
+        *,
+        noisy: bool = False,
+        spelling_rules: Mapping[str, SpellingRule] | None = None,
+        position: int = 0,
+        study: StudyOutline | None = None,
+    ) -> None:
+        self.position = position
+        self._spelling_rules = spelling_rules or {}
+        self._study = study or StudyOutline()
         self._shard = shard
         self._noisy = noisy
         self._table = shard.table
@@ -119,6 +135,32 @@ class Table:
         return Table(replace(self._shard, train=empty, test=empty, table=table), noisy=self._noisy)
 
     @property
+    def attrition(self) -> Attrition | None:
+        """How the plan's criteria selected these rows; None if it has no criteria."""
+        return None if self._table is None else self._table.attrition
+
+    def before_criteria(self) -> Table:
+        """Return all rows that the party read, including those that the plan's criteria exclude."""
+        if self.attrition is None:
+            return self
+        shard = replace(self._shard, table=self.attrition.before)
+        return Table(shard, noisy=self._noisy, spelling_rules=self._spelling_rules)
+
+    def has_read(self, name: str) -> bool:
+        """Return whether a stored column has been read so far."""
+        return self._resolve(name) in self._names_read
+
+    def is_indicator(self, name: str) -> bool:
+        """Return whether a name denotes the indicator ``COLUMN=CATEGORY``. A stored column's name may contain ``=`` too."""
+        return self._table is not None and "=" in name and self._resolve(name) not in self._table
+
+    def _resolve(self, name: str) -> str:
+        """Return the stored name of a column, which a plan may spell differently or call by the target's alias."""
+        if self._table is None:
+            return name
+        return self._table.target if self.is_target(name) else self._table.resolve(name)
+
+    @property
     def persons(self) -> Array | None:
         """A non-negative integer per row that identifies its person; None if each row is one person."""
         return None if self._table is None else self._table.persons
@@ -149,6 +191,27 @@ class Table:
         # `ordinal` has the declared order of each column's categories.
         declared = None if self._table is None else self._table.ordinal.get(self._table.target)
         return declared or self._shard.classes
+
+    def get_declared_order(self, name: str) -> tuple[str, ...]:
+        """Return a column's levels, lowest first, as the plan's codebook or else the source declares them; or nothing."""
+        stored_name = self._resolve(name)
+        in_codebook = tuple(label for column, label in self._study.categories if self._resolve(column) == stored_name)
+        in_source = () if self._table is None else self._table.ordinal.get(stored_name, ())
+        return in_codebook or in_source or self.read_column(name).order
+
+    def make_keys(self, name: str, texts: Sequence[str]) -> list[str]:
+        """Return the keys by which the parties compare these spellings of a column's categories."""
+        rule = self._spelling_rules.get(name, SpellingRule.EXACT)
+        if rule == SpellingRule.UNDECIDED:
+            rule = choose_rule(self.read_column(name).categories)
+        return [make_key(text, rule) for text in texts]
+
+    def read_keys(self, name: str) -> Column:
+        """Return a column with the keys of its categories in their place, and in their order, so that it can be hashed."""
+        column = self.read_column(name)
+        if self._spelling_rules.get(name) == SpellingRule.BOOLEAN and holds_flags(column):
+            return Column("string", np.where(column.valid, column.values, 0), column.valid, ("false", "true"))
+        return dataclasses.replace(column, categories=tuple(self.make_keys(name, column.categories)))
 
     def read_column(self, name: str) -> Column:
         """Return a column with its own type. ``COLUMN=CATEGORY`` is the indicator of a category.
@@ -290,8 +353,13 @@ class Table:
     def matches(self, name: str, value: str | float) -> Array:
         """Return the mask of the rows in which a column equals ``value``: a string, a number or an ISO 8601 date."""
         column = self.read_column(name)
+        keys = self.read_keys(name) if name in self._spelling_rules else None
+
         mask: Array
-        if column.kind == "string" and isinstance(value, str):
+        if keys is not None and keys.kind == "string" and isinstance(value, str):
+            (key,) = self.make_keys(name, [value])
+            mask = np.isin(keys.values, [code for code, text in enumerate(keys.categories) if text == key])
+        elif column.kind == "string" and isinstance(value, str):
             mask = np.isin(column.values, self._find_categories(column, value))
         elif column.kind == "string":
             mask = self._to_numbers(name, column) == value
@@ -307,16 +375,17 @@ class Table:
         return mask & column.valid
 
     def _find_categories(self, column: Column, value: str) -> list[int]:
-        """Return the codes of the categories that ``value`` names. Case matters only among categories that differ in it."""
+        """Return the codes of the categories that ``value`` names. Spelling matters only among categories that differ in it."""
         key = value.casefold()
-        similar = [code for code, text in enumerate(column.categories) if text.casefold() == key]
+        if key in ("true", "false", "yes", "no"):
+            texts = [text for text in column.categories if text.casefold() == key]
+        else:
+            texts = [text for text in column.categories if text == value]
 
-        is_boolean = key in ("true", "false", "yes", "no")
         # Under DP, one row's spelling must not decide whether other rows match.
-        is_unambiguous = len(similar) == 1 and not self._noisy
-        if is_boolean or is_unambiguous:
-            return similar
-        return [code for code in similar if column.categories[code] == value]
+        if not texts and not self._noisy:
+            texts = find_other_spellings(value, column.categories)
+        return [column.categories.index(text) for text in texts]
 
     def columns(self, names: Sequence[str]) -> Array:
         """Return columns in the order of ``names``, float64 of shape (rows, len(names)), with NaN for missing values.

@@ -14,6 +14,8 @@ from hansa.data.readers.formats.csv_output import format_csv
 
 PATTERN = "result-*.csv"
 """The names of the files."""
+ACCOUNTING_FILE = "accounting.csv"
+"""The name of the file with the rows and sites behind a query's answer."""
 
 
 @runtime_checkable
@@ -36,7 +38,21 @@ def write(folder: Path, party: str, result: object) -> Path | None:
         return None
     written = path(folder, party)
     written.write_text(to_csv(result), encoding="utf-8", newline="")
+
+    accounting = _format_accounting(result)
+    if accounting:
+        (folder / ACCOUNTING_FILE).write_text(accounting, encoding="utf-8", newline="")
     return written
+
+
+def _format_accounting(result: object) -> str:
+    """Format the accounting of a query's answer as CSV, with an empty cell for a withheld count; empty if it has none."""
+    accounting = getattr(result, "accounting", None)
+    if not accounting:
+        return ""
+
+    rows = [(description, "" if count is None else count) for description, count in accounting.list_counts()]
+    return format_csv(["step", "count"], rows)
 
 
 def to_csv(result: Tabular) -> str:
@@ -50,14 +66,18 @@ def to_csv(result: Tabular) -> str:
 def describe_answer(result: object) -> dict[str, str]:
     """Return the answer to a query as printed ``text``, as ``csv`` and as ``json``; nothing for any other result.
 
-    A run's status carries it in this form, so that the hub and the report need no code of the query.
+    A run's status carries it in this form, so that the hub and the report need no code of the query. If the answer has an
+    ``accounting``, that is a further entry, as CSV.
     """
     if not (isinstance(result, Tabular) and hasattr(result, "sentences")):
         return {}
-    return {"text": str(result), "csv": to_csv(result), "json": dumps(msgspec.to_builtins(result))}
+
+    forms = {"text": str(result), "csv": to_csv(result), "json": dumps(msgspec.to_builtins(result))}
+    accounting = _format_accounting(result)
+    return forms | {"accounting": accounting} if accounting else forms
 
 
-def get_answer(status: Mapping[str, object], form: Literal["text", "csv", "json"]) -> str:
+def get_answer(status: Mapping[str, object], form: Literal["text", "csv", "json", "accounting"]) -> str:
     """Return a form of the answer in a run's status; empty if it has none."""
     answer = status.get("answer")
     return str(answer.get(form, "")) if isinstance(answer, Mapping) else ""

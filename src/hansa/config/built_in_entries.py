@@ -208,6 +208,7 @@ ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
         "distinct_values": "hansa.analytics:DistinctValues",
         "quality": "hansa.analytics:DataQuality",
         "drift": "hansa.analytics:Drift",
+        "attrition": "hansa.analytics:Attrition",
     },
     "correlations": {
         "tree": "hansa.privacy.dp_ftrl:Tree",

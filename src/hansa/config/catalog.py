@@ -283,6 +283,7 @@ _QUERIES: Final[Families] = {
         "quantiles": "Exact quantiles",
         "correlation": "Pearson correlation matrix",
         "quality": "Counts of missing and out-of-range values",
+        "attrition": "Rows that remain after each criterion of the cohort",
     },
     "Hypothesis tests": {
         "contingency": "Contingency table with a test of independence",

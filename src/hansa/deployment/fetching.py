@@ -62,9 +62,10 @@ def fetch(
 
         names += _write_local_results(staging, names, local_params, tables, unshared)
 
-        answer = _write_answer(staging) if "status.json" in names else None
-        if answer is not None:
-            names = list(dict.fromkeys([*names, answer.name]))  # The hub may have sent a file of that name.
+        if "status.json" in names:
+            names = list(
+                dict.fromkeys([*names, *_write_answer(staging)])
+            )  # The hub may have sent files of these names.
 
         staging.rename(folder)
     except OSError as error:
@@ -104,15 +105,18 @@ def _write_local_results(
     return [path.name for path in paths]
 
 
-def _write_answer(folder: Path) -> Path | None:
-    """Write a query's answer from the run's status as a CSV file, and return its path; None if there is no answer."""
-    csv = result_table.get_answer(saved_run.read_tail(folder).status, "csv")
-    if not csv:
-        return None
+def _write_answer(folder: Path) -> list[str]:
+    """Write a query's answer and its accounting from the run's status as CSV files, and return their names."""
+    status = saved_run.read_tail(folder).status
+    contents = {
+        result_table.path(folder, "server").name: result_table.get_answer(status, "csv"),
+        result_table.ACCOUNTING_FILE: result_table.get_answer(status, "accounting"),
+    }
 
-    path = result_table.path(folder, "server")
-    path.write_text(csv, encoding="utf-8", newline="")
-    return path
+    names = [name for name, content in contents.items() if content]
+    for name in names:
+        (folder / name).write_text(contents[name], encoding="utf-8", newline="")
+    return names
 
 
 def _remove_folder(folder: Path) -> None:

@@ -86,13 +86,14 @@ class Limits:
 
     @cached_property
     def query_numbers(self) -> dict[str, range]:
-        """The wire numbers of each query's exchanges. All parties must answer, so there are none for a restart."""
+        """The wire numbers of each query's exchanges. All parties must answer, so there are none for a dropout."""
         numbers = {}
         previous = self.evaluation_numbers
         for name in sorted(self.analyses):
             analysis = self.analyses[name]
             exchanges_per_round = 2 if self.aggregation.is_secure and analysis.min_rows > 1 else 1  # tallies, then sums
-            previous = _make_range_after(previous, exchanges_per_round * analysis.query.rounds)
+            repeated_rounds = 1 if analysis.query.list_hashed_columns() else 0  # to agree on the spelling of categories
+            previous = _make_range_after(previous, exchanges_per_round * (analysis.query.rounds + repeated_rounds))
             numbers[name] = previous
         return numbers
 

@@ -126,10 +126,11 @@ class Driven(DriverProtocol):
         return partial(compute_honest_update, learner) if self.rounds else None
 
     def _make_analyses(self) -> dict[str, Analysis]:
-        return {
-            name: Analysis(query=self.queries[name], min_rows=self.min_rows, deadline=self.deadline)
-            for name in sorted(self.queries)
-        }
+        analyses = {}
+        for name in sorted(self.queries):
+            analysis = Analysis(query=self.queries[name], min_rows=self.min_rows, deadline=self.deadline)
+            analyses[name] = analysis.with_study(self.study_outline)
+        return analyses
 
     async def _serve(self, limits: Limits, me: Party) -> Params | None:
         spec = coordinator.DriverSpec(

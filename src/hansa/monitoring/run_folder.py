@@ -135,7 +135,7 @@ class RunFolder:
 
     def _delete_earlier_results(self) -> None:
         files = [self.path / name for name in _RESULTS]
-        for pattern in (result_table.PATTERN, part_file.PATTERN, personal_models.PATTERN):
+        for pattern in (result_table.PATTERN, result_table.ACCOUNTING_FILE, part_file.PATTERN, personal_models.PATTERN):
             files += self.path.glob(pattern)
         files += retained_checkpoints(self.path).values()
 

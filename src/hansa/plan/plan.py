@@ -40,6 +40,7 @@ from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults import NoLearner, make_plain_mean
 from hansa.plan.parsing import parse_file
 from hansa.plan.party_counts import list_shares, resolve_shares
+from hansa.plan.study_outline import outline_study
 
 _BUNDLE_LIMITS: Final = " (a model from a code bundle supports only plain local training, and no DP-SGD)"
 
@@ -234,6 +235,10 @@ class Plan:
 
         weights = get_client_weights(list_requirements(self.protocol))
         self._set(aggregation=self.aggregation.adapt_to_weights(weights))
+
+        asks_queries = self.protocol.question is not None or self.protocol.list_analyses(self.aggregation)
+        if asks_queries:
+            self._set(protocol=self.protocol.with_study(outline_study(self.codebook)))
 
     def _select_published(self) -> None:
         """Prefer published constructions, and raise ``ConfigError`` if the plan can still use another."""

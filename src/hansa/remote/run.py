@@ -10,6 +10,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
+import msgspec
+
+from hansa.analytics.accounting.report import Accounting
 from hansa.analytics.query import Answer
 from hansa.artifacts import model_file, personal_models, result_table
 from hansa.artifacts.model_artifact import ModelArtifact
@@ -44,6 +47,12 @@ _MAX_CAUSE_LENGTH = 4000
 # Where to find what a networked run lacks.
 _STATES = "each party's state stays on its machine; to build on it there, submit a plan with inputs={'model': run}"
 _MESSAGES = "messages are recorded by their senders; see hansa audit on a node, or simulate the plan"
+
+
+class _AnswerAsJson(msgspec.Struct):
+    """The part of an answer that is read from its JSON form."""
+
+    accounting: Accounting | msgspec.UnsetType = msgspec.UNSET
 
 
 def build_error(view: RunView) -> RunError:
@@ -187,7 +196,10 @@ class RemoteRun(Run):
     def _decode_answer(self, frame: bytes) -> Message:
         """Return the answer to a query, or the estimates of ``fleet_statistics``."""
         if tables_of(self.saved.plan).get("protocol", {}).get("name") != "fleet_statistics":
-            return decode(frame, Answer)
+            # The frame lacks the accounting, so that a member with 0.3.0 can decode it.
+            as_json = result_table.get_answer(self.saved.status, "json") or "{}"
+            accounting = msgspec.json.decode(as_json, type=_AnswerAsJson).accounting
+            return msgspec.structs.replace(decode(frame, Answer), accounting=accounting)
 
         from hansa.horizontal.fleet.analytics import FleetAnswer  # other runs need not import the fleet
 

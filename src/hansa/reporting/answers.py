@@ -5,6 +5,7 @@ The answer is read from the run's status as plain data, so no query's code is ne
 
 from __future__ import annotations
 
+import csv
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -42,6 +43,7 @@ QUESTIONS: Final[Mapping[str, str]] = {
     "quality": "How many values of {columns} are missing or out of range?",
     "contingency": "Are {rows} and {columns} independent?",
     "comparison": "Does the mean of {column} differ by {by}?",
+    "attrition": "How many rows remain after each criterion of the cohort?",
     "drift": "Does the distribution of {column} differ between the parties?",
     "regression": "How does {target} depend on {columns} in a {family} regression?",
     "survival": "What is the survival curve over {time}, with the event {event}{grouping}?",
@@ -168,17 +170,29 @@ def render_answer(run: SavedRun, at: str) -> str:
     notes = [(key.replace("_", " "), _format_cell(value), "") for key, value in answer.notes.items()]
     remarks = "".join(paragraph(remark, "faint") for remark in answer.remarks)
     charts = f'<div class="charts">{join_blocks(plots)}</div>'
-    numbers = f"<div>{_render_table(answer)}{_render_download(run, at)}</div>"
+    numbers = f"<div>{_render_table(answer)}{_render_download(run, at)}{_render_accounting(run)}</div>"
     return f'{question}{figures(notes)}{remarks}<div class="answer">{charts}{numbers}</div>'
+
+
+def _render_accounting(run: SavedRun) -> str:
+    """Render the rows and sites behind the answer as a table; empty if they were not counted."""
+    lines = result_table.get_answer(run.status, "accounting").splitlines()
+    counts = [(row[0], row[1] or _DASH) for row in csv.reader(lines[1:]) if len(row) == 2]
+    if not counts:
+        return ""
+
+    has_withheld = any(count == _DASH for _, count in counts)
+    note = "A dash marks a count that is below min_rows, or would reveal one." if has_withheld else ""
+    return table(["Rows and sites", "count"], counts) + paragraph(note, "faint")
 
 
 def _render_download(run: SavedRun, at: str) -> str:
     """Render the link to the answer's CSV file; empty if a static page would have to embed too large a file."""
-    csv = result_table.get_answer(run.status, "csv")
+    content = result_table.get_answer(run.status, "csv")
     if at:
         url = at + CSV
-    elif len(csv) <= _MAX_INLINE_CSV:
-        url = f"data:text/csv;charset=utf-8,{quote(csv, errors='replace')}"
+    elif len(content) <= _MAX_INLINE_CSV:
+        url = f"data:text/csv;charset=utf-8,{quote(content, errors='replace')}"
     else:
         return ""
 
@@ -376,6 +390,7 @@ def _plot_distinct(answer: Answer, _: Mapping[str, Any]) -> list[str]:
 PLOTS: Final[Mapping[str, Callable[[Answer, Mapping[str, Any]], list[str]]]] = {
     "statistics": _plot_statistics,
     "histogram": _plot_histogram,
+    "attrition": _plot_columns,
     "drift": _plot_histogram,
     "quantiles": _plot_quantiles,
     "quantile_sketch": _plot_quantiles,

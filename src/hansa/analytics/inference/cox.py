@@ -166,6 +166,12 @@ class Cox(RegressionQuery):
     def exposes_rows(self) -> bool:
         return not self.grid or self.robust
 
+    def list_labels(self) -> Sequence[tuple[str, Label]]:
+        return [*super().list_labels(), *events.list_event_labels(self.event, self.event_value)]
+
+    def _name_numbers(self) -> Sequence[str]:
+        return (self.time, self.event)
+
     def _read_numbers(self, table: Table) -> Array:
         """Return the time and the event indicator."""
         died = events.read_events(table, self.event, self.event_value)

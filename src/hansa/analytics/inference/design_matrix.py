@@ -12,7 +12,7 @@ import numpy as np
 
 from hansa.analytics.declarations import declare_products
 from hansa.analytics.inference.factors import Design, FactorQuery
-from hansa.analytics.inference.labels import Label, format_level, normalize_label, normalize_labels
+from hansa.analytics.inference.labels import Label, find_level, format_level, normalize_label, normalize_labels
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Support
 from hansa.core.tensor import Array
@@ -26,7 +26,7 @@ class RegressionQuery(FactorQuery):
         columns: the covariates.
         factors: the numeric covariates to treat as factors. A column of strings always is one.
         levels: for some factors, the levels to use.
-        reference: for some factors, the reference level. Otherwise it is the first.
+        reference: for some factors, the reference level. Otherwise it is the first in the declared or sorted order.
     """
 
     columns: tuple[str, ...]
@@ -48,7 +48,7 @@ class RegressionQuery(FactorQuery):
         levels = {name: normalize_labels(f"{owner}: levels", values, minimum=2) for name, values in self.levels.items()}
         reference = {name: normalize_label(f"{owner}: reference", value) for name, value in self.reference.items()}
         for name, value in reference.items():
-            if levels.get(name) and format_level(value) not in map(format_level, levels[name]):
+            if levels.get(name) and find_level(value, levels[name]) is None:
                 raise ConfigError(f"{owner}: the reference {format_level(value)!r} is not among the levels of '{name}'")
 
         object.__setattr__(self, "levels", levels)
@@ -64,9 +64,17 @@ class RegressionQuery(FactorQuery):
 
     def _list_contrasts(self, design: Design, name: str) -> list[int]:
         """Return the indices of a factor's levels other than the reference."""
-        labels = list(map(format_level, design.levels[name]))
-        reference = format_level(self.reference[name]) if name in self.reference else labels[0]
-        return [index for index, label in enumerate(labels) if label != reference]
+        reference = self._find_reference(design, name)
+        return [index for index in range(len(design.levels[name])) if index != reference]
+
+    def _find_reference(self, design: Design, name: str) -> int | None:
+        """Return the index of a factor's reference level; None if the plan's is not among its levels."""
+        return find_level(self.reference[name], design.levels[name]) if name in self.reference else 0
+
+    def list_labels(self) -> Sequence[tuple[str, Label]]:
+        # A reference is one of its factor's levels, if the plan lists those.
+        references = [(name, label) for name, label in self.reference.items() if not self.levels.get(name)]
+        return [*super().list_labels(), *references]
 
     def _name_coefficients(self, design: Design) -> list[str]:
         """Return the names of the design matrix's columns, as in statsmodels: ``arm[T.drug]``, ``C(ward)[T.2]``."""
@@ -92,15 +100,15 @@ class RegressionQuery(FactorQuery):
         remarks = []
         for name, levels in design.levels.items():
             labels = list(map(format_level, levels))
-            reference = format_level(self.reference.get(name, levels[0]))
-            if reference not in labels:
+            reference = self._find_reference(design, name)
+            if reference is None:
                 raise RunError(
-                    f"the reference level {reference!r} of '{name}' has too few rows",
+                    f"the reference level {format_level(self.reference[name])!r} of '{name}' has too few rows",
                     remedy=f"choose one of {', '.join(labels[:10])}",
                 )
 
             suffix = ", its only level, so it has no coefficient" if len(labels) == 1 else ""
-            remarks.append(f"The reference level of {name} is {reference}{suffix}.")
+            remarks.append(f"The reference level of {name} is {labels[reference]}{suffix}.")
 
         return remarks
 

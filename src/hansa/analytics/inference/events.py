@@ -20,6 +20,7 @@ from hansa.analytics.inference.labels import Label, encode_levels, format_level,
 from hansa.analytics.table import Table
 from hansa.core.table import ColumnError
 from hansa.core.tensor import Array
+from hansa.data.readers.detection.categories import fold_category
 from hansa.errors import ConfigError, DataError
 
 EventValue: TypeAlias = tuple[Label, ...] | Label | None
@@ -106,6 +107,11 @@ def normalize_event(owner: str, value: EventValue) -> EventValue:
     return None if value is None else normalize_label(f"{owner}: event_value", value)
 
 
+def list_event_labels(name: str, value: EventValue) -> list[tuple[str, Label]]:
+    """Return the labels of the setting ``event_value``, each with its column."""
+    return [] if value is None else [(name, label) for label in _to_tuple(value)]
+
+
 def is_coded_as_text(table: Table, name: str) -> bool:
     """Return whether a column has a category that is not a number."""
     categories = table.get_classes(name) or table.read_column(name).categories
@@ -127,8 +133,8 @@ def read_events(table: Table, name: str, value: EventValue) -> Array:
     labels = _infer_events(table, name) if value is None else _to_tuple(value)
 
     # A variant such as "Dead" beside "dead" is the event too. An error would tell the plan's author that it occurs.
-    folded_labels = {label.strip().casefold() for label in labels if isinstance(label, str)}
-    variants = [text for text in column.categories if text not in labels and text.strip().casefold() in folded_labels]
+    folded_labels = {fold_category(label) for label in labels if isinstance(label, str)}
+    variants = [text for text in column.categories if text not in labels and fold_category(text) in folded_labels]
     if value is not None:
         _warn_of_other_spellings(table, name, labels, variants)
 

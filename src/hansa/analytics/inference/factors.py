@@ -6,12 +6,16 @@ the plan's ``min_rows``, which arrives here suppressed, as NaN. The preparation 
     types    which covariates hold strings; only for regressions
     prefix   four rounds that count the rows under prefixes of each value's 32-bit hash, one more byte per round, and
              keep the prefixes that are no small cell (a prefix tree, as in TrieHH); only if the plan gives no levels
-    spell    the sum of the UTF-8 bytes under each remaining hash, which divided by its count is the level
+    spell    the sum of the UTF-8 bytes under each remaining hash, which divided by its count is the level, and the
+             parties' votes on its spelling and on the levels' order
     count    the complete rows per level. Empty levels and small cells are dropped with their rows, until none is left
 
 A :class:`Design` in the public state records the stage and what is known so far. In each stage, a party computes its
 sums in :meth:`FactorQuery.sums`, and the server derives the next design in :meth:`FactorQuery.next`. Once the stage is
 ``"query"``, both pass on to the subclass's ``_compute_sums`` and ``_advance``.
+
+What is hashed is a value's key, which is the same for spellings such as "Male" and "male"; see
+:mod:`hansa.analytics.spelling_rules`.
 
 No later sum covers a level with fewer than ``min_rows`` rows, and such a level is never spelled.
 """
@@ -27,8 +31,11 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.analytics.inference.labels import Label, encode_levels, factorize, format_level, holds_text, sort_levels
-from hansa.analytics.query import Answer, Query, State, Sums, declare_table, get_weights
+from hansa.analytics import spelling_votes
+from hansa.analytics.accounting.selection import RowFilter, RowSelection, describe_missing
+from hansa.analytics.inference.labels import Label, encode_levels, factorize, format_level, holds_text
+from hansa.analytics.inference.level_order import order_levels, vote_on_order
+from hansa.analytics.query import MERGES_SPELLINGS, Answer, Query, State, Sums, declare_table, get_weights
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Cells, Counts, Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -38,14 +45,15 @@ from hansa.errors import RunError
 THREAT_MODEL: Final = ThreatModel(
     "The server sees the number of rows per group or factor level, even one. Levels that the plan omits are discovered:"
     " the server and all parties learn those with at least ``min_rows`` rows. Of a rarer value the server sees a count"
-    " under a prefix of its hash, against which it can test a guess."
+    " under a prefix of its hash, against which it can test a guess. It also learns how many parties hold each"
+    " discovered level in each letter case, which case each party uses, and the orders that they declare."
 )
 
 MAX_LEVELS: Final = 256
 """The maximum number of discovered levels per column."""
 _HASH_BYTES: Final = 4
 _BYTE_VALUES: Final = 256
-_LABEL_BYTES: Final = 256
+_LABEL_BYTES: Final = spelling_votes.MAX_BYTES
 """The maximum length of a level that can be spelled."""
 _RECOUNTS: Final = 8
 """The number of rounds that are set aside for the count stage."""
@@ -63,6 +71,7 @@ class Design(msgspec.Struct, frozen=True):
         prefixes: for each column under discovery, the hash prefixes that are no small cell.
         depth: their length in bytes.
         remarks: sentences for the answer.
+        has_votes: whether the spell stage has the votes, which a party of 0.3.0 cannot cast.
     """
 
     stage: Literal["types", "prefix", "spell", "count", "query"]
@@ -70,6 +79,7 @@ class Design(msgspec.Struct, frozen=True):
     prefixes: dict[str, list[int]] = {}
     depth: int = 0
     remarks: list[str] = []
+    has_votes: bool | msgspec.UnsetType = msgspec.UNSET
 
     def to_state(self, arrays: State | None = None) -> State:
         """Return the public state with this design and a query's own arrays."""
@@ -96,6 +106,10 @@ class FactorQuery(Query):
         """Return the columns that are factors if they hold strings."""
         return ()
 
+    def _name_numbers(self) -> Sequence[str]:
+        """Return the names of the columns that :meth:`_read_numbers` reads."""
+        return ()
+
     @abstractmethod
     def _read_numbers(self, table: Table) -> Array:
         """Return the columns other than covariates and groups, shape (rows, k); a row with NaN is excluded."""
@@ -115,6 +129,27 @@ class FactorQuery(Query):
     @abstractmethod
     def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
         """Return the supports of one of the query's own rounds; see :meth:`_declare_rows`."""
+
+    def list_labels(self) -> Sequence[tuple[str, Label]]:
+        return [(name, level) for name, levels in self._declare_levels().items() for level in levels]
+
+    def list_hashed_columns(self) -> Sequence[str]:
+        return [name for name in self._list_candidates() if not self._declare_levels().get(name)]
+
+    def select_rows(self, state: State) -> RowSelection | None:
+        design = self._read_design(state)
+        if design.stage != "query":
+            return None
+
+        filters = [RowFilter(self._describe_incomplete_rows(), lambda table: self._find_complete_rows(table, design))]
+        if design.levels:
+            reason = f"an unlisted or rare value of {' or '.join(design.levels)}"
+            filters.append(RowFilter(reason, lambda table: self._select_rows(table, design)[0], tests_labels=True))
+        return RowSelection(filters)
+
+    def _describe_incomplete_rows(self) -> str:
+        """Return the reason for leaving out the rows that :meth:`_find_complete_rows` does not find."""
+        return describe_missing([*self._name_numbers(), *self._list_covariates(), *self._declare_levels()])
 
     def check(self, table: Table) -> None:
         self._read_numbers(table)
@@ -147,6 +182,10 @@ class FactorQuery(Query):
             "spell": {"level rows": (n_prefixes,), "bytes": (n_prefixes, _LABEL_BYTES)},
             "count": {"level rows": (n_levels,), "unlisted": (len(design.levels),)},
         }
+        if design.has_votes:
+            n_pairs = sum(len(hashes) ** 2 for hashes in design.prefixes.values())
+            shapes_by_stage["spell"] |= spelling_votes.list_shapes(n_prefixes, len(design.prefixes))
+            shapes_by_stage["spell"]["order"] = (n_pairs,)
         return shapes_by_stage[design.stage]
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
@@ -160,9 +199,8 @@ class FactorQuery(Query):
 
         find_levels = self._number_levels if design.stage == "count" else self._number_hashes
         shape = self.shapes(state)["level rows"]
-        levels = Cells[Table](
-            "level rows", shape, lambda table: find_levels(table, design), covers=("level rows", "bytes")
-        )
+        covers = ("level rows", "bytes", *spelling_votes.BY_KEY)
+        levels = Cells[Table]("level rows", shape, lambda table: find_levels(table, design), covers=covers)
         return [whole_table, levels]
 
     def _number_levels(self, table: Table, design: Design) -> Array:
@@ -181,7 +219,7 @@ class FactorQuery(Query):
         start = 0
         for name, hashes in design.prefixes.items():
             number_of_hash = {digest: start + index for index, digest in enumerate(hashes)}
-            labels, codes = factorize(table.read_column(name))
+            labels, codes = factorize(table.read_keys(name))
             numbers = [number_of_hash.get(_hash(label), -1) for label in labels]
             columns.append(np.array([*numbers, -1])[codes])  # the code -1 of a missing value selects the last entry
             start += len(hashes)
@@ -217,7 +255,7 @@ class FactorQuery(Query):
 
         # The prefix and spell stages treat each column separately, and concatenate the columns' sums.
         sum_column = _sum_spellings if design.stage == "spell" else _count_prefixes
-        by_column = [sum_column(table, name, design) for name in self._list_candidates() if name in design.prefixes]
+        by_column = [sum_column(table, name, design) for name in design.prefixes]
         return {sum_name: np.concatenate([sums[sum_name] for sums in by_column]) for sum_name in by_column[0]}
 
     def next(self, state: State, total: Sums) -> State | Answer:
@@ -320,19 +358,35 @@ class FactorQuery(Query):
 
     def _spell_levels(self, design: Design, total: Sums) -> Design:
         """Recover the level under each hash: the sum of its rows' bytes, divided by their number."""
-        sums = zip(total["bytes"], total["level rows"], strict=True)  # one pair per hash, column after column
         levels = dict(design.levels)
-        for name, hashes in design.prefixes.items():
-            labels = []
-            for digest in hashes:
-                byte_sums, rows = next(sums)
+        first_hash = 0  # the sums have the hashes of one column after another
+        first_pair = 0
+        for column, (name, hashes) in enumerate(design.prefixes.items()):
+            labels: dict[int, str] = {}
+            for position, digest in enumerate(hashes):
+                index = first_hash + position
+                rows = total["level rows"][index]
                 if rows > 0.5:
-                    labels.append(_spell(name, byte_sums / rows, digest))
+                    key = _spell(name, total["bytes"][index] / rows, digest)
+                    labels[position] = spelling_votes.choose_spelling(key, total, index, column)
                 else:  # The search counted rows, and the output checker found that they belong to too few people.
                     design = design.add_remarks(_describe_rare_values(name))
-
             _require_levels(name, len(labels))
-            levels[name] = list(sort_levels(labels))
+
+            size = len(hashes)
+            votes = np.zeros((size, size))
+            if design.has_votes:
+                votes = total["order"][first_pair : first_pair + size**2].reshape(size, size)
+
+            ordered, has_contradiction = order_levels(list(labels.values()), votes[np.ix_(list(labels), list(labels))])
+            levels[name] = list(ordered)
+            if has_contradiction:
+                design = design.add_remarks(
+                    f"The sites order the levels of {name} differently; list them in the query."
+                )
+
+            first_hash += size
+            first_pair += size**2
 
         return self._start_counting(replace(design, levels=levels))
 
@@ -412,8 +466,8 @@ def _hash(label: str) -> int:
 
 
 def _count_rows_by_label(table: Table, name: str) -> Iterable[tuple[str, int]]:
-    """Return a column's distinct values, each with its number of rows."""
-    labels, codes = factorize(table.read_column(name))
+    """Return the keys of a column's distinct values, each with its number of rows."""
+    labels, codes = factorize(table.read_keys(name))
     rows = np.bincount(codes[codes >= 0], minlength=len(labels))
     return zip(labels, rows.tolist(), strict=True)
 
@@ -443,7 +497,19 @@ def _sum_spellings(table: Table, name: str, design: Design) -> Sums:
             encoded = np.frombuffer(label.encode()[:_LABEL_BYTES], np.uint8)
             counts[index] += rows
             spellings[index, : len(encoded)] += float(rows) * encoded
-    return {"level rows": counts, "bytes": spellings}
+
+    sums = {"level rows": counts, "bytes": spellings}
+    if not design.has_votes:
+        return sums
+
+    held_keys = {key: indices[_hash(key)] for key, _ in _count_rows_by_label(table, name) if _hash(key) in indices}
+    declared_hashes = map(_hash, table.make_keys(name, table.get_declared_order(name)))
+    declared = [indices[digest] for digest in dict.fromkeys(declared_hashes) if digest in indices]
+    return {
+        **sums,
+        **spelling_votes.cast_votes(table, name, held_keys, len(indices)),
+        "order": vote_on_order(declared, len(indices)).ravel(),
+    }
 
 
 def _extend_prefixes(design: Design, total: Sums) -> Design:
@@ -462,4 +528,6 @@ def _extend_prefixes(design: Design, total: Sums) -> Design:
             design = design.add_remarks(_describe_rare_values(name))
 
     depth = design.depth + 1
+    if MERGES_SPELLINGS in total:
+        design = replace(design, has_votes=True)
     return replace(design, stage="spell" if depth == _HASH_BYTES else "prefix", prefixes=extended, depth=depth)

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 
 import numpy as np
 
+from hansa.analytics.spelling_rules import find_other_spellings
 from hansa.analytics.table import Table
 from hansa.core.table import Column
 from hansa.core.tensor import Array
@@ -136,12 +137,25 @@ def encode_levels(table: Table, name: str, levels: Sequence[Label]) -> Array:
             mask = table.matches(name, value)
         return mask
 
+    # The first level that matches a row wins. Exact spellings go first, so that "AA" does not take the rows of "aa".
     encoded = np.full(len(column), -1)
-    for index, level in enumerate(levels):
-        mask = match_rows(level)
-        encoded[mask & (encoded < 0)] = index  # the first level that matches a row wins
+    for index in sorted(range(len(levels)), key=lambda index: levels[index] not in code_of):
+        mask = match_rows(levels[index])
+        encoded[mask & (encoded < 0)] = index
 
     return encoded
+
+
+def find_level(label: Label, levels: Sequence[Label]) -> int | None:
+    """Return the index of the level that a label names, in any unambiguous spelling; None if there is none.
+
+    >>> find_level("female", ["Male", "Female"]), find_level(2.0, ["1", "2"]), find_level("x", ["a"])
+    (1, 1, None)
+    """
+    text = format_level(label)
+    texts = list(map(format_level, levels))
+    matches = [text] if text in texts else find_other_spellings(text, texts)
+    return texts.index(matches[0]) if matches else None
 
 
 def _holds_booleans(column: Column) -> bool:

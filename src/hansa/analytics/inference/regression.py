@@ -127,6 +127,16 @@ class Regression(RegressionQuery):
     def _is_binary(self, table: Table) -> bool:
         return self.family == "logistic" or self.event_value is not None or events.is_coded_as_text(table, self.target)
 
+    def list_labels(self) -> Sequence[tuple[str, Label]]:
+        return [*super().list_labels(), *events.list_event_labels(self.target, self.event_value)]
+
+    def _name_numbers(self) -> Sequence[str]:
+        return [name for name in (self.target, self.offset, self.exposure) if name is not None]
+
+    def _describe_incomplete_rows(self) -> str:
+        reason = super()._describe_incomplete_rows()
+        return reason if self.exposure is None else f"{reason}, or an exposure of zero"
+
     def _read_numbers(self, table: Table) -> Array:
         """Return the response and the offset as columns, shape (rows, 2). A row without exposure has the offset NaN."""
         if self._is_binary(table):

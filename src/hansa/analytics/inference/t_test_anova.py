@@ -58,6 +58,9 @@ class GroupComparison(FactorQuery):
     def _declare_levels(self) -> Mapping[str, Sequence[Label]]:
         return {self.by: self.groups}
 
+    def _name_numbers(self) -> Sequence[str]:
+        return (self.column,)
+
     def _read_numbers(self, table: Table) -> Array:
         return table.columns([self.column])
 

@@ -191,8 +191,10 @@ def analyze(
 
 
 def _answer_to_json(answer: Any) -> dict[str, Any]:
-    """Return a query's result table as plain data. Remarks and text columns appear only if it has some."""
+    """Return a query's result table as plain data. The accounting, remarks and text columns appear only if it has some."""
     data = {"columns": {name: answer[name] for name in answer.names}, "notes": answer.notes}
+    if answer.accounting:
+        data["accounting"] = msgspec.to_builtins(answer.accounting)
     if answer.sentences:
         data["remarks"] = answer.sentences
     if answer.texts:

@@ -93,6 +93,11 @@ class Party(ABC):
         return ()
 
     @property
+    def may_have_older_peers(self) -> bool:
+        """Whether another machine of the run may run Hansa 0.3.0 or earlier. Only the hub can rule that out."""
+        return False
+
+    @property
     def device_intake(self) -> DeviceIntake | None:
         """A deployed gateway's access to its devices; None for any other party, and in a simulation."""
         return None

@@ -6,9 +6,10 @@ to privacy statements and policies, and check a plan before it runs.
 
 from __future__ import annotations
 
+import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, Self
 
 from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
@@ -20,6 +21,7 @@ from hansa.core.protocol.role import Role
 from hansa.core.protocol.round_context import (
     LocalStep,
 )
+from hansa.core.table import StudyOutline
 from hansa.core.terms import PartyShare, Terms
 from hansa.errors import ConfigError
 
@@ -53,6 +55,21 @@ class Protocol(ABC):
     def list_analyses(self, aggregation: Aggregation[Any, Any]) -> Sequence[tuple[Protocol, Aggregation[Any, Any]]]:
         """Return the analytics protocols that a driver may run beside training, each once, with their aggregations."""
         return ()
+
+    def with_study(self, outline: StudyOutline) -> Self:
+        """Return the protocol with :attr:`study_outline`. A plan calls this for a protocol that asks queries."""
+        if outline == self.study_outline:
+            return self
+
+        # The outline follows from the plan's other tables, so it is no field, and is neither written nor hashed.
+        bound = copy.copy(self)
+        object.__setattr__(bound, "_study_outline", outline)
+        return bound
+
+    @property
+    def study_outline(self) -> StudyOutline:
+        """The criteria and labels of the protocol's plan, which the answers to its queries account for."""
+        return getattr(self, "_study_outline", StudyOutline())
 
     @property
     def rests_on(self) -> int | None:

@@ -2,6 +2,7 @@
 
 from hansa.core.table.column import Column, ColumnKind
 from hansa.core.table.reading import Reading
+from hansa.core.table.study_outline import StudyOutline
 from hansa.core.table.table import IN_COHORT, Attrition, ColumnError, Table
 
-__all__ = ["IN_COHORT", "Attrition", "Column", "ColumnError", "ColumnKind", "Reading", "Table"]
+__all__ = ["IN_COHORT", "Attrition", "Column", "ColumnError", "ColumnKind", "Reading", "StudyOutline", "Table"]

@@ -73,12 +73,9 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
     if len(tables) == 1:
         return first
 
-    # Index columns may differ between the files. Like any column that some file lacks, they are then dropped.
-    for table in tables[1:]:
-        unshared = set(first.columns) ^ set(table.columns)
-        difference = sorted(name for name in unshared if not INDEX_COLUMN.fullmatch(name))
-        if difference and not skips_features():  # a query needs only its own columns
-            raise DataError(f"{_name_file(table)} and {_name_file(first)} differ in columns: {', '.join(difference)}")
+    difference = describe_different_columns(tables)
+    if difference and not skips_features():  # a query needs only its own columns
+        raise DataError(difference)
 
     common_columns = set(first.columns).intersection(*(table.columns for table in tables))
     columns = {
@@ -90,6 +87,18 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
     files = tuple(file for table in tables for file in table.files)
     layouts = tuple(layout for table in tables for layout in table.layouts)
     return RawTable(columns, origins, files, layouts)
+
+
+def describe_different_columns(tables: Sequence[RawTable]) -> str:
+    """Return in which columns a table differs from the first; an empty string if none does."""
+    first = tables[0]
+    for table in tables[1:]:
+        # Index columns may differ between the files. Like any column that some file lacks, they are then dropped.
+        unshared = set(first.columns) ^ set(table.columns)
+        difference = sorted(name for name in unshared if not INDEX_COLUMN.fullmatch(name))
+        if difference:
+            return f"{_name_file(table)} and {_name_file(first)} differ in columns: {', '.join(difference)}"
+    return ""
 
 
 def _name_file(table: RawTable) -> str:

@@ -221,6 +221,7 @@ class Running:
             inputs[name] = (record.run, "")
 
         outdated = {host for host in hosts.values() if host in self._peers and self._peers[host].predates_0_3}
+        peers = [self._peers.get(seat.host) for seat in seats.values() if seat.host != HUB]
         return RunSpec(
             run=record.run,
             attempt=record.attempt,
@@ -236,6 +237,7 @@ class Running:
             withdraws=Withdraw.tag in plan.classes,
             secret=plan.summary.secret,
             outdated=tuple(sorted(outdated)),
+            peers_are_current=all(peer is not None and not peer.predates_0_4 for peer in peers),
         )
 
     def _make_data_checks(self, record: Record, seats: Mapping[str, Seat]) -> dict[str, Any]:

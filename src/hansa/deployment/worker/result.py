@@ -43,8 +43,11 @@ def wrap_message(result: object, role: Role) -> Result:
     A server's table is also rendered as CSV, because the hub's own process imports no protocol to decode it.
     """
     answer = describe_answer(result)
-    if answer and isinstance(result, Message):  # the Python API restores it exactly, infinite values included
-        answer["frame"] = b64encode(encode(result)).decode()
+    if answer and isinstance(result, Message):
+        # From this the Python API restores the answer exactly, infinite values included.
+        # A member with 0.3.0 reads "frame", and would reject a field that it does not know.
+        released_form = getattr(result, "without_accounting", lambda: result)()
+        answer["frame"] = b64encode(encode(released_form)).decode()
     if not answer and not role.owns_data and isinstance(result, Tabular):
         answer = {"csv": to_csv(result)}
 

@@ -20,6 +20,7 @@ from unicodedata import normalize
 
 _TRUE: Final = ("true", "yes", "wahr", "vrai", "verdadero", "ja", "oui", "y", "t", "1")
 _FALSE: Final = ("false", "no", "falsch", "faux", "falso", "nein", "non", "n", "f", "0")
+BOOLEAN_WORDS: Final = {True: _TRUE, False: _FALSE}
 _BOOLEANS: Final = {**dict.fromkeys(_TRUE, True), **dict.fromkeys(_FALSE, False)}
 _INVISIBLE: Final = dict.fromkeys(map(ord, "\u200b\u200e\u200f\u2060\ufeff\u00ad"))
 """A translation table that deletes zero-width characters, direction marks and soft hyphens."""
@@ -41,6 +42,11 @@ def fold_spaces(text: str) -> str:
 def fold(text: str) -> str:
     """Return the key under which names that differ only in case and whitespace are equal."""
     return fold_spaces(text).casefold()
+
+
+def fold_category(text: str) -> str:
+    """Return the key under which categories are equal if they differ only in case, whitespace and a final period."""
+    return _strip_period(fold(text))
 
 
 def parse_boolean(text: str) -> bool | None:
@@ -232,7 +238,7 @@ def _spelling_key(text: str) -> object:
     """Return the key under which cells are equal if they are the same number, or differ only in spelling."""
     if _DECIMAL.fullmatch(text):
         return Decimal(text.replace(",", "."))
-    return _strip_period(fold(text))
+    return fold_category(text)
 
 
 def _strip_period(text: str) -> str:

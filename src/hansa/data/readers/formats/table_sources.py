@@ -11,6 +11,7 @@ from hansa.config import schema
 from hansa.config.source_strings import is_connection_string, redact
 from hansa.data.dataset import Dataset
 from hansa.data.option_values import Names, parse_count, parse_list
+from hansa.data.raw import skip_features, skips_features
 from hansa.data.readers.arrow import is_frame, read_frame
 from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.derived.mapping import apply_mapping, get_file_options, get_mapped_options
@@ -21,7 +22,7 @@ from hansa.data.readers.formats.files import adapt_options, expand_glob, name_pa
 from hansa.data.readers.formats.libsvm import LABEL
 from hansa.data.readers.formats.shared_options import parse_table_options, takes_table_options
 from hansa.data.readers.formats.sql import build_query, read_postgresql, resolve_connection
-from hansa.data.readers.raw_table import RawTable, concatenate_tables
+from hansa.data.readers.raw_table import RawTable, concatenate_tables, describe_different_columns
 from hansa.data.readers.row_screening import screen_cells, screen_table
 from hansa.data.readers.table import build
 from hansa.data.readers.table_evidence import list_named_columns
@@ -94,7 +95,7 @@ def parquet(rest: Any, *, test: Any = "", **options: Any) -> Dataset:
         test_tables = read_files(_find_test_file(test), file_options, "parquet", {})
 
     tables = [read_frame(frame, file_options.unread, str(name), requested) for name, frame in frames.items()]
-    return _build(tables, test_tables, table_options, "the data frame", screens=False)
+    return _build(tables, test_tables, table_options, "the data frame", are_frames=True)
 
 
 @takes_table_options
@@ -277,7 +278,7 @@ def _load_files(
 
 
 def _build(
-    tables: list[RawTable], test_tables: list[RawTable], options: TableOptions, name: str, *, screens: bool = True
+    tables: list[RawTable], test_tables: list[RawTable], options: TableOptions, name: str, *, are_frames: bool = False
 ) -> Dataset:
     """Map and screen the tables, join them with the test rows last, and convert them to a dataset.
 
@@ -291,11 +292,20 @@ def _build(
     # The rows of a study are screened later, once its variables are known.
     source_options = get_source_options(options)
     screen = screen_cells if options.study else screen_table
-    if screens:
+    if not are_frames:
         tables[:] = [screen(table, source_options) for table in tables]
 
     test_rows = sum(len(table.origins) for table in test_tables)
     aligned = align_columns([*tables, *test_tables], list_named_columns(source_options))
-    if options.study:
-        return build_with_study(concatenate_tables(aligned), options, name, test_rows)
-    return build(concatenate_tables(aligned), options, name, test_rows)
+    convert = build_with_study if options.study else build
+
+    # Parties may differ in columns that no query names, so that is an error only once a plan needs their features.
+    # Files that are read with a target are meant for training, and a query reads them within `skip_features`.
+    may_be_for_query = are_frames or not options.target
+    difference = describe_different_columns(aligned[: len(tables)])
+    if difference and may_be_for_query and not options.ids and not skips_features():
+        with skip_features():
+            dataset = convert(concatenate_tables(aligned), options, name, test_rows)
+        return replace(dataset, raw=replace(dataset.raw, error=difference))
+
+    return convert(concatenate_tables(aligned), options, name, test_rows)

@@ -1,0 +1,111 @@
+"""The labels of a plan, and whether a site holds them.
+
+A label that matches no row fails silently: a site that writes "deceased" has no death under ``event_value = "dead"``. So each
+site flags the labels that it lacks, and the answer states the sums of the flags.
+
+A site looks at all rows that it read, so that a cohort of women does not make it lack the label "male". It flags a label
+that fewer than ``min_rows`` people have, because the flag would otherwise tell whether a single person has it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+import numpy as np
+
+from hansa.analytics.accounting.report import AbsentLabel
+from hansa.analytics.declarations import list_indicators
+from hansa.analytics.inference.labels import Label, encode_levels, format_level
+from hansa.analytics.query import Query
+from hansa.analytics.table import Table
+from hansa.core.disclosure.tallies import count_people
+from hansa.core.table import StudyOutline
+from hansa.core.tensor import Array
+
+
+class PlanLabel(NamedTuple):
+    """A value that a plan names.
+
+    Args:
+        column, label: as the plan spells them.
+        origin: a setting of the query, an indicator ``COLUMN=CATEGORY``, an expression of the study, or the codebook.
+    """
+
+    column: str
+    label: Label
+    origin: Literal["setting", "indicator", "expression", "codebook"]
+
+
+def list_plan_labels(query: Query, study: StudyOutline) -> list[PlanLabel]:
+    """Return every label that a plan names."""
+    labels = [PlanLabel(column, label, "setting") for column, label in query.list_labels()]
+    for name in list_indicators(query):
+        column, _, category = name.partition("=")
+        labels.append(PlanLabel(column, category, "indicator"))
+
+    labels += [PlanLabel(column, label, "expression") for column, label in study.compared_labels]
+    labels += [PlanLabel(column, label, "codebook") for column, label in study.categories]
+    return list(dict.fromkeys(labels))
+
+
+def flag_absent_labels(labels: Sequence[PlanLabel], table: Table, min_rows: int) -> Array:
+    """Return 1 for each label that fewer than ``min_rows`` of a site's people have. The query has already read ``table``."""
+    source = table.before_criteria()
+
+    # The labels of a column are matched together, as the query matches them, so that no row stands for two.
+    positions_by_column = defaultdict[tuple[str, str], list[int]](list)
+    for position, label in enumerate(labels):
+        positions_by_column[label.column, label.origin].append(position)
+
+    flags = np.zeros(len(labels))
+    for (column, origin), positions in positions_by_column.items():
+        # A codebook may serve many plans, so only its entries for the query's columns are checked.
+        if origin == "codebook" and not table.has_read(column):
+            continue
+
+        masks = _match_rows(source, column, origin, [labels[position].label for position in positions])
+        flags[positions] = [mask is not None and count_people(source.persons, mask) < min_rows for mask in masks]
+
+    return flags
+
+
+def _match_rows(source: Table, column: str, origin: str, labels: Sequence[Label]) -> list[Array | None]:
+    """Return the mask of each label's rows; None if it turns out to be no label."""
+    if origin == "indicator":
+        names = [f"{column}={label}" for label in labels]
+        return [source.columns([name])[:, 0] == 1 if source.is_indicator(name) else None for name in names]
+
+    codes = encode_levels(source, column, labels)
+    return [codes == index for index in range(len(labels))]
+
+
+def list_absent_labels(labels: Sequence[PlanLabel], flag_sums: Array) -> list[AbsentLabel]:
+    """Return the labels that some site lacks, each once, from the sum of :func:`flag_absent_labels`."""
+    sites_by_label: dict[tuple[str, str], int] = {}
+    for label, sites in zip(labels, np.rint(flag_sums).astype(int).tolist(), strict=True):
+        key = (label.column, format_level(label.label))
+        sites_by_label[key] = max(sites, sites_by_label.get(key, 0))
+
+    return [AbsentLabel(column, label, sites) for (column, label), sites in sites_by_label.items() if sites]
+
+
+def describe_absent_labels(absent_labels: Sequence[AbsentLabel], sites: int, min_rows: int) -> list[str]:
+    """Return the remarks on absent labels. Labels of one column that equally many sites lack share a remark.
+
+    >>> describe_absent_labels([AbsentLabel("status", "dead", 1)], sites=3, min_rows=1)
+    ['At 1 of 3 sites, no row has status = dead; check how the column is coded there.']
+    """
+    groups = defaultdict[tuple[str, int], list[str]](list)
+    for absent in absent_labels:
+        groups[absent.column, absent.sites].append(absent.label)
+
+    rows = "no row has" if min_rows == 1 else "no or fewer than min_rows rows have"
+    remarks = []
+    for (column, lacking_sites), (first, *others) in groups.items():
+        likewise = f" (likewise {', '.join(others)})" if others else ""
+        remarks.append(
+            f"At {lacking_sites} of {sites} sites, {rows} {column} = {first}{likewise}; check how the column is coded there."
+        )
+    return remarks

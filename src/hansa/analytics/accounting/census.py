@@ -1,0 +1,145 @@
+"""The sums from which the server builds an answer's accounting. They accompany the query's own sums in one round.
+
+The counts are released numbers, so they follow the scopes of the output checker. With the pooled scope, a site adds its counts
+to the secure sum, and the server judges the totals, as it judges tallies. If a site's sums must be safe on their own, the site
+judges its counts itself. It then sends zeros for those that fail, and flags them, so that the server withholds their totals
+and reports no number that is too low.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, final
+
+import numpy as np
+from msgspec.structs import replace
+
+from hansa.analytics.accounting.absent_labels import PlanLabel, flag_absent_labels, list_absent_labels
+from hansa.analytics.accounting.report import Accounting, Exclusion
+from hansa.analytics.accounting.row_counts import READ, USED, RowCounts, RowFlow
+from hansa.analytics.query import Sums
+from hansa.analytics.table import Table
+from hansa.analytics.vectors import Shapes
+from hansa.core.disclosure import Criteria
+from hansa.core.tensor import Array
+
+_ROWS: Final = "@rows"
+_PEOPLE: Final = "@people"
+_PEOPLE_OUTSIDE: Final = "@people outside"
+_WITHHELD: Final = "@withheld"
+_CONTRIBUTES: Final = "@contributes"
+_ABSENT_LABELS: Final = "@absent labels"
+
+
+@final
+@dataclass(frozen=True)
+class Census:
+    """One count of all sites' rows and labels.
+
+    Args:
+        flow: the steps at which rows are counted.
+        labels: the plan's labels.
+        slots: 1 to add up the sites' counts, or the number of sites to keep them apart.
+        is_noisy: whether DP noise is added. Only the rows of each step are then sent, to which one row adds at most 1.
+    """
+
+    flow: RowFlow
+    labels: list[PlanLabel]
+    slots: int = 1
+    is_noisy: bool = False
+
+    @property
+    def shapes(self) -> Shapes:
+        """The shapes of the sums."""
+        by_step = (self.slots, self.flow.size)
+        if self.is_noisy:
+            return {_ROWS: by_step}
+        return {
+            _ROWS: by_step,
+            _PEOPLE: by_step,
+            _WITHHELD: by_step,
+            _PEOPLE_OUTSIDE: (self.slots, len(self.flow.selection.subsets)),
+            _CONTRIBUTES: (),
+            _ABSENT_LABELS: (len(self.labels),),
+        }
+
+    def make_empty_sums(self) -> dict[str, Array]:
+        """Return the sums of a site that tells nothing."""
+        return {name: np.zeros(shape) for name, shape in self.shapes.items()}
+
+    def compute_sums(self, table: Table, rules: Criteria, *, judges_locally: bool) -> dict[str, Array]:
+        """Return a site's sums, as they may leave it.
+
+        Args:
+            table: the site's cohort, which the query has already read.
+            rules: those of the site's output checker.
+            judges_locally: whether the site's counts must be safe on their own.
+        """
+        counts = self.flow.count(table)
+        slot = table.position if self.slots > 1 else 0
+        sums = self.make_empty_sums()
+        if self.is_noisy:
+            sums[_ROWS][slot, 1:] = counts.rows[
+                1:
+            ]  # the rows read would double the sensitivity, and follow from the rest
+            return sums
+
+        withheld = np.zeros(self.flow.size, bool)
+        if judges_locally:
+            withheld = self.flow.find_withheld(counts, rules)
+        else:
+            sums[_PEOPLE_OUTSIDE][slot] = counts.people_outside
+
+        sums[_ROWS][slot] = np.where(withheld, 0, counts.rows)
+        sums[_PEOPLE][slot] = np.where(withheld, 0, counts.people)
+        sums[_WITHHELD][slot] = withheld
+
+        # If empty cells are hidden, a site with one usable row must look like a site with none.
+        min_people = rules.min_rows if rules.hide_empty_cells else 1
+        sums[_CONTRIBUTES] = np.array(float(counts.people[USED] >= min_people))
+        sums[_ABSENT_LABELS] = flag_absent_labels(self.labels, table, rules.min_rows)
+        return sums
+
+    def read_counts(self, total: Sums, rules: Criteria) -> Array:
+        """Return the counts that may be shown, with NaN for the others; shape (slots, steps)."""
+        rows = np.rint(total[_ROWS])
+        if self.is_noisy:
+            rows[:, self.flow.reason_positions] = (
+                0  # no query with a noisy census leaves rows out, so these are pure noise
+            )
+            rows[:, READ] = rows[:, 1:].sum(axis=1)
+            return rows
+
+        for slot in range(self.slots):
+            counts = RowCounts(rows[slot], np.rint(total[_PEOPLE][slot]), np.rint(total[_PEOPLE_OUTSIDE][slot]))
+            withheld_by_sites = total[_WITHHELD][slot] > 0.5
+            rows[slot, withheld_by_sites | self.flow.find_withheld(counts, rules)] = np.nan
+        return rows
+
+    def build_accounting(self, total: Sums, rules: Criteria, sites: int) -> Accounting:
+        """Return the accounting, from the sums of this many sites."""
+        pooled = self.read_counts(total, rules).sum(axis=0)
+        counts = [None if np.isnan(count) else int(count) for count in pooled]
+
+        excluded = map(Exclusion, self.flow.criteria, counts[self.flow.criteria_positions])
+        left_out = map(Exclusion, self.flow.reasons, counts[self.flow.reason_positions])
+        return Accounting(
+            rows_read=counts[READ],
+            excluded=list(excluded),
+            left_out=[step for step in left_out if step.rows != 0],
+            rows_used=counts[USED],
+            sites=sites,
+            contributing_sites=round(total[_CONTRIBUTES].item()),
+            absent_labels=list_absent_labels(self.labels, total[_ABSENT_LABELS]),
+        )
+
+
+def withhold_totals(accounting: Accounting) -> Accounting:
+    """Return the accounting without the rows used, and without the rows read, from which they would follow."""
+    return replace(accounting, rows_read=None, rows_used=None)
+
+
+def withhold_counts(accounting: Accounting) -> Accounting:
+    """Return the accounting without any count. If a site withheld sums, the counts describe other rows than the answer."""
+    excluded = [Exclusion(step.reason, None) for step in accounting.excluded]
+    return replace(withhold_totals(accounting), excluded=excluded, left_out=[], contributing_sites=None)

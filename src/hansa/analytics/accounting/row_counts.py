@@ -1,0 +1,155 @@
+"""The counts of the rows that were read, excluded and used: how a site takes them, and which of them may be shown.
+
+The counts form one vector, in the order of a flow diagram::
+
+    read | one per criterion | a weight of zero | one per filter of the query | used
+
+The first is the sum of the others, so hiding a small count alone would achieve nothing. The size of the cohort may be known
+from another query, so the criteria and the query's own reasons each get their complementary suppression. Where one of these
+two groups has no count that could serve as a complement, the number of rows read is withheld instead.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, NamedTuple, final
+
+import numpy as np
+
+from hansa.analytics.accounting.selection import RowSelection
+from hansa.analytics.query import get_weights
+from hansa.analytics.table import Table
+from hansa.core.disclosure import Criteria
+from hansa.core.disclosure.suppression import find_small_cells
+from hansa.core.disclosure.tallies import count_people
+from hansa.core.tensor import Array
+from hansa.errors import DataError
+
+READ: Final = 0
+USED: Final = -1
+"""The positions of the two totals among the counts."""
+ZERO_WEIGHT: Final = "a weight of zero"
+
+
+class RowCounts(NamedTuple):
+    """The counts of one site, or their sums over sites.
+
+    Args:
+        rows: the rows of each step.
+        people: the people among them, by whose number a count is judged.
+        people_outside: for each of the query's subsets, the people who have a used row outside it.
+    """
+
+    rows: Array
+    people: Array
+    people_outside: Array
+
+
+@final
+@dataclass(frozen=True)
+class RowFlow:
+    """The steps from the rows that a site reads to those that a query uses.
+
+    Args:
+        criteria: the names of the plan's criteria.
+        selection: the query's own steps.
+        applies_weights: whether the query leaves out the rows whose weight is zero.
+    """
+
+    criteria: tuple[str, ...]
+    selection: RowSelection
+    applies_weights: bool = True
+
+    @property
+    def reasons(self) -> list[str]:
+        """The reasons for which the query leaves rows out."""
+        return [ZERO_WEIGHT, *(row_filter.reason for row_filter in self.selection.filters)]
+
+    @property
+    def size(self) -> int:
+        """The number of counts."""
+        return 2 + len(self.criteria) + len(self.reasons)
+
+    @property
+    def criteria_positions(self) -> slice:
+        """The positions of the criteria's counts."""
+        return slice(1, 1 + len(self.criteria))
+
+    @property
+    def reason_positions(self) -> slice:
+        """The positions of the counts of :attr:`reasons`."""
+        return slice(1 + len(self.criteria), USED)
+
+    def count(self, table: Table) -> RowCounts:
+        """Count a site's rows at each step.
+
+        Raises:
+            DataError: the table was selected by other criteria than the plan's.
+        """
+        attrition = table.attrition
+        applied_criteria = () if attrition is None else attrition.criteria
+        if applied_criteria != self.criteria:
+            raise DataError(
+                f"the rows were selected by the criteria {applied_criteria}, but the plan has {self.criteria}"
+            )
+
+        source = table.before_criteria()
+        steps = [(source, np.ones(len(source), bool))]
+        if attrition is not None:
+            steps += [(source, attrition.excluded_by == index) for index in range(len(self.criteria))]
+
+        is_used = get_weights(table) > 0 if self.applies_weights else np.ones(len(table), bool)
+        steps.append((table, ~is_used))
+        for row_filter in self.selection.filters:
+            passes = row_filter.keeps(table)
+            steps.append((table, is_used & ~passes))
+            is_used = is_used & passes
+        steps.append((table, is_used))
+
+        rows = [np.count_nonzero(mask) for _, mask in steps]
+        people = [count_people(step_table.persons, mask) for step_table, mask in steps]
+        outside = [count_people(table.persons, is_used & ~subset(table)) for subset in self.selection.subsets]
+        return RowCounts(np.array(rows, float), np.array(people, float), np.array(outside, float))
+
+    def find_withheld(self, counts: RowCounts, rules: Criteria) -> Array:
+        """Return the mask of the counts that may not be shown under the output checker's ``rules``."""
+        min_rows = rules.min_rows
+
+        # A zero would answer whether anyone has a value that the plan names. For levels, the rule `check_complements`
+        # has already ended the query unless the count is zero or large.
+        hides_zero = np.zeros(self.size, bool)
+        if rules.hide_empty_cells:
+            hides_zero[self.criteria_positions] = True
+            hides_zero[USED] = True
+        if rules.hide_empty_cells and not rules.check_complements:
+            tests_labels = [row_filter.tests_labels for row_filter in self.selection.filters]
+            hides_zero[self.reason_positions] = [False, *tests_labels]
+
+        withheld: Array = find_small_cells(counts.people, min_rows) | (hides_zero & (counts.people == 0))
+        if find_small_cells(counts.people_outside, min_rows).any():
+            withheld[USED] = True
+
+        for group in (self.criteria_positions, self.reason_positions):
+            withheld[group] = _add_complements(counts.people[group], withheld[group], min_rows)
+            if _is_revealed_by_total(counts.people[group], withheld[group], min_rows):
+                withheld[READ] = True
+
+        withheld[READ] |= withheld[USED]
+        return withheld
+
+
+def _is_revealed_by_total(people: Array, withheld: Array, min_rows: int) -> bool:
+    """Return whether the total of a group of counts would give away a withheld one, or a small sum of them."""
+    return bool(withheld.any() and (withheld.sum() == 1 or people[withheld].sum() < min_rows))
+
+
+def _add_complements(people: Array, withheld: Array, min_rows: int) -> Array:
+    """Return ``withheld`` with the smallest further counts that protect it from the group's total, as far as there are any.
+
+    Unlike in a table, an empty step is never chosen. It would hide nothing, and would suggest that the step removed rows.
+    """
+    withheld = withheld.copy()
+    for position in np.argsort(people, kind="stable"):
+        if people[position] > 0 and _is_revealed_by_total(people, withheld, min_rows):
+            withheld[position] = True
+    return withheld

@@ -1,0 +1,92 @@
+"""The attrition table of a plan's cohort: the rows that remain after each criterion."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import ClassVar, Final, final
+
+import numpy as np
+
+from hansa.analytics.accounting.row_counts import READ, USED, RowFlow
+from hansa.analytics.accounting.selection import RowSelection
+from hansa.analytics.query import Answer, Query, State, Sums
+from hansa.analytics.table import Table
+from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import Counts, Support
+from hansa.core.tensor import Array
+from hansa.errors import RunError
+
+_ALL_ROWS: Final = "all records"
+_TOTAL: Final = "total"
+
+
+@final
+@dataclass(frozen=True)
+class Attrition(Query):
+    """The attrition table: the rows that the sites read, and those that remain after each criterion of the plan's cohort.
+
+    It has no sums of its own. :class:`~hansa.analytics.Analysis` counts the rows as it does for every query, and this one shows
+    the counts as a table. Sample weights play no part.
+
+    Args:
+        by_site: whether to add a column for each site. Secure aggregation promises to hide what a single site sends, so
+            this needs an aggregation such as ``mean()``.
+    """
+
+    by_site: bool = False
+
+    supports_weights: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        coerce_fields(self)
+
+    def reach(self, state: State) -> float:
+        """Return the L2 sensitivity of the counts to one row, which is either in the cohort or excluded by one criterion."""
+        return 1.0
+
+    def first(self) -> State:
+        """Return the initial public state."""
+        return {}
+
+    def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        return {}
+
+    def supports(self, state: State) -> Sequence[Support[Table]]:
+        return [Counts("attrition")]
+
+    def select_rows(self, state: State) -> RowSelection:
+        return RowSelection()
+
+    def sums(self, table: Table, state: State) -> Sums:
+        return {}
+
+    def next(self, state: State, total: Sums) -> Answer:
+        """Raise, because :class:`~hansa.analytics.Analysis` calls :meth:`tabulate` instead."""
+        raise RunError("Attrition has no sums of its own", remedy="run it in an Analysis")
+
+    def tabulate(self, flow: RowFlow, counts: Array, sites: Sequence[str]) -> Answer:
+        """Return the attrition table.
+
+        Args:
+            flow: the steps.
+            counts: their counts, with NaN where withheld; shape (slots, steps).
+            sites: the names of the sites that answered. With ``by_site``, each has a slot.
+        """
+        columns = {}
+        if self.by_site:
+            columns = {name: _count_remaining(flow, counts[slot]) for slot, name in enumerate(sites)}
+
+        total_name = f"{_TOTAL} of all sites" if _TOTAL in columns else _TOTAL
+        columns[total_name] = _count_remaining(flow, counts.sum(axis=0))
+        return Answer.of([_ALL_ROWS, *flow.criteria], columns)
+
+
+def _count_remaining(flow: RowFlow, counts: Array) -> list[float]:
+    """Return the rows before the first criterion and after each; NaN where they do not follow from the visible counts."""
+    excluded = counts[flow.criteria_positions]
+    from_start = counts[READ] - np.append(0, excluded.cumsum())
+    from_end = counts[USED] + np.append(excluded[::-1].cumsum()[::-1], 0)
+
+    remaining: list[float] = np.where(np.isnan(from_start), from_end, from_start).tolist()
+    return remaining
