@@ -12,6 +12,7 @@ from tests.generated.test_model_use import JOINT
 
 TESTS = Path(__file__).parent.parent
 COMPARED_ELSEWHERE = {
+    "queries:attrition": "analytics/test_accounting.py::test_attrition_equals_pandas",
     "learners:keras": "learners/test_keras_fit.py::test_rounds_of_one_party_equal_fit",
     "learners:lightning": "learners/test_lightning.py::test_one_party_equals_lightning",
     "learners:hugging_face": "learners/test_hugging_face.py::test_one_party_equals_the_trainer",

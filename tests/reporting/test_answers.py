@@ -43,6 +43,7 @@ QUERIES = {
     "frequent_values": (queries.HeavyHitters("sex", values=(0, 1)), "Rows by sex"),
     "frequency_sketch": (queries.FrequencySketch("sex", 20, width=64), "Rows by sex"),
     "distinct_values": (queries.DistinctValues(("age",), size=512), "Distinct values"),
+    "attrition": (queries.Attrition(), "total"),
 }
 
 
@@ -69,6 +70,7 @@ def test_report_shows_question_table_and_plot(tmp_path: Path, name: str) -> None
     words = Page(page).text
     assert "Federated analysis" in words and "training" not in words.partition("Data flows")[0]
     assert re.search(r'class="lead">[^…<]+\?<', result) and QUERIES[name][1] in unescape(result)
+    assert "<dt>rows read</dt><dd>600" in result and "<dt>sites that contributed</dt><dd>3" in result
     assert all(sentence in words for sentence in answer.sentences)
     assert (
         re.search(r"<(rect|circle|polyline) ", result)

@@ -29,16 +29,18 @@ BY_KEY: Final = (VOTES, IRREGULAR_BYTES)
 
 MAX_BYTES: Final = 256
 """The number of a category's bytes that are sent."""
-_CASES: Final = 3
-_STYLES: Final = _CASES * max(map(len, BOOLEAN_WORDS.values())) + 1
-_IRREGULAR: Final = _STYLES - 1
+_CASES: Final = 4
+_REGULAR_STYLES: Final = _CASES * max(map(len, BOOLEAN_WORDS.values()))
+_IRREGULAR_STYLES: Final = 2
+"""One for a spelling that differs from its key only in case, and one for any other."""
+_STYLES: Final = _REGULAR_STYLES + _IRREGULAR_STYLES
 _MAX_POSITION: Final = 40
 """Later sites have the same precedence, since a secure sum could not resolve theirs."""
 
 
 def list_shapes(keys: int, columns: int = 1) -> Shapes:
     """Return the shapes of the votes on this many keys, which belong to this many columns."""
-    return {VOTES: (keys, _STYLES), IRREGULAR_BYTES: (keys, MAX_BYTES), PRECEDENCE: (columns, _STYLES)}
+    return {VOTES: (keys, _STYLES), IRREGULAR_BYTES: (keys, _IRREGULAR_STYLES, MAX_BYTES), PRECEDENCE: (columns, _STYLES)}
 
 
 def cast_votes(table: Table, name: str, indices: Mapping[str, int], size: int) -> dict[str, Array]:
@@ -60,12 +62,16 @@ def cast_votes(table: Table, name: str, indices: Mapping[str, int], size: int) -
             continue
 
         regular_spellings = _list_regular_spellings(key)
-        style = regular_spellings.index(text) if text in regular_spellings else _IRREGULAR
+        if text in regular_spellings:
+            style = regular_spellings.index(text)
+        else:
+            irregular_style = 0 if text.casefold() == key else 1
+            style = _REGULAR_STYLES + irregular_style
+            encoded = np.frombuffer(text.encode(errors="replace")[:MAX_BYTES], np.uint8)
+            sums[IRREGULAR_BYTES][index, irregular_style, : len(encoded)] += encoded
+
         sums[VOTES][index, style] += 1
         sums[PRECEDENCE][0, style] = 2.0 ** -min(table.position, _MAX_POSITION)
-        if style == _IRREGULAR:
-            encoded = np.frombuffer(text.encode(errors="replace")[:MAX_BYTES], np.uint8)
-            sums[IRREGULAR_BYTES][index, : len(encoded)] += encoded
 
     return sums
 
@@ -83,11 +89,13 @@ def choose_spelling(key: str, total: Sums, index: int, column: int = 0) -> str:
 
     votes = np.rint(total[VOTES][index])
     spellings = dict(enumerate(_list_regular_spellings(key)))
-    if votes[_IRREGULAR]:
-        mean_bytes = total[IRREGULAR_BYTES][index] / votes[_IRREGULAR]
+    for style, byte_sums in enumerate(total[IRREGULAR_BYTES][index], start=_REGULAR_STYLES):
+        mean_bytes = byte_sums / max(votes[style], 1)
         text = np.rint(mean_bytes).astype(np.uint8).tobytes().rstrip(b"\0").decode(errors="ignore")
-        if fold_category(text) == fold_category(key):  # otherwise it is the mean of several spellings
-            spellings[_IRREGULAR] = text
+
+        # If sites have different spellings of one style, their mean is no spelling, and the key stands in for it.
+        is_one_spelling = np.allclose(mean_bytes, np.rint(mean_bytes)) and fold_category(text) == fold_category(key)
+        spellings[style] = text if is_one_spelling else key
 
     precedence = total[PRECEDENCE][column]
     styles = [style for style in spellings if votes[style]]
@@ -98,4 +106,4 @@ def choose_spelling(key: str, total: Sums, index: int, column: int = 0) -> str:
 def _list_regular_spellings(key: str) -> list[str]:
     """Return the spellings that follow from a key, by style."""
     words = BOOLEAN_WORDS[key == "true"] if key in ("true", "false") else (key,)
-    return [spelling for word in words for spelling in (word, word.capitalize(), word.upper())]
+    return [spelling for word in words for spelling in (word, word.capitalize(), word.title(), word.upper())]

@@ -170,20 +170,15 @@ def render_answer(run: SavedRun, at: str) -> str:
     notes = [(key.replace("_", " "), _format_cell(value), "") for key, value in answer.notes.items()]
     remarks = "".join(paragraph(remark, "faint") for remark in answer.remarks)
     charts = f'<div class="charts">{join_blocks(plots)}</div>'
-    numbers = f"<div>{_render_table(answer)}{_render_download(run, at)}{_render_accounting(run)}</div>"
-    return f'{question}{figures(notes)}{remarks}<div class="answer">{charts}{numbers}</div>'
+    numbers = f"<div>{_render_table(answer)}{_render_download(run, at)}</div>"
+    return f'{question}{figures(notes)}{_render_accounting(run)}{remarks}<div class="answer">{charts}{numbers}</div>'
 
 
 def _render_accounting(run: SavedRun) -> str:
-    """Render the rows and sites behind the answer as a table; empty if they were not counted."""
+    """Render the rows and sites behind the answer as tiles; empty if they were not counted."""
     lines = result_table.get_answer(run.status, "accounting").splitlines()
-    counts = [(row[0], row[1] or _DASH) for row in csv.reader(lines[1:]) if len(row) == 2]
-    if not counts:
-        return ""
-
-    has_withheld = any(count == _DASH for _, count in counts)
-    note = "A dash marks a count that is below min_rows, or would reveal one." if has_withheld else ""
-    return table(["Rows and sites", "count"], counts) + paragraph(note, "faint")
+    counts = [row for row in csv.reader(lines[1:]) if len(row) == 2]
+    return figures((step, count or _DASH, "" if count else "withheld") for step, count in counts)
 
 
 def _render_download(run: SavedRun, at: str) -> str:

@@ -1,6 +1,7 @@
 """For each registered query, the ways in which its options can be aimed at the planted patient."""
 
 from hansa.analytics import (
+    Attrition,
     Contingency,
     Correlation,
     Cox,
@@ -102,6 +103,8 @@ def aim_at_secrets():
     yield "interpolated extremes", Quantiles(("cd4",), (0.001, 0.5, 1.0), method="linear")
     yield "sketched extremes", QuantileSketch(("cd4",), (0.001, 0.02, 1.0), 0.05, min_value=1.0, max_value=1e4)
     yield "outlying cluster", KMeans(("age", "dose", "cd4"), 2, (0.0, 0.0, 0.0), (1e3, 1e3, 1400.0), rounds=3)
+    yield "attrition", Attrition()
+    yield "attrition by site", Attrition(by_site=True)
     yield "exact times", Survival("days", event="died")
     yield "robust cox", Cox(("age",), "days", COARSE, robust=True)
     yield "patient as event", Survival("cd4", (142.0, 143.0, 1390.0, 1391.0), event="ward", event_value="c")

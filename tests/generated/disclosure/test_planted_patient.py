@@ -39,7 +39,7 @@ from tests.generated.sampling import sample
 
 WORLDS = range(4)
 PATIENTS = len(SITES) * PATIENTS_PER_SITE + 1
-REFUSALS = "min_rows|too few rows|small cell|shows no value|half of their weight|secure_sum|disclosure|withheld sums"
+REFUSALS = "min_rows|too few rows|small cell|shows no value|half of their weight|secure_sum|disclosure|withheld sums|by_site"
 CASES = [(name, layout, "secure") for name in ATTEMPTS for layout in LAYOUTS]
 CASES += [(name, "plain", "mean") for name in ATTEMPTS]
 if HAS_OUTPUT_CHECKER:
@@ -51,7 +51,9 @@ def observe(outcome):
     if not isinstance(outcome, Answer):
         return re.sub(r"\d", "", outcome), np.zeros(0)
 
-    numbers = np.concatenate([np.ravel(outcome.values), list(outcome.notes.values())])
+    accounting = getattr(outcome, "accounting", None)  # an answer of 0.3.0 has none
+    counts = [np.nan if count is None else count for _, count in accounting.list_counts()] if accounting else []
+    numbers = np.concatenate([np.ravel(outcome.values), list(outcome.notes.values()), counts])
     text = repr((outcome.rows, re.sub(r"\d", "", " ".join(outcome.sentences)), np.isnan(numbers).tolist()))
     first, second = np.triu_indices(len(numbers), 1)
     with np.errstate(all="ignore"):
