@@ -1,0 +1,273 @@
+"""Every answer accounts for its rows, sites and labels, and no count that it shows reveals a small one."""
+
+import itertools
+import json
+from base64 import b64decode
+
+import numpy as np
+import pandas as pd
+import pytest
+from msgspec import UNSET
+
+import hansa as hs
+from hansa import analytics
+from hansa.aggregation import Contribution
+from hansa.analytics import Analysis, Attrition, Cox, Histogram, RecordLevelDP, Regression, Statistics
+from hansa.analytics.accounting.report import AbsentLabel, Exclusion
+from hansa.analytics.accounting.row_counts import READ, USED, RowCounts, RowFlow
+from hansa.analytics.accounting.selection import RowSelection, require_all_columns
+from hansa.config import registry
+from hansa.core.disclosure import Criteria
+from hansa.core.message import fields_of
+from hansa.deployment.worker.result import wrap_message
+from hansa.errors import ConfigError, PlanError
+from hansa.simulation import Crash, FaultPlan
+from hansa.simulation.engine.party import SimulatedParty
+from tests.analytics.test_categories import SECURE, ask, read_apart
+from tests.generated.disclosure.hospitals import SITES, make_plan, simulate_at_nodes
+from tests.generated.sampling import sample
+
+XY = ("x", "y")
+RANGE = {"low": (-4.0, -4.0), "high": (4.0, 4.0)}
+ARMS = ("drug", "placebo")
+GRID = (2.0, 4.0, 6.0)
+
+
+def has_all(*columns):
+    return lambda rows: rows[list(columns)].notna().all(axis=1)
+
+
+def has_any(*columns):
+    return lambda rows: rows[list(columns)].notna().any(axis=1)
+
+
+def has_arm_and(*columns):
+    return lambda rows: has_all(*columns)(rows) & rows.arm.isin(ARMS)
+
+
+SUBJECTS = {
+    "attrition": (Attrition(), has_all()),
+    "statistics": (Statistics(XY), has_any(*XY)),
+    "correlation": (analytics.Correlation(XY), has_any(*XY)),
+    "quantiles": (analytics.Quantiles(("x",), (0.5,)), has_all("x")),
+    "quantile_sketch": (analytics.QuantileSketch(XY, (0.5,), 0.1, min_value=0.01, max_value=10.0), has_any(*XY)),
+    "principal_components": (analytics.PrincipalComponents(XY), has_all(*XY)),
+    "histogram": (Histogram("x", (0.0,)), has_all("x")),
+    "drift": (analytics.Drift("y", (0.0,)), has_all("y")),
+    "quality": (analytics.DataQuality(XY), has_all()),
+    "kmeans": (analytics.KMeans(XY, 2, rounds=2, **RANGE), has_all(*XY)),
+    "gaussian_mixture": (analytics.GaussianMixture(XY, 1, rounds=2, **RANGE), has_all(*XY)),
+    "frequent_values": (analytics.HeavyHitters("arm", values=ARMS), has_arm_and()),
+    "frequency_sketch": (analytics.FrequencySketch("arm", 10, width=64), has_all("arm")),
+    "distinct_values": (analytics.DistinctValues(("arm", "x"), size=1024), has_all("arm", "x")),
+    "contingency": (analytics.Contingency("arm", "died", ARMS, (0, 1)), has_arm_and()),
+    "comparison": (analytics.GroupComparison("x", "arm", ARMS), has_arm_and("x")),
+    "regression": (Regression(("x", "arm"), "y", levels={"arm": ARMS}), has_arm_and(*XY)),
+    "survival": (analytics.Survival("months", GRID, "died", "arm", ARMS), has_arm_and()),
+    "cox": (Cox(("x",), "months", GRID, "died"), has_all("x")),
+}
+"""Each query, with a function that returns the mask of the rows that it uses."""
+
+
+def draw_sites():
+    """Return three sites' tables. The last has no value of x, y or arm."""
+    sites = {}
+    for index, site in enumerate(SITES):
+        rng = np.random.default_rng(index)
+        rows = pd.DataFrame(
+            {
+                "age": rng.integers(20, 90, 200),
+                "x": rng.normal(size=200).round(2),
+                "y": rng.normal(size=200).round(2),
+                "arm": rng.choice([*ARMS, "other"], 200),
+                "months": rng.integers(1, 9, 200),
+                "died": rng.integers(0, 2, 200),
+            }
+        )
+        for column in ("x", "y", "arm"):
+            is_missing = rng.random(200) < (1.0 if site == SITES[-1] else 0.3)
+            rows[column] = rows[column].mask(is_missing)
+        sites[site] = rows
+    return sites
+
+
+def test_every_query_is_a_subject():
+    assert {registry.standard_name("queries", name) for name in registry.BUILT_IN["queries"]} == SUBJECTS.keys()
+
+
+@pytest.mark.parametrize(
+    ("name", "form"), sample([(name, form) for name in SUBJECTS for form in ("plain", "secure")], fast=8, slow=30)
+)
+def test_counts_equal_pandas(name, form):
+    query, find_used = SUBJECTS[name]
+    sites = draw_sites()
+    used_by_site = [int(find_used(rows).sum()) for rows in sites.values()]
+
+    settings = (1, hs.mean()) if form == "plain" else (5, SECURE)
+    accounting = ask(query, read_apart(sites), *settings).accounting
+    assert (accounting.rows_read, accounting.rows_used) == (600, sum(used_by_site))
+    assert sum(step.rows for step in accounting.left_out) == 600 - sum(used_by_site)
+    assert (accounting.sites, accounting.contributing_sites) == (3, np.count_nonzero(used_by_site))
+
+
+def test_rows_are_left_out_for_the_first_reason_that_applies():
+    sites = {site: rows.assign(weight=(rows.age > 30) * 1.5) for site, rows in draw_sites().items()}
+    pooled = pd.concat(sites.values())
+    weighted = pooled[pooled.weight > 0]
+    complete = weighted.dropna(subset=["x", "arm"])
+
+    answer = ask(SUBJECTS["comparison"][0], hs.data.load(sites, weight="weight"), 5, hs.mean())
+    assert answer.accounting.left_out == [
+        Exclusion("a weight of zero", len(pooled) - len(weighted)),
+        Exclusion("a missing value in x or arm", len(weighted) - len(complete)),
+        Exclusion("an unlisted or rare value of arm", (complete.arm == "other").sum()),
+    ]
+    assert f"Rows: 600 read, {(complete.arm != 'other').sum()} used, from 2 of 3 sites" in str(answer)
+
+
+def test_counts_cover_the_sites_that_remain_after_a_dropout():
+    plan = hs.Plan(Analysis(query=Statistics(("age",)), quorum=0.5, deadline=5.0))
+    faults = FaultPlan(crashes=(Crash("south", at=1.0),), delay=(0.6, 0.6))
+    run = hs.simulate(plan, hs.data.load(draw_sites()), faults=faults).raise_if_failed()
+
+    accounting = run.results["server"].accounting
+    assert (accounting.rows_read, accounting.rows_used, accounting.sites) == (400, 400, 2)
+
+
+def with_gaps(rows_by_column):
+    """Return sites whose only missing values are the first of some columns at one site."""
+    sites = {site: rows[["age", "months"]].astype(float) for site, rows in draw_sites().items()}
+    for column, count in rows_by_column.items():
+        sites["north"].loc[: count - 1, column] = np.nan
+    return hs.data.load(sites)
+
+
+@pytest.mark.parametrize("aggregation", [SECURE, hs.mean()], ids=["secure", "plain"])
+def test_small_count_is_withheld_with_the_total_that_would_reveal_it(aggregation):
+    answer = ask(Statistics(("age",)), with_gaps({"age": 2}), 5, aggregation)
+    assert answer["count"]["age"] == answer.accounting.rows_used == 598
+    assert answer.accounting.rows_read is None
+    assert answer.accounting.left_out == [Exclusion("a missing value in age", None)]
+    assert "600" not in str(answer)
+
+    # All rows are used here, but their number minus the count of a column would be small.
+    accounting = ask(Statistics(("age", "months")), with_gaps({"age": 2}), 5, aggregation).accounting
+    assert accounting.rows_read is accounting.rows_used is None
+
+
+def test_server_of_a_plain_sum_sees_no_small_count_and_nothing_that_reveals_it():
+    run = hs.simulate(hs.Plan(Analysis(query=Histogram("age", (50.0,)))), with_gaps({"age": 2}), record=("server",))
+    sent = [message.delta.array.tolist() for message in run.view("server").of(Contribution)]
+    (from_north,) = [numbers for numbers in sent if 198 in numbers]
+    assert 2 not in from_north and 200 not in from_north
+
+
+def test_rows_used_do_not_reveal_a_rare_value_that_the_answer_omits():
+    sites = {site: pd.DataFrame({"ward": ["a", "b"] * 20}) for site in SITES}
+    sites["north"].loc[0, "ward"] = "c"
+    answer = ask(analytics.HeavyHitters("ward"), hs.data.load(sites), 5, SECURE)
+    assert answer["count"] == {"b": 60, "a": 59}
+    assert answer.accounting.rows_read is answer.accounting.rows_used is None
+
+
+@pytest.mark.parametrize("hide_empty_cells", [False, True])
+def test_no_subtraction_recovers_a_withheld_count(hide_empty_cells):
+    flow = RowFlow(("first", "second"), RowSelection([require_all_columns(["x"])]))
+    rules = Criteria(min_rows=5, hide_empty_cells=hide_empty_cells)
+    for parts in itertools.product((0, 1, 4, 30), repeat=5):
+        counts = np.array([sum(parts), *parts], float)
+        withheld = flow.find_withheld(RowCounts(counts, counts, np.zeros(0)), rules)
+        assert withheld[(counts > 0) & (counts < 5)].all()
+
+        # If the rows read are shown, each group's withheld counts follow only as a sum, of several and not a small one.
+        assert withheld[READ] or not withheld[USED]
+        for group in (flow.criteria_positions, flow.reason_positions):
+            hidden = counts[group][withheld[group]]
+            assert withheld[READ] or len(hidden) == 0 or (len(hidden) > 1 and hidden.sum() >= 5)
+
+
+def test_many_rows_of_one_person_are_a_small_count():
+    sites = {site: rows[["age"]].assign(mrn=range(200), dose=1.0 * rows.months) for site, rows in draw_sites().items()}
+    sites["north"].loc[:11, ["mrn", "dose"]] = [0, np.nan]
+    run = simulate_at_nodes(make_plan(Statistics(("dose",))), hs.data.load(sites, person="mrn"))
+
+    accounting = run.results["server"].accounting
+    assert (accounting.rows_read, accounting.left_out[0].rows, accounting.rows_used) == (None, None, 588)
+
+
+def test_noisy_answer_has_a_remark_in_place_of_counts():
+    plan = hs.Plan(Analysis(query=Histogram("x", (0.0,)), record_level_dp=RecordLevelDP(epsilon=1.0)))
+    run = hs.simulate(plan, hs.data.load(draw_sites()), record=("server",))
+    assert run.results["server"].accounting is UNSET
+    assert "not counted" in run.results["server"].sentences[-1]
+    assert {message.delta.array.size for message in run.view("server").of(Contribution)} == {2}
+
+
+def test_run_with_an_older_machine_sends_only_the_sums_of_that_release(monkeypatch):
+    monkeypatch.setattr(SimulatedParty, "may_have_older_peers", True)
+    plan = hs.Plan(Analysis(query=Histogram("x", (0.0,)), min_rows=1))
+    run = hs.simulate(plan, hs.data.load(draw_sites()), record=("server",))
+    assert run.results["server"].accounting is UNSET
+    assert "before 0.4.0" in run.results["server"].sentences[-1]
+    assert {message.delta.array.size for message in run.view("server").of(Contribution)} == {4}  # counts and weights
+
+
+def test_result_files_have_the_accounting_and_an_older_member_can_decode_the_answer(tmp_path):
+    plan = hs.Plan(Analysis(query=Statistics(("x",))))
+    answer = hs.simulate(plan, hs.data.load(draw_sites()), folder=tmp_path).results["server"]
+    counts = pd.read_csv(tmp_path / "accounting.csv", index_col="step")["count"]
+    assert (counts["rows read"], counts["rows used"]) == (600, answer["count"]["x"])
+
+    forms = wrap_message(answer, plan.protocol.roles(plan.learner, plan.aggregation)["server"]).answer
+    assert json.loads(forms["json"])["accounting"]["contributing_sites"] == 2
+    assert "accounting" not in fields_of(b64decode(forms["frame"]))
+
+
+def draw_coded_sites():
+    """Return sites of which the last has other words for the status and the sex."""
+    sites = {}
+    for site, rows in draw_sites().items():
+        statuses, sexes = (["living", "deceased"], ["F", "M"]) if site == "west" else (["alive", "dead"], ["female", "male"])
+        coded = {"status": np.array(statuses)[rows.died], "sex": np.array(sexes)[np.arange(200) % 2]}
+        sites[site] = rows[["age", "months"]].assign(**coded)
+    return sites
+
+
+@pytest.mark.parametrize(
+    ("query", "column", "labels"),
+    [
+        (Cox(("age",), "months", GRID, "status", event_value="dead"), "status", ["dead"]),
+        (analytics.Survival("months", GRID, "status", event_value="dead"), "status", ["dead"]),
+        (Regression(("age",), "status", "logistic", event_value="dead"), "status", ["dead"]),
+        (Regression(("sex",), "age", reference={"sex": "male"}), "sex", ["male"]),
+        (Regression(("sex",), "age", levels={"sex": ("female", "male")}), "sex", ["female", "male"]),
+        (analytics.GroupComparison("age", "sex", ("female", "male")), "sex", ["female", "male"]),
+        (analytics.Contingency("months", "sex", column_values=("female", "male")), "sex", ["female", "male"]),
+        (analytics.HeavyHitters("sex", values=("male",)), "sex", ["male"]),
+        (Statistics(("age", "sex=male")), "sex", ["male"]),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_label_that_a_site_lacks_is_reported(query, column, labels):
+    answer = ask(query, read_apart(draw_coded_sites()), 1, hs.mean())
+    assert answer.accounting.absent_labels == [AbsentLabel(column, label, 1) for label in labels]
+    assert answer.sentences[-1].startswith(f"At 1 of 3 sites, no row has {column} = {labels[0]}")
+
+
+def test_categories_of_the_codebook_are_checked_for_the_columns_of_the_query():
+    codebook = {"sex": {"categories": ["female", "male"]}, "status": {"categories": ["alive", "dead"]}}
+    answer = ask(analytics.HeavyHitters("sex"), read_apart(draw_coded_sites()), 1, hs.mean(), codebook=codebook)
+    assert answer.accounting.absent_labels == [AbsentLabel("sex", "female", 1), AbsentLabel("sex", "male", 1)]
+
+
+def test_one_person_with_a_label_looks_like_none():
+    sites = draw_coded_sites()
+    without_person = ask(Statistics(("sex=male",)), read_apart(sites))
+    sites["west"].loc[0, "sex"] = "male"
+    with_person = ask(Statistics(("sex=male",)), read_apart(sites))
+    assert with_person.accounting.absent_labels == without_person.accounting.absent_labels != []
+
+
+def test_attrition_by_site_is_rejected_under_secure_aggregation():
+    with pytest.raises((ConfigError, PlanError), match="by_site"):
+        hs.Plan(Analysis(query=Attrition(by_site=True)), aggregation=SECURE)
