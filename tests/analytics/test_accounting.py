@@ -3,6 +3,7 @@
 import itertools
 import json
 from base64 import b64decode
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -13,19 +14,25 @@ import hansa as hs
 from hansa import analytics
 from hansa.aggregation import Contribution
 from hansa.analytics import Analysis, Attrition, Cox, Histogram, RecordLevelDP, Regression, Statistics
-from hansa.analytics.accounting.report import AbsentLabel, Exclusion
 from hansa.analytics.accounting.row_counts import READ, USED, RowCounts, RowFlow
-from hansa.analytics.accounting.selection import RowSelection, require_all_columns
+from hansa.analytics.row_accounts import AbsentLabel, Exclusion
+from hansa.analytics.row_selection import RowSelection, require_all_columns
 from hansa.config import registry
 from hansa.core.disclosure import Criteria
-from hansa.core.message import fields_of
+from hansa.core.message import decode, fields_of
+from hansa.deployment.wire.worker_messages import Result
 from hansa.deployment.worker.result import wrap_message
 from hansa.errors import ConfigError, PlanError
 from hansa.simulation import Crash, FaultPlan
 from hansa.simulation.engine.party import SimulatedParty
 from tests.analytics.test_categories import SECURE, ask, read_apart
+from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import SITES, make_plan, simulate_at_nodes
+from tests.generated.disclosure.test_real_nodes import make_policy, start_hospitals
 from tests.generated.sampling import sample
+
+# A simulation also warns of a column that a criterion finds empty, or without a label.
+pytestmark = pytest.mark.filterwarnings("ignore:at party")
 
 XY = ("x", "y")
 RANGE = {"low": (-4.0, -4.0), "high": (4.0, 4.0)}
@@ -227,7 +234,9 @@ def draw_coded_sites():
     """Return sites of which the last has other words for the status and the sex."""
     sites = {}
     for site, rows in draw_sites().items():
-        statuses, sexes = (["living", "deceased"], ["F", "M"]) if site == "west" else (["alive", "dead"], ["female", "male"])
+        statuses, sexes = (
+            (["living", "deceased"], ["F", "M"]) if site == "west" else (["alive", "dead"], ["female", "male"])
+        )
         coded = {"status": np.array(statuses)[rows.died], "sex": np.array(sexes)[np.arange(200) % 2]}
         sites[site] = rows[["age", "months"]].assign(**coded)
     return sites
@@ -271,3 +280,104 @@ def test_one_person_with_a_label_looks_like_none():
 def test_attrition_by_site_is_rejected_under_secure_aggregation():
     with pytest.raises((ConfigError, PlanError), match="by_site"):
         hs.Plan(Analysis(query=Attrition(by_site=True)), aggregation=SECURE)
+
+
+COHORT = {"adults": "age BETWEEN 35 AND 75", "x recorded": "x IS NOT NULL"}
+
+
+def count_remaining(rows):
+    adults = rows[rows.age.between(35, 75)]
+    return [len(rows), len(adults), adults.x.count()]
+
+
+def test_attrition_equals_pandas():
+    sites = draw_sites()
+    expected = {site: count_remaining(rows) for site, rows in sites.items()}
+    total = {"total": count_remaining(pd.concat(sites.values()))}
+
+    by_site = ask(Attrition(by_site=True), hs.data.load(sites), 5, hs.mean(), cohort=COHORT)
+    assert (by_site.rows, by_site.columns) == (["all records", *COHORT], expected | total)
+    assert ask(Attrition(), hs.data.load(sites), cohort=COHORT).columns == total
+
+
+@pytest.mark.parametrize("name", sample([(name,) for name in SUBJECTS], fast=3, slow=16))
+def test_site_whose_rows_are_all_excluded_does_not_contribute(name):
+    query, find_used = SUBJECTS[name]
+    pooled = pd.concat(draw_sites().values())
+    read, adults, recorded = count_remaining(pooled)
+    cohort = pooled[pooled.age.between(35, 75) & pooled.x.notna()]
+
+    accounting = ask(query, hs.data.load(draw_sites()), 1, hs.mean(), cohort=COHORT).accounting
+    assert accounting.excluded == [Exclusion("adults", read - adults), Exclusion("x recorded", adults - recorded)]
+    assert (accounting.rows_read, accounting.rows_used) == (read, find_used(cohort).sum())
+    assert accounting.contributing_sites == 2
+
+
+def test_attrition_hides_the_steps_around_a_small_one():
+    sites = {site: pd.DataFrame({"age": np.arange(100)}) for site in SITES}
+    cohort = {"first": "age >= 20", "small": "age <> 50", "complement": "age < 90"}
+    answer = ask(Attrition(), hs.data.load(sites), cohort=cohort)
+    np.testing.assert_array_equal(answer.columns["total"], [300, 240, np.nan, 207])
+    assert [step.rows for step in answer.accounting.excluded] == [60, None, None]
+
+
+def test_attrition_under_differential_privacy_is_noisy():
+    analysis = Analysis(query=Attrition(), record_level_dp=RecordLevelDP(epsilon=1.0))
+    answer = hs.simulate(hs.Plan(analysis, cohort=COHORT), hs.data.load(draw_sites())).results["server"]
+    expected = count_remaining(pd.concat(draw_sites().values()))
+    assert answer.accounting is UNSET and answer.columns["total"] != expected
+    np.testing.assert_allclose(answer.columns["total"], expected, atol=120)
+
+
+def test_labels_of_criteria_and_variables_are_reported():
+    variables = {"sex": {"from": "sex", "recode": {"female": "woman", "MALE": "man"}}}
+    cohort = {"women": "sex = 'woman'", "followed": "status IN ('alive', 'dead', 'living')"}
+    answer = ask(Statistics(("age",)), read_apart(draw_coded_sites()), 1, hs.mean(), cohort=cohort, variables=variables)
+    assert {(absent.column, absent.label): absent.sites for absent in answer.accounting.absent_labels} == {
+        ("sex", "female"): 1,
+        ("sex", "MALE"): 1,
+        ("sex", "woman"): 1,
+        ("status", "alive"): 1,
+        ("status", "dead"): 1,
+        ("status", "living"): 2,
+    }
+
+
+def test_order_of_a_variable_decides_the_reference():
+    bands = {"from": "age", "cut": [0, 40, 65, 120], "labels": ["young", "middle", "old"]}
+    answer = ask(Regression(("band",), "months"), hs.data.load(draw_sites()), 1, hs.mean(), variables={"band": bands})
+    assert answer.rows[1:] == ["band[T.middle]", "band[T.old]"]
+
+
+def ask_twice(fed):
+    wards = fed.query("kinds")
+    assert wards.rows == ["yes"] and wards.accounting.rows_read == 600
+    assert fed.query("attrition").columns["total"][-1] == wards.accounting.rows_used
+
+
+@pytest.mark.slow
+def test_driver_gets_the_accounting_and_merged_spellings():
+    sites = {site: rows.assign(kind="Y" if site == "south" else "yes") for site, rows in draw_sites().items()}
+    protocol = hs.Driven(
+        main=ask_twice, rounds=0, queries={"kinds": analytics.HeavyHitters("kind"), "attrition": Attrition()}
+    )
+    hs.simulate(hs.Plan(protocol, aggregation=SECURE, cohort=COHORT), read_apart(sites)).raise_if_failed()
+
+
+@pytest.mark.slow
+def test_real_nodes_give_the_attrition_of_each_site(tmp_path):
+    sites = draw_sites()
+    plan = hs.Plan(Analysis(query=Attrition(by_site=True), min_rows=1), cohort=COHORT)
+    policy = replace(make_policy(), min_rows=1, expressions="any")
+
+    async def scenario():
+        async with start_hospitals(tmp_path, sites, policy) as fed:
+            run = await fed.submit(plan.to_toml())
+            view = await fed.end(run)
+            assert view.status == "completed", view.cause
+            return decode(decode(fed.hub.runs.table.get(run).result.inline, Result).frame, analytics.Answer)
+
+    answer = drive(scenario(), patience=120.0)
+    assert {site: answer.columns[site] for site in sites} == {
+        site: count_remaining(rows) for site, rows in sites.items()
+    }

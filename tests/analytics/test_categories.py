@@ -85,7 +85,8 @@ def assert_same_answer(answer, expected):
 
 @pytest.mark.filterwarnings("ignore:.*differ only in case")
 @pytest.mark.parametrize(
-    ("spelling", "query"), sample([(spelling, query) for spelling in VOCABULARIES for query in QUERIES], fast=2, slow=32)
+    ("spelling", "query"),
+    sample([(spelling, query) for spelling in VOCABULARIES for query in QUERIES], fast=2, slow=32),
 )
 def test_separate_tables_give_the_answer_of_tables_that_are_read_together(spelling, query):
     frames = draw_sites(VOCABULARIES[spelling])
@@ -137,7 +138,9 @@ def order_grades(frames, orders):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("source", ["categorical", "one site", "parts", "codebook of the plan", "codebook of the source"])
+@pytest.mark.parametrize(
+    "source", ["categorical", "one site", "parts", "codebook of the plan", "codebook of the source"]
+)
 def test_declared_order_decides_the_levels_and_the_reference(source):
     parts = (["low", "medium"], ["medium", "high"], ["low", "high"])
     frames = draw_sites(parts if source == "parts" else [GRADES] * 3)

@@ -1,9 +1,6 @@
 """Federated analytics: statistics over all parties' rows, computed from sums, without sending any row."""
 
 from hansa.aggregation.dp.record_level import RecordLevelDP as RecordLevelDP
-from hansa.analytics.accounting.report import Accounting as Accounting
-from hansa.analytics.accounting.selection import RowFilter as RowFilter
-from hansa.analytics.accounting.selection import RowSelection as RowSelection
 from hansa.analytics.analysis import Analysis as Analysis
 from hansa.analytics.attrition import Attrition as Attrition
 from hansa.analytics.counts import Histogram as Histogram
@@ -26,6 +23,9 @@ from hansa.analytics.moments import Statistics as Statistics
 from hansa.analytics.quantiles import Quantiles as Quantiles
 from hansa.analytics.query import Answer as Answer
 from hansa.analytics.query import Query as Query
+from hansa.analytics.row_accounts import Accounting as Accounting
+from hansa.analytics.row_selection import RowFilter as RowFilter
+from hansa.analytics.row_selection import RowSelection as RowSelection
 from hansa.analytics.table import Table as Table
 
 __all__ = [

@@ -42,11 +42,11 @@ from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
 from hansa.analytics import output_checks, spelling_rules
 from hansa.analytics.accounting.absent_labels import describe_absent_labels, list_plan_labels
 from hansa.analytics.accounting.census import Census, withhold_counts, withhold_totals
-from hansa.analytics.accounting.report import Accounting
 from hansa.analytics.accounting.row_counts import RowFlow
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.output_checks import CHECKER_SHAPES, FLAGS, PARTIAL, POSITION, PublicState
 from hansa.analytics.query import MERGES_SPELLINGS, NOISY, Answer, Query, State, Sums
+from hansa.analytics.row_accounts import Accounting
 from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.table import Table
 from hansa.analytics.vectors import Shapes, count_elements, flatten, snap_to_integers, unflatten
@@ -457,8 +457,9 @@ class Analysis(Protocol):
 
     def _make_initial_state(self, aggregation: Aggregation[Any, Any], me: Party) -> PublicState:
         """Return the state of a new run, which asks for no sums that one of its parties could not send."""
-        # No machine of 0.3.0 takes part in a plan that needs the output checker, or that has a cohort.
-        excludes_older_peers = self.checks_outputs(aggregation) or bool(self.study_outline.criteria)
+        # No machine of 0.3.0 takes part in a plan that needs the output checker, or that has a study.
+        has_study = bool(self.study_outline.criteria or self.study_outline.compared_labels)
+        excludes_older_peers = self.checks_outputs(aggregation) or has_study
         are_peers_current = excludes_older_peers or not me.may_have_older_peers or isinstance(self.query, Attrition)
         return self._make_first_state(is_extended=are_peers_current and not self._has_noise(aggregation))
 
@@ -514,7 +515,7 @@ class Analysis(Protocol):
         if state.partial_parties:
             accounting = withhold_counts(accounting)
         elif is_total_revealing is not None and accounting.rows_used is not None and self.min_rows > 1:
-            if is_total_revealing(answer, accounting.rows_used, self.min_rows):
+            if is_total_revealing(answer.columns, accounting.rows_used, self.min_rows):
                 accounting = withhold_totals(accounting)
 
         remarks = describe_absent_labels(accounting.absent_labels, accounting.sites, self.min_rows)

@@ -9,8 +9,8 @@ from typing import ClassVar, Final, final
 import numpy as np
 
 from hansa.analytics.accounting.row_counts import READ, USED, RowFlow
-from hansa.analytics.accounting.selection import RowSelection
 from hansa.analytics.query import Answer, Query, State, Sums
+from hansa.analytics.row_selection import RowSelection
 from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Counts, Support

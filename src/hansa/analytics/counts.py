@@ -11,7 +11,6 @@ from typing import Any, ClassVar, cast, final
 
 import numpy as np
 
-from hansa.analytics.accounting.selection import RowSelection, require_all_columns
 from hansa.analytics.inference.contingency import Contingency as Contingency  # noqa: PLC0414 - its module in 0.2.0
 from hansa.analytics.inference.labels import Label, normalize_label
 from hansa.analytics.query import (
@@ -26,6 +25,7 @@ from hansa.analytics.query import (
     if_weighted,
     list_weight_remarks,
 )
+from hansa.analytics.row_selection import RowSelection, require_all_columns
 from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support

@@ -14,7 +14,6 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.accounting.selection import RowSelection, require_all_columns
 from hansa.analytics.counts import count_weighted, declare_bins, label_bins, normalize_edges
 from hansa.analytics.inference.labels import Label
 from hansa.analytics.p_values import run_chi_squared_test
@@ -32,6 +31,7 @@ from hansa.analytics.query import (
     require_columns,
     require_finite,
 )
+from hansa.analytics.row_selection import RowSelection, require_all_columns
 from hansa.analytics.table import Table
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields

@@ -25,7 +25,6 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.accounting.selection import RowSelection, select_available_cases
 from hansa.analytics.declarations import QuantileSpacing, read_variables
 from hansa.analytics.query import (
     NOISY,
@@ -41,6 +40,7 @@ from hansa.analytics.query import (
     require_rows,
     select_weighted_rows,
 )
+from hansa.analytics.row_selection import RowSelection, select_available_cases
 from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings

@@ -16,8 +16,8 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.accounting.selection import RowSelection, find_values, require_all_columns
 from hansa.analytics.query import Answer, Query, State, Sums, get_weights, require_columns
+from hansa.analytics.row_selection import RowSelection, find_values, require_all_columns
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import encode_values, mix_bits
 from hansa.config import validation

@@ -23,7 +23,6 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.accounting.selection import RowSelection
 from hansa.analytics.heavy_hitters import (
     KeyedRows,
     count_indices,
@@ -38,6 +37,7 @@ from hansa.analytics.heavy_hitters import (
     spell_strings,
 )
 from hansa.analytics.query import Answer, Query, State, Sums, declare_table, get_weighted
+from hansa.analytics.row_selection import RowSelection
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import KINDS, mix_bits
 from hansa.config import validation

@@ -30,7 +30,6 @@ from typing import ClassVar, Final, NamedTuple, final
 import numpy as np
 
 from hansa.analytics import spelling_votes
-from hansa.analytics.accounting.selection import RowFilter, RowSelection, find_values, require_all_columns
 from hansa.analytics.inference.labels import Label, encode_levels, format_level, normalize_labels
 from hansa.analytics.query import (
     AT_NODE,
@@ -48,6 +47,7 @@ from hansa.analytics.query import (
     if_weighted,
     list_weight_remarks,
 )
+from hansa.analytics.row_selection import AnswerColumns, RowFilter, RowSelection, find_values, require_all_columns
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import KINDS, TEXT, encode_text, encode_values, format_key
 from hansa.config import validation
@@ -325,8 +325,8 @@ def is_spelling_round(state: State) -> bool:
 def select_searched_rows(name: str) -> RowSelection:
     """Return the rows of a search for frequent values: all that have a value, including those that the answer omits."""
 
-    def omits_few_rows(answer: Answer, rows_used: int, min_rows: int) -> bool:
-        return bool(0 < rows_used - np.nansum(answer.columns["count"]) < min_rows)
+    def omits_few_rows(columns: AnswerColumns, rows_used: int, min_rows: int) -> bool:
+        return bool(0 < rows_used - np.nansum(columns["count"]) < min_rows)
 
     return RowSelection([require_all_columns([name], find_values)], is_total_revealing=omits_few_rows)
 

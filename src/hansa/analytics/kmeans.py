@@ -21,7 +21,6 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.accounting.selection import RowSelection, has_suppressed_value, require_all_columns
 from hansa.analytics.declarations import declare_clustered_rows, find_complete_rows
 from hansa.analytics.query import (
     CHECKS_COMPLEMENTS,
@@ -38,6 +37,7 @@ from hansa.analytics.query import (
     require_ranges,
     select_weighted_rows,
 )
+from hansa.analytics.row_selection import RowSelection, has_suppressed_value, require_all_columns
 from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.settings import coerce_fields

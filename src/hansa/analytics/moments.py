@@ -23,7 +23,6 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.accounting.selection import RowSelection, require_all_columns, select_available_cases
 from hansa.analytics.counts import count_weighted, find_bins
 from hansa.analytics.declarations import declare_complete_rows, declare_products, declare_values, read_variables
 from hansa.analytics.query import (
@@ -46,6 +45,7 @@ from hansa.analytics.query import (
     require_rows,
     select_weighted_rows,
 )
+from hansa.analytics.row_selection import RowSelection, require_all_columns, select_available_cases
 from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings

@@ -24,7 +24,6 @@ from typing import ClassVar, Final, Literal, final
 
 import numpy as np
 
-from hansa.analytics.accounting.selection import RowSelection, select_available_cases
 from hansa.analytics.declarations import QuantileSpacing, declare_values, read_variables
 from hansa.analytics.query import (
     NOISY,
@@ -41,6 +40,7 @@ from hansa.analytics.query import (
     require_columns,
     require_rows,
 )
+from hansa.analytics.row_selection import RowSelection, select_available_cases
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import from_sort_keys, to_sort_keys
 from hansa.config.aliases import accepts_former_spellings

@@ -28,10 +28,9 @@ from typing import ClassVar, Final, TypeAlias
 import numpy as np
 from msgspec import UNSET, UnsetType, field, structs
 
-from hansa.analytics.accounting.report import Accounting
-from hansa.analytics.accounting.selection import RowSelection, has_suppressed_value
-from hansa.analytics.inference.labels import Label
-from hansa.analytics.table import Table
+from hansa.analytics.row_accounts import Accounting
+from hansa.analytics.row_selection import RowSelection, has_suppressed_value
+from hansa.analytics.table import Label, Table
 from hansa.core.disclosure import Counts, Subset, Support
 from hansa.core.message import Message
 from hansa.core.renames.columns import to_standard_columns

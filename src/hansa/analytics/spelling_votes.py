@@ -40,7 +40,11 @@ _MAX_POSITION: Final = 40
 
 def list_shapes(keys: int, columns: int = 1) -> Shapes:
     """Return the shapes of the votes on this many keys, which belong to this many columns."""
-    return {VOTES: (keys, _STYLES), IRREGULAR_BYTES: (keys, _IRREGULAR_STYLES, MAX_BYTES), PRECEDENCE: (columns, _STYLES)}
+    return {
+        VOTES: (keys, _STYLES),
+        IRREGULAR_BYTES: (keys, _IRREGULAR_STYLES, MAX_BYTES),
+        PRECEDENCE: (columns, _STYLES),
+    }
 
 
 def cast_votes(table: Table, name: str, indices: Mapping[str, int], size: int) -> dict[str, Array]:

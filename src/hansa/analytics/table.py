@@ -14,8 +14,8 @@ import dataclasses
 import math
 import warnings
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
-from typing import Final, final
+from datetime import UTC, date, datetime
+from typing import Final, TypeAlias, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -25,6 +25,9 @@ from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.table import Attrition, Column, ColumnError, Reading, StudyOutline
 from hansa.core.tensor import Array
 from hansa.errors import DataError, nearest
+
+Label: TypeAlias = bool | int | float | str | date
+"""A value of a column, as a plan gives it."""
 
 TARGET: Final = "target"
 """Another name for a data source's target. Classes are read as their indices, unless their names are numeric."""
@@ -145,6 +148,12 @@ class Table:
             return self
         shard = replace(self._shard, table=self.attrition.before)
         return Table(shard, noisy=self._noisy, spelling_rules=self._spelling_rules)
+
+    def read_operand(self, name: str, *, is_variable: bool) -> Column:
+        """Return a column as an expression of the plan's study has read it: a variable, or else the party's own column."""
+        assert self._table is not None
+        table = self._table if is_variable else self._table.without_variables()
+        return table[table.resolve(name)]
 
     def has_read(self, name: str) -> bool:
         """Return whether a stored column has been read so far."""

@@ -238,7 +238,7 @@ class Plan:
 
         asks_queries = self.protocol.question is not None or self.protocol.list_analyses(self.aggregation)
         if asks_queries:
-            self._set(protocol=self.protocol.with_study(outline_study(self.codebook)))
+            self._set(protocol=self.protocol.with_study(outline_study(self.study, self.codebook)))
 
     def _select_published(self) -> None:
         """Prefer published constructions, and raise ``ConfigError`` if the plan can still use another."""

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
 import msgspec
 
-from hansa.analytics.accounting.report import Accounting
 from hansa.analytics.query import Answer
+from hansa.analytics.row_accounts import Accounting
 from hansa.artifacts import model_file, personal_models, result_table
 from hansa.artifacts.model_artifact import ModelArtifact
 from hansa.artifacts.prediction import Prediction

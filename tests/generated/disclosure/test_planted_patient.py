@@ -39,7 +39,9 @@ from tests.generated.sampling import sample
 
 WORLDS = range(4)
 PATIENTS = len(SITES) * PATIENTS_PER_SITE + 1
-REFUSALS = "min_rows|too few rows|small cell|shows no value|half of their weight|secure_sum|disclosure|withheld sums|by_site"
+REFUSALS = (
+    "min_rows|too few rows|small cell|shows no value|half of their weight|secure_sum|disclosure|withheld sums|by_site"
+)
 CASES = [(name, layout, "secure") for name in ATTEMPTS for layout in LAYOUTS]
 CASES += [(name, "plain", "mean") for name in ATTEMPTS]
 if HAS_OUTPUT_CHECKER:

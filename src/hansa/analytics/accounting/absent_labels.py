@@ -11,16 +11,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, cast
 
 import numpy as np
 
-from hansa.analytics.accounting.report import AbsentLabel
 from hansa.analytics.declarations import list_indicators
 from hansa.analytics.inference.labels import Label, encode_levels, format_level
 from hansa.analytics.query import Query
+from hansa.analytics.row_accounts import AbsentLabel
 from hansa.analytics.table import Table
 from hansa.core.disclosure.tallies import count_people
+from hansa.core.expressions import match_label
 from hansa.core.table import StudyOutline
 from hansa.core.tensor import Array
 
@@ -30,12 +31,13 @@ class PlanLabel(NamedTuple):
 
     Args:
         column, label: as the plan spells them.
-        origin: a setting of the query, an indicator ``COLUMN=CATEGORY``, an expression of the study, or the codebook.
+        origin: a setting of the query, an indicator ``COLUMN=CATEGORY``, the codebook, or an expression of the study that
+            reads a column or a variable.
     """
 
     column: str
     label: Label
-    origin: Literal["setting", "indicator", "expression", "codebook"]
+    origin: Literal["setting", "indicator", "codebook", "column", "variable"]
 
 
 def list_plan_labels(query: Query, study: StudyOutline) -> list[PlanLabel]:
@@ -45,7 +47,9 @@ def list_plan_labels(query: Query, study: StudyOutline) -> list[PlanLabel]:
         column, _, category = name.partition("=")
         labels.append(PlanLabel(column, category, "indicator"))
 
-    labels += [PlanLabel(column, label, "expression") for column, label in study.compared_labels]
+    for column, label, is_variable in study.compared_labels:
+        labels.append(PlanLabel(column, label, "variable" if is_variable else "column"))
+
     labels += [PlanLabel(column, label, "codebook") for column, label in study.categories]
     return list(dict.fromkeys(labels))
 
@@ -76,6 +80,10 @@ def _match_rows(source: Table, column: str, origin: str, labels: Sequence[Label]
     if origin == "indicator":
         names = [f"{column}={label}" for label in labels]
         return [source.columns([name])[:, 0] == 1 if source.is_indicator(name) else None for name in names]
+
+    if origin in ("column", "variable"):
+        operand = source.read_operand(column, is_variable=origin == "variable")
+        return [match_label(operand, cast("str | float", label)) for label in labels]
 
     codes = encode_levels(source, column, labels)
     return [codes == index for index in range(len(labels))]

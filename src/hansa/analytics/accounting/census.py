@@ -15,9 +15,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics.accounting.absent_labels import PlanLabel, flag_absent_labels, list_absent_labels
-from hansa.analytics.accounting.report import Accounting, Exclusion
 from hansa.analytics.accounting.row_counts import READ, USED, RowCounts, RowFlow
 from hansa.analytics.query import Sums
+from hansa.analytics.row_accounts import Accounting, Exclusion
 from hansa.analytics.table import Table
 from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure import Criteria

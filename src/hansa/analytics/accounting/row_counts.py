@@ -16,8 +16,8 @@ from typing import Final, NamedTuple, final
 
 import numpy as np
 
-from hansa.analytics.accounting.selection import RowSelection
 from hansa.analytics.query import get_weights
+from hansa.analytics.row_selection import RowSelection
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Criteria
 from hansa.core.disclosure.suppression import find_small_cells

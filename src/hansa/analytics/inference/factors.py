@@ -32,10 +32,10 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics import spelling_votes
-from hansa.analytics.accounting.selection import RowFilter, RowSelection, describe_missing
 from hansa.analytics.inference.labels import Label, encode_levels, factorize, format_level, holds_text
 from hansa.analytics.inference.level_order import order_levels, vote_on_order
 from hansa.analytics.query import MERGES_SPELLINGS, Answer, Query, State, Sums, declare_table, get_weights
+from hansa.analytics.row_selection import RowFilter, RowSelection, describe_missing
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Cells, Counts, Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel

@@ -9,18 +9,16 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from datetime import UTC, date, datetime, timedelta
-from typing import Final, TypeAlias
+from typing import Final
 
 import numpy as np
 
 from hansa.analytics.spelling_rules import find_other_spellings
+from hansa.analytics.table import Label as Label  # noqa: PLC0414 - queries import it with the functions below
 from hansa.analytics.table import Table
 from hansa.core.table import Column
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
-
-Label: TypeAlias = bool | int | float | str | date
-"""A value of a column, as a plan gives it."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECONDS_PER_DAY: Final = 86_400_000

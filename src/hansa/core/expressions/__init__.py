@@ -11,6 +11,7 @@ An expression passes through these modules:
 from hansa.core.expressions.errors import ExpressionError
 from hansa.core.expressions.evaluation import evaluate, evaluate_condition, find_problems
 from hansa.core.expressions.expression import Expression, parse_expression, select_column
+from hansa.core.expressions.labels import list_labels, match_label
 from hansa.core.expressions.recoding import cut, recode
 
 __all__ = [
@@ -20,6 +21,8 @@ __all__ = [
     "evaluate",
     "evaluate_condition",
     "find_problems",
+    "list_labels",
+    "match_label",
     "parse_expression",
     "recode",
     "select_column",

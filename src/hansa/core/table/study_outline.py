@@ -3,7 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import final
+from typing import NamedTuple, final
+
+
+class ComparedLabel(NamedTuple):
+    """A value with which a criterion or a variable compares a column.
+
+    Args:
+        column, label: as the expression spells them.
+        is_variable: whether the name refers to a variable. If not, it refers to the party's own column, even if a variable
+            replaces that later.
+    """
+
+    column: str
+    label: str | float
+    is_variable: bool
 
 
 @final
@@ -13,13 +27,10 @@ class StudyOutline:
 
     Args:
         criteria: the names of the cohort's criteria, in the order in which they apply.
-        compared_labels: each (column, label) that a criterion or a variable compares.
+        compared_labels: the labels in the criteria and variables.
         categories: each (column, label) that the codebook lists as a category or a class.
     """
 
     criteria: tuple[str, ...] = ()
-    compared_labels: tuple[tuple[str, str], ...] = ()
+    compared_labels: tuple[ComparedLabel, ...] = ()
     categories: tuple[tuple[str, str], ...] = ()
-
-    def __bool__(self) -> bool:
-        return bool(self.criteria or self.compared_labels or self.categories)

@@ -88,6 +88,7 @@ class Table:
         "_persons",
         "_rows",
         "_size",
+        "_source_columns",
         "_source_size",
         "attrition",
         "auxiliary",
@@ -121,6 +122,7 @@ class Table:
         omitted: Mapping[str, str] | None = None,
     ) -> None:
         self._columns = dict(columns)  # shared with selections of rows, so each column is converted once
+        self._source_columns = self._columns  # those before any variable
         self._source_size = size
         self.source_key = object()
 
@@ -216,6 +218,13 @@ class Table:
         if self.target in variables:
             extended.threshold = None
         return extended
+
+    def without_variables(self) -> Table:
+        """Return the same rows with the source's own columns, including those that a variable replaces."""
+        source = copy.copy(self)
+        source._columns = self._source_columns
+        source.variables = frozenset()
+        return source
 
     def with_target(self, target: str) -> Table:
         """Return the table with another target than the one that its source names."""

@@ -1,4 +1,4 @@
-"""The accounting as an answer holds and prints it."""
+"""The accounting as an answer holds and prints it; :mod:`hansa.analytics.accounting` computes it."""
 
 from __future__ import annotations
 

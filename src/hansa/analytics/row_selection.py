@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, final
+from typing import TypeAlias, final
 
 import numpy as np
 
 from hansa.analytics.table import Table
 from hansa.core.tensor import Array
 
-if TYPE_CHECKING:
-    from hansa.analytics.query import Answer
+AnswerColumns: TypeAlias = Mapping[str, Sequence[float]]
 
 
 @final
@@ -41,18 +40,18 @@ class RowSelection:
         filters: the reasons for leaving rows out, other than a weight of zero. A row counts for the first that applies.
         subsets: each returns the mask of some used rows whose number the answer may show. If only a few used rows are
             outside one of them, the number of used rows is withheld.
-        is_total_revealing: given the answer, the number of used rows and ``min_rows``, returns whether that number would
+        is_total_revealing: given the answer's columns, the number of used rows and ``min_rows``, returns whether that number would
             reveal a count which the answer suppresses.
     """
 
     filters: Sequence[RowFilter] = ()
     subsets: Sequence[Callable[[Table], Array]] = ()
-    is_total_revealing: Callable[[Answer, int, int], bool] | None = None
+    is_total_revealing: Callable[[AnswerColumns, int, int], bool] | None = None
 
 
-def has_suppressed_value(answer: Answer, rows_used: int, min_rows: int) -> bool:
+def has_suppressed_value(columns: AnswerColumns, rows_used: int, min_rows: int) -> bool:
     """Return whether the answer lacks any value. This is the cautious choice for ``RowSelection.is_total_revealing``."""
-    return any(np.isnan(column).any() for column in answer.values)
+    return any(np.isnan(column).any() for column in columns.values())
 
 
 def find_values(table: Table, name: str) -> Array:
