@@ -96,8 +96,7 @@ def test_r_row_names_become_unnamed_column(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "layout", "message"),
     [
-        ("имя,y\n1,0\n".encode("cp1251"), CsvDialect(), "line 1 is not utf-8; set the file's encoding, such as encoding=cp1252"),
-        (TEXT.encode("cp850"), CsvDialect(), "line 1 is not utf-8"),
+        (TEXT.encode("cp850"), CsvDialect(encoding="utf-8"), "line 1 is not utf-8; correct that line"),
         (TEXT.encode() + b"22,Li\xe8ge\n", CsvDialect(), "line 5 is not utf-8"),
         (TEXT.encode("utf-16-le"), CsvDialect(encoding="latin-1"), "NUL characters; try encoding=utf-16-le"),
         (TEXT.encode(), CsvDialect(encoding="utf8000"), "unknown encoding 'utf8000'"),

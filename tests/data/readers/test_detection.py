@@ -90,6 +90,7 @@ def test_spelling_loads_like_the_clean_file(tmp_path, form):
 
 
 @pytest.mark.parametrize("form", ["German", "American", "total", "row of units"])
+@pytest.mark.filterwarnings("ignore:.*its encoding was guessed")
 def test_streamed_file_is_detected_alike(tmp_path, monkeypatch, form):
     small = load(tmp_path, spell(**SPELLINGS[form]), encoding="cp1252")
     monkeypatch.setattr(csv_reader, "_MIN_LARGE_BYTES", 1)
@@ -156,7 +157,8 @@ def test_other_columns_settle_an_ambiguity(tmp_path):
 
 
 def test_decisions_are_recorded(tmp_path):
-    data = load(tmp_path, spell(**SPELLINGS["German"], below="Quelle: Register\n"), encoding="cp1252")
+    with pytest.warns(UserWarning, match="'Genève' in cp1252"):
+        data = load(tmp_path, spell(**SPELLINGS["German"], below="Quelle: Register\n"), encoding="cp1252")
     (description,) = describe_record(data.recipe)
     assert description == (
         "t: delimiter ';'; encoding 'cp1252'; table starts at line 2; no data in line 27; decimal ',' in weight; "

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import IO, Any, Final, final
 
 from hansa.data.readers.csv import CsvDialect, read_csv, read_decoded
+from hansa.data.readers.detection.encoding import warn_of_guess
 from hansa.errors import DataError
 
 Record = dict[str, Any]
@@ -159,7 +160,9 @@ def _open_file(path: Path, file_format: str, dialect: CsvDialect) -> _Lines | li
         raise DataError(f"the format of {path} is unknown; set format= to txt, jsonl, json or csv")
 
     if file_format == "csv":
-        columns = read_csv(path, dialect).columns
+        table = read_csv(path, dialect)
+        warn_of_guess(table, path)
+        columns = table.columns
         return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
 
     # Whatever the extension says, JSON is one array if it starts with a bracket, and otherwise an object per line.

@@ -11,7 +11,7 @@ import codecs
 import csv
 import io
 from array import array
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from itertools import chain, islice
@@ -24,7 +24,7 @@ import numpy as np
 from hansa.core.tensor import Array
 from hansa.data.readers import limits
 from hansa.data.readers.cells.typed import NumberCells
-from hansa.data.readers.detection.encoding import detect_encoding
+from hansa.data.readers.detection.encoding import Guess, detect_utf16, guess_code_page, is_utf8
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.layout import detect_layout, iter_rows
 from hansa.data.readers.raw_table import FileLayout, RawTable
@@ -71,41 +71,47 @@ class CsvDialect:
     skiprows: int = 0
 
 
-def read_csv(path: Path, layout: CsvDialect, *, wanted: Collection[str] = ()) -> RawTable:
+def read_csv(
+    path: Path, layout: CsvDialect, *, wanted: Collection[str] = (), known_words: Mapping[str, int] | None = None
+) -> RawTable:
     """Read one CSV file, detecting gzip, bzip2, xz or zip compression from its magic bytes.
 
-    ``wanted`` lists columns that the header is known to have, which tells it from notes above it.
+    ``wanted`` lists columns that the header is known to have, which tells it from notes above it. ``known_words`` help to
+    guess a code page; the caller passes the table to :func:`~hansa.data.readers.detection.encoding.warn_of_guess`.
 
     Raises:
         DataError: the file is empty or not text, exceeds a limit, or has a line with the wrong number of fields.
     """
     limits.apply_field_limit()
     with suppress(IrregularCsv):
-        return _read_large(path, layout, wanted)
+        return _read_large(path, layout, wanted, known_words)
 
     raw = b"".join(iter_line_chunks(path))
-    dialect, inferred_encoding = _infer_encoding(raw, layout)
+    guess = _infer_encoding(raw, path, layout, known_words)
+    dialect = replace(layout, encoding=layout.encoding or guess.codec)
     text = _decode(raw, path, dialect.encoding)
     del raw
 
-    table, _ = _parse_text(text, path, dialect, inferred_encoding, wanted)
+    table, _ = _parse_text(text, path, dialect, guess, wanted)
     return table
 
 
-def _infer_encoding(raw: bytes, dialect: CsvDialect) -> tuple[CsvDialect, str]:
-    """Return the dialect with the encoding that the bytes suggest, and that encoding.
+def _infer_encoding(head: bytes, path: Path, dialect: CsvDialect, known_words: Mapping[str, int] | None) -> Guess:
+    """Return the encoding of a file that starts with ``head``; none if the options or a byte-order mark name it."""
+    if dialect.encoding or _find_bom_codec(head):
+        return Guess()
 
-    Nothing is inferred, and the second result is empty, if the options or a byte-order mark name the encoding.
-    """
-    if dialect.encoding or _find_bom_codec(raw):
-        return dialect, ""
+    utf16 = detect_utf16(head)
+    if utf16 or is_utf8(head):
+        return Guess(utf16)
 
-    inferred = detect_encoding(raw)
-    return replace(dialect, encoding=inferred), inferred
+    # The words may come from beyond the head, so that both parsers make the same guess.
+    with closing(iter_line_chunks(path)) as chunks:
+        return guess_code_page(chunks, known_words or {})
 
 
 def _parse_text(
-    text: str, path: Path, dialect: CsvDialect, inferred_encoding: str, wanted: Collection[str]
+    text: str, path: Path, dialect: CsvDialect, guess: Guess, wanted: Collection[str]
 ) -> tuple[RawTable, str]:
     """Parse a file with the reference parser, and return the table and its delimiter."""
     # Split lines lazily: a list of millions of lines takes several times the memory of the text.
@@ -114,7 +120,8 @@ def _parse_text(
     )
     try:
         rows = iter_rows(islice(_iter_lines(text), skipped, None), delimiter, skipped)
-        table = _transpose_rows(rows, dialect.header, path, FileLayout(delimiter, inferred_encoding, skipped))
+        layout = FileLayout(delimiter, guess.codec, skipped, encoding_doubt=guess.doubt)
+        table = _transpose_rows(rows, dialect.header, path, layout)
     except csv.Error as error:
         message = f"{path} cannot be read as CSV: {error}"
         if "limit" in str(error):  # the csv module's error for a field that is too long
@@ -124,17 +131,20 @@ def _parse_text(
     return table, delimiter
 
 
-def _read_large(path: Path, dialect: CsvDialect, wanted: Collection[str] = ()) -> RawTable:
+def _read_large(
+    path: Path, dialect: CsvDialect, wanted: Collection[str] = (), known_words: Mapping[str, int] | None = None
+) -> RawTable:
     """Read a file's first lines with the reference parser, and then stream all its rows in the same layout.
 
     Raises:
         IrregularCsv: the file is small, or needs the reference parser throughout.
     """
     raw = _read_head(path, dialect.skiprows + _HEAD_LINES)
-    dialect, inferred_encoding = _infer_encoding(raw, dialect)
+    guess = _infer_encoding(raw, path, dialect, known_words)
+    dialect = replace(dialect, encoding=dialect.encoding or guess.codec)
     try:
         text = _decode(raw, path, dialect.encoding)
-        head, delimiter = _parse_text(text, path, dialect, inferred_encoding, wanted)
+        head, delimiter = _parse_text(text, path, dialect, guess, wanted)
 
         # The streaming reader starts at the first row of data, and takes its width from that row.
         skipped = int(head.origins.number[0]) - 1
@@ -353,8 +363,8 @@ def _decode(raw: bytes, path: Path, encoding: str) -> str:
         start = error.start if isinstance(error, UnicodeDecodeError) else 0
         line = raw[:start].count(b"\n") + 1
         raise DataError(
-            f"{path} cannot be read as text: line {line} is not {codec_name}; set the file's encoding, "
-            "such as encoding=cp1252 for Windows or encoding=latin-1"
+            f"{path} cannot be read as text: line {line} is not {codec_name}; correct that line if the others are, "
+            "or else set the file's encoding, such as encoding=cp1252 for Western European Windows"
         ) from error
 
     if "\0" in text:

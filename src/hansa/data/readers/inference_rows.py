@@ -7,6 +7,7 @@ A dataset's *recipe* describes this preprocessing. It is plain data, so that it 
 ``reading``         the parsing options, with a code for each column
 ``variables``       the plan's variables among them, as SQL; see :mod:`~hansa.data.readers.derived.variables`
 ``declared_fills``  the columns whose ``fill`` comes from a codebook, not from the rows
+``durations``       ``hours``; see :mod:`~hansa.data.readers.earlier_recipes` for a recipe without it
 ``layout``          the CSV dialect
 ``formats``         the reader options of another table format, by scheme
 ``detected``        the layout and value formats detected in each file; see :mod:`~hansa.data.readers.detection.record`

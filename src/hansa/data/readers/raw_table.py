@@ -28,6 +28,7 @@ class FileLayout:
         skipped_lines: the lines below the header that hold no data, such as totals.
         units: the units that a row below the header gives to columns.
         renamed: the spelling of each column that was renamed to match the options or other files.
+        encoding_doubt: the warning that a guessed code page calls for, without the file's name; otherwise empty.
         is_screened: whether the rows were screened for DP, so that one row must not change how others are read.
     """
 
@@ -38,6 +39,7 @@ class FileLayout:
     units: Mapping[str, str] = field(default_factory=dict)
     renamed: Mapping[str, str] = field(default_factory=dict)
     is_screened: bool = False
+    encoding_doubt: str = field(default="", kw_only=True)
 
 
 @final

@@ -17,6 +17,7 @@ from hansa.data.readers.detection.evidence import ColumnFormat, Evidence
 from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.detection.numbers import DECIMAL_MARKS
 from hansa.data.readers.detection.record import build_record, get_formats, require_same_units
+from hansa.data.readers.earlier_recipes import list_unitless_columns, warn_of_hours
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
 
@@ -43,6 +44,7 @@ def attach_evidence(table: RawTable, options: TableOptions) -> tuple[RawTable, T
         declared=declared,
         unread={*options.drop, *options.ids, *options.encode, *declared, options.party},
         recorded=options.spelling.evidence.recorded,
+        unitless=options.spelling.evidence.unitless,
     )
 
     return table, replace(options, spelling=replace(options.spelling, evidence=evidence))
@@ -87,7 +89,9 @@ def recall_formats(options: TableOptions, recipe: Mapping[str, Any]) -> TableOpt
                 recorded[name] = replace(column, decimal=decimal, thousands=thousands or column.thousands)
         value_format = replace(value_format, decimal=".", thousands="")
 
-    value_format = replace(value_format, parse_dates=date_columns, evidence=Evidence(recorded=recorded))
+    value_format = replace(value_format, parse_dates=date_columns)
+    unitless = list_unitless_columns(replace(options, spelling=value_format), recipe)
+    value_format = replace(value_format, evidence=Evidence(recorded=recorded, unitless=unitless))
     return replace(options, spelling=value_format)
 
 
@@ -97,6 +101,8 @@ def require_recorded_units(table: RawTable, columns: Mapping[str, Column], optio
     Raises:
         DataError: a unit differs.
     """
+    warn_of_hours(columns.values(), options)
+
     recorded = options.spelling.evidence.recorded or {}
     for name, column in get_formats(record_detection(table, columns)).items():
         if column.unit and name in recorded and recorded[name].unit:

@@ -121,9 +121,13 @@ class ValueFormat:
 
     def missing_markers(self, column: str, cells: Sequence[str] = ()) -> frozenset[str]:
         """Return the strings that mean a missing value in a column. If its ``cells`` are typed labels, NA is a label."""
-        custom = self.na_values.get(column, ()) if isinstance(self.na_values, Mapping) else self.na_values
         defaults = MISSING if self.keep_default_na and not are_labels(cells) else {""}
-        return frozenset(str(text).strip() for text in custom) | defaults
+        return self.custom_markers(column) | defaults
+
+    def custom_markers(self, column: str) -> frozenset[str]:
+        """Return the strings that the user's ``na_values`` list for a column."""
+        custom = self.na_values.get(column, ()) if isinstance(self.na_values, Mapping) else self.na_values
+        return frozenset(str(text).strip() for text in custom)
 
     def parse_number(self, text: str) -> float:
         """Parse a number; 12% is 0.12.

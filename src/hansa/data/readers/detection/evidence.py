@@ -55,6 +55,7 @@ class Evidence:
         declared: each column's categories, if a codebook or the recipe lists them.
         unread: the columns that are not read as numbers or dates.
         recorded: at inference, each column's format in training; otherwise None.
+        unitless: at inference, see :func:`hansa.data.readers.earlier_recipes.list_unitless_columns`.
     """
 
     table: RawTable | None = None
@@ -64,6 +65,7 @@ class Evidence:
     declared: Mapping[str, Sequence[str]] = field(default_factory=dict)
     unread: Collection[str] = ()
     recorded: Mapping[str, ColumnFormat] | None = None
+    unitless: Collection[str] = field(default=(), kw_only=True)
 
     # The results of find_conventions and may_have_decimal_commas, cached by file.
     _conventions: dict[int, frozenset[str]] = field(default_factory=dict)

@@ -18,6 +18,7 @@ from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.readers import column_types
 from hansa.data.readers.column_source import Column
+from hansa.data.readers.earlier_recipes import TIME_UNITS
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY, EncodedColumn, encode_column, parse_column
 from hansa.data.readers.encoding.fitted_steps import imputes_mean
 from hansa.data.readers.encoding.matrix import build_matrix, require_finite
@@ -47,7 +48,7 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
         spelling=options.spelling,
         codebook=codes,
     )
-    recipe = {"columns": [column.name for column in parsed], "reading": schema.write(inference_options)}
+    recipe = {"columns": [column.name for column in parsed], "reading": schema.write(inference_options), **TIME_UNITS}
 
     # The recipe also records which imputed values the user's codebook gave, and so were not derived from the rows.
     declared = [name for name in codes if options.codebook.get(name, CodebookEntry()).fill is not None]

@@ -18,7 +18,8 @@ import numpy as np
 from hansa.config.source_strings import COMPRESSION_SUFFIXES
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import read_frame
-from hansa.data.readers.cells.typed import format_duration, to_duration
+from hansa.data.readers.cells.typed import TypedCells, format_duration, to_duration
+from hansa.data.readers.earlier_recipes import is_unitless, warn_of_seconds
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
@@ -58,7 +59,7 @@ def build_table(
     """Build a table from one list or array of values per column, in which None and NaN are missing.
 
     Args:
-        names, columns: the header and the values.
+        names, columns: the header and the values. A column of typed cells is taken as it is.
         origins: the location of each row.
         where, stem: the table's name in errors, and its default party name.
         options: the source's options, for the columns to leave empty and the missing-value markers.
@@ -75,12 +76,19 @@ def build_table(
     if not len(origins) or not names:
         raise DataError(f"{where} has no rows")
 
-    arrays = [
-        pa.nulls(len(origins)) if name in options.unread else _convert_column(pa, values, name, where, options)
-        for name, values in zip(names, columns, strict=True)
-    ]
+    arrays = []
+    typed_columns = {}
+    for name, values in zip(names, columns, strict=True):
+        if name in options.unread:
+            arrays.append(pa.nulls(len(origins)))
+        elif isinstance(values, TypedCells):
+            typed_columns[name] = values
+            arrays.append(pa.nulls(len(origins)))  # keeps the column's position
+        else:
+            arrays.append(_convert_column(pa, values, name, where, options))
+
     table = read_frame(pa.table(arrays, names=names), options.unread, where)
-    return replace(table, origins=origins, files=(stem,))
+    return replace(table, columns={**table.columns, **typed_columns}, origins=origins, files=(stem,))
 
 
 def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableOptions) -> Any:
@@ -98,6 +106,11 @@ def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableO
             f"{where}: column '{name}' holds nested or binary values (expected a number, string or date); "
             f"exclude it with drop={name}, or expand it into numeric columns"
         )
+
+    if dt.timedelta in kinds and is_unitless(name, options):
+        warn_of_seconds(name)
+        values = [value.total_seconds() if isinstance(value, dt.timedelta) else value for value in values]
+        kinds = _collect_types(values)
 
     if str in kinds and len(kinds) > 1:  # a marker such as NA must not turn the numbers beside it into text
         markers = options.spelling.missing_markers(name)

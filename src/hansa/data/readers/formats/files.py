@@ -14,6 +14,7 @@ from typing import Any, Final
 from hansa.config.file_patterns import get_root, match_tables
 from hansa.config.source_strings import find_scheme
 from hansa.data.readers.csv import CsvDialect, read_csv
+from hansa.data.readers.detection.encoding import warn_of_guess
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.formats.csv_output import unescape_cell
@@ -25,18 +26,24 @@ from hansa.data.readers.formats.parquet import is_parquet_folder, read_parquet
 from hansa.data.readers.formats.readstat import read_statistics_file
 from hansa.data.readers.formats.sniffing import sniff_scheme
 from hansa.data.readers.formats.sql import read_sqlite
+from hansa.data.readers.known_words import list_known_words
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
 
 
-def _read_csv(path: Path, options: TableOptions, layout: CsvDialect | None = None) -> RawTable:
+def _read_csv(
+    path: Path, options: TableOptions, layout: CsvDialect | None = None, other_tables: Sequence[RawTable] = ()
+) -> RawTable:
     """Read a CSV file, and undo the formula guard of Hansa's own output in names, ids and categories.
 
-    The guard is a leading apostrophe, which keeps a spreadsheet from running a cell as a formula.
+    The guard is a leading apostrophe, which keeps a spreadsheet from running a cell as a formula. The words of
+    ``other_tables`` help to guess a code page.
     """
-    table = drop_extra_rows(read_csv(path, layout or CsvDialect(), wanted=list_named_columns(options)))
+    known_words = list_known_words(options, other_tables)
+    table = read_csv(path, layout or CsvDialect(), wanted=list_named_columns(options), known_words=known_words)
+    table = drop_extra_rows(table)
     columns = {unescape_cell(name): cells for name, cells in table.columns.items()}
     categorical = [name for name, entry in options.codebook.items() if entry.categories]
     for name in {*options.ids, *categorical} & columns.keys():
@@ -133,6 +140,13 @@ def read_files(
         if file_format != "libsvm":
             tables[index] = _READERS[file_format](paths[index], options, **get_options(file_format))
 
+    # A guess of a code page is made again with the words of the files whose encoding is certain.
+    certain = [table for table in tables.values() if not table.layouts[0].encoding_doubt]
+    for index, path in enumerate(paths):
+        if certain and formats[index] == "csv" and tables[index].layouts[0].encoding_doubt:
+            tables[index] = _read_csv(path, options, other_tables=certain, **get_options("csv"))
+        warn_of_guess(tables[index], path)
+
     return [tables[index] for index in range(len(paths))]
 
 
@@ -173,9 +187,11 @@ def _try_detected_layout(path: Path, options: TableOptions, training_layout: Csv
     if not options.codebook or not has_columns:
         return None
 
-    # cp1252 is only a guess, so an encoding that training declared takes precedence.
-    if table.layouts[0].encoding == "cp1252" and training_layout.encoding:
+    # An encoding that training declared takes precedence over a guess.
+    if table.layouts[0].encoding_doubt and training_layout.encoding:
         return None
+
+    warn_of_guess(table, path)
     return table
 
 

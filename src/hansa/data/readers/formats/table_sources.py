@@ -53,7 +53,7 @@ def csv(
             be a zip archive of one file.
         header: the column names, if the file has no header row.
         delimiter: the field separator, or ``tab`` or ``space``; empty detects it from the first lines.
-        encoding: the text encoding, such as ``cp1252``; empty detects UTF-8, UTF-16 and Western cp1252.
+        encoding: the text encoding, such as ``cp1252``; empty detects UTF-8 and UTF-16, and guesses a code page with a warning.
         skiprows: the number of lines to skip before the table; 0 detects the header.
         test: a file with the same columns to use as the central test set.
     """
@@ -149,7 +149,7 @@ def sas(
     Args:
         encoding: the encoding of strings, if the file declares none or the wrong one.
         value_labels: whether labels replace the codes of labelled columns. "auto" replaces them where the codebook
-            lists the labels, or else where every value has a label.
+            lists the labels, or else where the file's dictionary names categories and not just a few special numbers.
         catalog: the sas7bcat file with the value labels.
     """
     reader_options = {"encoding": encoding, "value_labels": value_labels, "catalog": catalog}
@@ -167,7 +167,7 @@ def spss(
     Args:
         encoding: the encoding of strings, if the file declares none or the wrong one.
         value_labels: whether labels replace the codes of labelled columns. "auto" replaces them where the codebook
-            lists the labels, or else where every value has a label.
+            lists the labels, or else where the file's dictionary names categories and not just a few special numbers.
     """
     reader_options = {"encoding": encoding, "value_labels": value_labels}
     return _load_files("spss", rest, test, parse_table_options(**options), reader_options)
@@ -184,7 +184,7 @@ def stata(
     Args:
         encoding: the encoding of strings, if the file declares none or the wrong one.
         value_labels: whether labels replace the codes of labelled columns. "auto" replaces them where the codebook
-            lists the labels, or else where every value has a label.
+            lists the labels, or else where the file's dictionary names categories and not just a few special numbers.
     """
     reader_options = {"encoding": encoding, "value_labels": value_labels}
     return _load_files("stata", rest, test, parse_table_options(**options), reader_options)
