@@ -188,14 +188,14 @@ def test_invalid_tables_are_rejected(tmp_path: Path, text: str, query: str, mess
 def test_missing_or_mismatched_files_are_rejected(tmp_path: Path) -> None:
     write(tmp_path, "a,y\n1,0\n", "one.csv")
     write(tmp_path, "b,y\n1,0\n", "two.csv")
-    (tmp_path / "latin.txt").write_bytes(b"a,y\n\x81,1\n")
+    (tmp_path / "damaged.txt").write_bytes(b"a,y\ncaf\xc3\xa9,0\ncaf\xe9,1\n")
     for source, message in (
         (f"csv:{tmp_path}/*.csv?target=y", "differ in columns: a, b"),
         (f"csv:{tmp_path}/ona.csv?target=y", "did you mean 'one.csv'?"),
         (f"csv:{tmp_path}?target=y", "is a folder"),
         (f"csv:{tmp_path}/nowhere/x.csv?target=y", "nor does the folder"),
         (f"csv:{tmp_path}/*.tsv?target=y", "no file matches"),
-        (f"csv:{tmp_path}/latin.txt?target=y", "cannot be read as text"),
+        (f"csv:{tmp_path}/damaged.txt?target=y", "cannot be read as text"),
     ):
         with pytest.raises(DataError) as caught:
             d.load(source)
