@@ -15,6 +15,7 @@ from hansa.config.file_patterns import get_root
 from hansa.config.source_strings import split_source
 from hansa.data.dataset import Dataset
 from hansa.data.memory_mapped import write_npy_header
+from hansa.data.readers.earlier_recipes import TIME_UNITS
 from hansa.data.readers.flattening import flatten_column
 from hansa.data.readers.formats.files import detect_scheme, expand_glob, name_parties
 from hansa.data.readers.formats.parquet import ParquetTable
@@ -84,7 +85,7 @@ def load(source: str, options: Mapping[str, Any], features_path: Path) -> Datase
         raise DataError(f"{paths[0]} cannot be copied to {features_path.parent}: {error}") from error
 
     # Replace the skeleton's placeholder feature by the real ones, recorded as plain numeric columns.
-    recipe = {"columns": features, "reading": {"target": "", "codebook": {name: {} for name in features}}}
+    recipe = {"columns": features, "reading": {"target": "", "codebook": {name: {} for name in features}}, **TIME_UNITS}
     codes = dict.fromkeys(features, "")
     return replace(skeleton, x=np.asarray(x), features=tuple(features), codes=codes, recipe=recipe)
 
