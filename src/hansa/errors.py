@@ -48,7 +48,7 @@ _URL_SECRETS = (
     re.compile(r"(://[^\s:/@]{0,256}:)(?!(?i:password)@|\d+[/?,'\"])\S{1,512}(?=@)"),
     re.compile(r"(https?://)[^\s:/@\[]{1,512}(?=@)"),  # a token in place of the user
     re.compile(r"(https?://[^\s?]{1,512}\?)[^\s'\"]*[^\s'\".,:;)]"),
-    re.compile(r"([?&](?:ssl)?password=)[^\s&'\"]+"),
+    re.compile(r"([?&](?i:(?:ssl)?password|passwd|pwd|odbc_connect(?==[^\s&]*(?:pwd|password)))=)[^\s&'\"]+"),
     re.compile(r"(with url: )/\S+"),  # how urllib3 quotes a path
 )
 

@@ -33,7 +33,7 @@ MODULES: Final[Mapping[str, tuple[str, ...]]] = {
     "wandb": ("wandb",),
     "otel": ("opentelemetry",),
     "postgresql": ("psycopg",),
-    "sql": ("pyarrow", "psycopg"),
+    "sql": ("pyarrow", "psycopg", "sqlalchemy", "pymysql"),
     "s3": ("obstore",),
     "aws": ("obstore", "botocore"),
     "audit": ("PIL", "torch", "dp_accounting"),
@@ -205,7 +205,9 @@ def source_needs(source: object) -> Iterator[Need]:
     """Yield what a data source such as ``"parquet:rows.parquet"`` needs."""
     scheme, location, _ = split_source(str(source))
     if scheme == "sql" and location.startswith("postgres"):
-        yield Need("sql")
+        yield Need("sql", ("pyarrow", "psycopg"))
+    elif scheme == "sql" and "://" in location and not location.startswith("sqlite"):
+        yield Need("sql", ("pyarrow", "sqlalchemy"))
     elif scheme in TABLE_SCHEMES and TABLE_SCHEMES[scheme].extra:
         yield Need(TABLE_SCHEMES[scheme].extra)
     elif scheme == "hf" or (scheme == "sklearn" and location != "digits"):  # Hansa ships the digits itself

@@ -7,6 +7,7 @@ scikit-learn, NumPy archives, Hugging Face and user functions are defined here.
 
 from __future__ import annotations
 
+import difflib
 import importlib
 import inspect
 import re
@@ -48,9 +49,12 @@ Source = Callable[..., Any]
 
 BUNDLED = ("breast_cancer", "diabetes", "digits", "iris", "wine")
 _LIBPQ_PARAMETER = re.compile(
-    r"host|port|user|password|passfile|dbname|service|options|ssl\w+|connect_timeout|application_name"
+    r"host|hostaddr|port|user|password|passfile|dbname|service|options|ssl\w+|connect_timeout|application_name"
+    r"|client_encoding|target_session_attrs|channel_binding|require_auth|gss\w+|krbsrvname|keepalives\w*"
 )
-"""The parameters of a database URL, which share its query string with the source's options."""
+"""The parameters of a PostgreSQL URL, which share its query string with the source's options."""
+_MISSPELLING_SIMILARITY = 0.75
+"""The similarity of ``dorp`` and ``drop``, as :mod:`difflib` measures it."""
 
 
 def load(source: object, **options: Any) -> Dataset:
@@ -140,12 +144,25 @@ def _load_with_study(source: object, options: Mapping[str, Any], study: Study) -
 def _parse_sql_options(location: str, query: str) -> tuple[str, list[tuple[str, str]]]:
     """Return a database's location with its own URL parameters put back, and the remaining options."""
     pairs = parse_qsl(query.replace("+", "%2B"), keep_blank_values=True)  # in SQL, a plus sign is not a space
-    parameters = [(key, value) for key, value in pairs if _LIBPQ_PARAMETER.fullmatch(key)]
-    if "://" not in location or not parameters:
+    if "://" not in location or location.startswith("sqlite"):
         return location, pairs
 
-    options = [pair for pair in pairs if pair not in parameters]
-    return f"{location}?{urlencode(parameters, quote_via=quote)}", options
+    if location.startswith("postgres"):
+        parameters = [(key, value) for key, value in pairs if _LIBPQ_PARAMETER.fullmatch(key)]
+        url_query = urlencode(parameters, quote_via=quote)
+        options = [pair for pair in pairs if pair not in parameters]
+    else:
+        # Each driver has its own parameters, which keep their spelling: in driver=ODBC+Driver+18, a plus is a space.
+        url_query = "&".join(entry for entry in query.split("&") if not _is_sql_option(entry.partition("=")[0]))
+        options = [(key, value) for key, value in pairs if _is_sql_option(key)]
+
+    return f"{location}?{url_query}" if url_query else location, options
+
+
+def _is_sql_option(key: str) -> bool:
+    """Return whether a key is meant for the ``sql`` source. A misspelled option counts, because a driver may ignore it."""
+    options = inspect.signature(table_sources.sql).parameters
+    return bool(difflib.get_close_matches(key, options, n=1, cutoff=_MISSPELLING_SIMILARITY))
 
 
 def _require_options(source_name: str, function: Source, names: Collection[str]) -> None:

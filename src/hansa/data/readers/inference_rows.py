@@ -21,6 +21,7 @@ Absent keys take their defaults.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -152,6 +153,8 @@ def _read_table(source: Any, recipe: Mapping[str, Any], options: TableOptions) -
         location, _, query = str(source).removeprefix("sql:").partition("?")
         return read_query(location, dict(parse_qsl(query)), replace(options, drop=())), "the query"
 
+    if re.match(r"[\w+]{2,}:/", source.as_posix()):  # a URL, whose password the next error would quote
+        raise DataError("to predict from a database, write sql:env:NAME or sql:file:PATH with table= or query_file=")
     raise DataError(f"the file {source} does not exist")
 
 

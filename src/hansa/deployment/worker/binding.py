@@ -23,7 +23,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Literal, final
-from urllib.parse import parse_qsl, quote, urlencode
+from urllib.parse import parse_qsl, quote, unquote, unquote_plus
 
 from hansa.config import schema
 from hansa.config.file_patterns import iter_folder, match_paths, match_tables
@@ -289,19 +289,15 @@ def resolve_paths(binding: Binding, folder: Path) -> Binding:
 
 
 def _resolve_query(scheme: str, query: str, folder: Path) -> str:
-    """Resolve the file options in a source's query string. A query without any is returned unchanged."""
-    escaped = query.replace("+", "%2B") if scheme == "sql" else query  # in SQL, a plus sign is not a space
-    pairs = parse_qsl(escaped, keep_blank_values=True)
-    if not any(key in FILE_OPTIONS for key, _ in pairs):
-        return query
-
-    resolved = []
-    for key, value in pairs:
+    """Resolve the file options in a source's query string. Its other entries keep their spelling."""
+    decode = unquote if scheme == "sql" else unquote_plus  # in SQL, a plus sign is not a space
+    entries = []
+    for entry in query.split("&"):
+        key, _, value = entry.partition("=")
         if key in FILE_OPTIONS and value:
-            resolved.append((key, str(folder / value)))
-        else:
-            resolved.append((key, value))
-    return urlencode(resolved, quote_via=quote)
+            entry = f"{key}={quote(str(folder / decode(value)), safe='')}"
+        entries.append(entry)
+    return "&".join(entries)
 
 
 def _resolve_path(rest: str, folder: Path) -> str:

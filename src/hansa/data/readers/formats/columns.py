@@ -118,7 +118,7 @@ def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableO
         kinds = _collect_types(values)
 
     if Decimal in kinds:
-        values = [_convert_decimal(value) if isinstance(value, Decimal) else value for value in values]
+        values = [convert_decimal(value) if isinstance(value, Decimal) else value for value in values]
         kinds = _collect_types(values)
 
     if kinds == {dt.date, dt.datetime}:  # Arrow would take the type of the first value and truncate the others
@@ -143,7 +143,8 @@ def _collect_types(values: Sequence[Any]) -> set[type]:
     return set(map(type, values)) - {type(None)}
 
 
-def _convert_decimal(value: Decimal) -> int | float:
+def convert_decimal(value: Decimal) -> int | float:
+    """Return a whole number exactly, and any other as the nearest float."""
     if value.is_finite() and value == value.to_integral_value():
         return int(value)
     return float(value)

@@ -158,7 +158,7 @@ def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mappi
     target = options.target if scheme == "libsvm" else ""
     options = replace(options, drop=(), target=target, party="", weight="", split_by="random")
 
-    reader_options: dict[str, Any] = {"sort": False} if scheme == "sql" else dict(formats.get(scheme, {}))
+    reader_options: dict[str, Any] = {"for_prediction": True} if scheme == "sql" else dict(formats.get(scheme, {}))
     if scheme in ("parquet", "feather"):
         reader_options["whole_index"] = True
     if "sheet" in reader_options and not has_sheet(path, reader_options["sheet"]):

@@ -21,7 +21,7 @@ from hansa.data.readers.detection.names import align_columns
 from hansa.data.readers.formats.files import adapt_options, expand_glob, name_parties, read_files, require_table
 from hansa.data.readers.formats.libsvm import LABEL
 from hansa.data.readers.formats.shared_options import parse_table_options, takes_table_options
-from hansa.data.readers.formats.sql import build_query, read_postgresql, resolve_connection
+from hansa.data.readers.formats.sql import build_query, read_database, resolve_connection
 from hansa.data.readers.raw_table import RawTable, concatenate_tables, describe_different_columns
 from hansa.data.readers.row_screening import screen_cells, screen_table
 from hansa.data.readers.table import build
@@ -111,7 +111,7 @@ def feather(rest: str, *, test: str = "", **options: Any) -> Dataset:
 def jsonl(rest: str, *, encoding: str = "", test: str = "", **options: Any) -> Dataset:
     """Read JSON Lines files, or JSON arrays of objects. Nested objects become columns such as ``lab.sodium``.
 
-    The other options are as for :func:`csv`.
+    Arrays of one length become ``vector.0``, ``vector.1`` and so on. The other options are as for :func:`csv`.
     """
     reader_options = {"encoding": encoding}
     return _load_files("jsonl", rest, test, parse_table_options(**options), reader_options)
@@ -211,14 +211,15 @@ def libsvm(
 def sql(
     rest: str, *, query: str = "", query_file: str = "", table: str = "", test: str = "", **options: Any
 ) -> Dataset:
-    """Read the result of a query on SQLite or PostgreSQL, in a read-only transaction.
+    """Read the result of a query on SQLite, PostgreSQL, MySQL, SQL Server, Oracle or another database of SQLAlchemy.
 
-    Without ``ORDER BY``, the rows are sorted by their values, so that a seeded split is reproducible. The other options
-    are as for :func:`csv`.
+    The transaction is read-only where the database has that mode, and is never committed. Without ``ORDER BY``, the
+    rows are sorted by their values, so that a seeded split is reproducible. The other options are as for :func:`csv`.
 
     Args:
         rest: a SQLite file or glob pattern, ``env:NAME`` or ``file:PATH`` for a variable or file that holds the
-            connection string, or the connection string itself. A plan may not contain a password.
+            connection string, or the connection string itself: a SQLAlchemy URL, or any form of libpq. A plan may not
+            contain a password.
         query, query_file: the SELECT statement, or a file that holds it.
         table: a table or view to read whole, instead of a query.
     """
@@ -230,7 +231,7 @@ def sql(
         return _load_files("sql", connection, test, table_options, {"query": statement})
 
     file_options = get_file_options(table_options)
-    rows = read_postgresql(connection, statement, name, file_options)
+    rows = read_database(connection, statement, name, file_options, table=table)
     test_tables = read_files(_find_test_file(test), file_options, "sql", {"query": statement})
     return _build([rows], test_tables, table_options, name)
 
