@@ -166,3 +166,9 @@ def test_query_on_sites_with_different_units_is_rejected(criterion, export):
     plan = hs.Plan(hs.analytics.Analysis(query=hs.analytics.Statistics(columns=(column,))), cohort=criterion)
     with pytest.raises(DataError, match=r"'chol' is in mg/dL in party 'a'"):
         hs.simulate(plan, hs.data.from_parties(sites), progress=False)
+
+
+def test_ambiguous_format_is_still_an_error(tmp_path):
+    (tmp_path / "a.csv").write_text("seen,n\n01/02/2024,1\n03/04/2024,2\n", encoding="utf-8")
+    with pytest.raises(DataError, match="date_format"):
+        hs.data.load(tmp_path / "a.csv", columns={"month": "MONTH(seen)"})

@@ -6,6 +6,7 @@ The mapping is applied to each file as soon as it is read. The options that desc
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -33,6 +34,7 @@ from hansa.data.readers.typed_table import build_typed_table, parse_formatted
 from hansa.data.readers.value_format import ValueFormat
 from hansa.errors import DataError, nearest
 
+_NUMBER_OR_DATE: Final = re.compile(r"[\d\s.,:/'+-]+")
 UNMAPPED_REMEDY: Final = 'add each to recode, with "" as its new value if it means missing, or set a default'
 
 
@@ -190,9 +192,13 @@ def _read_input(table: RawTable, options: TableOptions, name: str) -> Column:
     try:
         return build_typed_table(table, options, {})[name]
     except DataError:
-        if name in options.spelling.parse_dates:
+        as_text = build_typed_table(table, replace(options, encode=(name,)), {})[name]
+
+        # Without a word, the error is about an ambiguous format, such as 1.234, which reading it as text would hide.
+        has_word = not all(map(_NUMBER_OR_DATE.fullmatch, as_text.categories))
+        if name in options.spelling.parse_dates or not has_word:
             raise
-        return build_typed_table(table, replace(options, encode=(name,)), {})[name]
+        return as_text
 
 
 def _keep_as_text(table: RawTable, name: str, options: TableOptions) -> Sequence[str]:
