@@ -171,6 +171,13 @@ def test_a_code_without_a_label_takes_its_place_in_the_order():
     assert data.x[:, 0].tolist() == [3, 2, 0]
 
 
+def test_under_dp_one_code_without_a_label_changes_no_other_row():
+    write_labelled("t.dta", [3, 0, 3, 0, 2], {0: "none", 1: "mild", 3: "severe"})
+    with screen_rows("example"):
+        data = hs.data.load("t.dta?target=ill&categories=ordinal&encode=x")
+    assert (data.mappings["x"], data.x[:, 0].tolist()) == (("none", "mild", "severe"), [2, 0, 2, 0])
+
+
 def test_a_labelled_target_keeps_its_codes():
     write_labelled("t.dta", [0, 0, 0, 1], {0: "Survived", 1: "Died", 2: "Lost"})
     data = hs.data.load("t.dta?target=x")

@@ -17,6 +17,7 @@ import numpy as np
 
 from hansa.data.readers.cells.typed import DictionaryCells, format_cell
 from hansa.data.readers.detection.categories import fold
+from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_options import TableOptions
 
 _NONRESPONSE_CODE: Final = re.compile(r"-.*|9+[4-9]|(6{2,}|7{2,}|8{2,})")
@@ -110,4 +111,7 @@ def apply_labels(name: str, codes: Sequence[Any], labels: Mapping[Any, str], *, 
     # The position -1 selects the empty string, which is appended for the missing values.
     position_by_code = {code: position for position, code in enumerate(levels)}
     positions = np.fromiter((position_by_code.get(code, -1) for code in codes), np.intp, len(codes))
-    return DictionaryCells.of([*texts, ""], positions, tuple(dict.fromkeys(texts)), is_typed=True)
+
+    # The order outlives the rows that DP skips, so under DP one row must not add a level to it.
+    ordered = [text for code, text in zip(levels, texts, strict=True) if code in labels or not is_screening()]
+    return DictionaryCells.of([*texts, ""], positions, tuple(dict.fromkeys(ordered)), is_typed=True)
