@@ -262,6 +262,16 @@ def test_structs_and_lists_of_one_length_are_flattened(form):
     assert hs.data.load(source, target="ill", drop="lab,vector.1").features == ("vector.0", "vector.2")
 
 
+@pytest.mark.parametrize("form", ["feather", "parquet", "jsonl"])
+def test_mapping_reads_nested_fields_and_ignores_what_has_no_flat_form(form):
+    records = [{**record, "codes": list(range(row + 1))} for row, record in enumerate(NESTED)]
+    Path("t.jsonl").write_text("\n".join(map(json.dumps, records)))
+    source = "t.jsonl" if form == "jsonl" else save(pd.DataFrame(records), form)
+
+    dataset = hs.data.load(source, columns={"sodium": '"Lab.sodium" - 100', "ill": "ill"}, target="ill")
+    assert dataset.x.tolist() == [[40], [41], [42], [43]]
+
+
 @pytest.mark.parametrize("make_type", [pa.list_, pa.large_list])
 def test_missing_struct_or_list_is_missing_in_all_of_its_columns(make_type):
     columns = {

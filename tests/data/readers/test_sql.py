@@ -174,6 +174,8 @@ def test_postgresql_infinity_matters_only_in_a_column_that_is_read(postgresql, k
     with screen_rows("example"):
         assert len(hs.data.load(source)) == 4
 
+    assert hs.data.load(source, columns={"number": "id", "ill": "ill"}).features == ("number",)
+
     dataset = hs.data.load(source, drop="until")
     table, x, _ = inference_rows.read(Path("sql:env:CLINIC?table=visits"), dataset.recipe)
     assert x.tolist() == dataset.x.tolist() and table.columns["until"][1] == "infinity"

@@ -14,13 +14,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Final
 from uuid import UUID
 
 import numpy as np
 
 from hansa.data.readers import limits
+from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.row_screening import is_screening
+from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
 
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
@@ -103,6 +106,24 @@ def flatten_values(
         names += flattened.keys()
         flat_columns += flattened.values()
     return names, flat_columns
+
+
+def drop_unmapped(options: TableOptions, names: Iterable[str]) -> TableOptions:
+    """Return options that drop those of a table's columns which its column mapping does not read, if it has one.
+
+    Nothing else sees such a column, so one without a flat form must not make the table unreadable.
+    """
+    if not options.inputs:
+        return options
+
+    # The input lab.sodium is part of the column lab.
+    needed: set[str] = set()
+    for name in options.inputs:
+        parts = fold(name).split(".")
+        needed.update(".".join(parts[:end]) for end in range(1, len(parts) + 1))
+
+    unmapped = [name for name in names if fold(name) not in needed]
+    return replace(options, drop=(*options.drop, *unmapped))
 
 
 def _get_storage(column: Any) -> Any:

@@ -8,6 +8,7 @@ from typing import Any
 
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import read_frame
+from hansa.data.readers.flattening import drop_unmapped
 from hansa.data.readers.formats.columns import import_library
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
@@ -35,7 +36,8 @@ def read_feather(path: Path, options: TableOptions, *, whole_index: bool = False
         raise DataError(f"{path} cannot be read as Feather or Arrow IPC: {error}") from error
 
     requested = None if whole_index else {column for _, column in options.named_columns}
-    return replace(read_frame(table, options.unread, path.name, requested), files=(path.stem,))
+    unread = drop_unmapped(options, table.column_names).unread
+    return replace(read_frame(table, unread, path.name, requested), files=(path.stem,))
 
 
 def _read_batches(pa: Any, file: Any, path: Path, *, is_stream: bool) -> Any:

@@ -11,7 +11,7 @@ from typing import Any
 
 from hansa.config.text_files import explain_syntax_error
 from hansa.data.readers.csv import read_decoded
-from hansa.data.readers.flattening import flatten_values
+from hansa.data.readers.flattening import drop_unmapped, flatten_values
 from hansa.data.readers.formats.columns import build_table, check_dense_size, get_stem
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
@@ -57,6 +57,7 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
         columns = _keep_usual_columns(columns, usual_keys, options, path)
 
     _complete_columns(columns, len(row_numbers))
+    options = drop_unmapped(options, columns)
     names, flat_columns = flatten_values(columns.items(), options.unread, str(path))
 
     origins = RowOrigins.of(f"{path.name}, {unit}", row_numbers)

@@ -20,6 +20,7 @@ from hansa.config.file_patterns import iter_folder
 from hansa.config.source_strings import find_scheme
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import list_unwanted_index, read_arrow, restore_range_index
+from hansa.data.readers.flattening import drop_unmapped
 from hansa.data.readers.formats.columns import import_library
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_screening import is_screening
@@ -53,7 +54,8 @@ def read_parquet(path: Path, options: TableOptions, *, root: Path | None = None,
         MissingExtra: pyarrow is not installed.
     """
     index_levels = None if whole_index else list_named_columns(options)
-    return ParquetTable(path, root, index_levels).read(options.unread)
+    table = ParquetTable(path, root, index_levels)
+    return table.read(drop_unmapped(options, table.names).unread)
 
 
 @final

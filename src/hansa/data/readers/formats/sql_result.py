@@ -12,7 +12,7 @@ from typing import Any, Final, final
 import numpy as np
 import numpy.typing as npt
 
-from hansa.data.readers.flattening import flatten_values
+from hansa.data.readers.flattening import drop_unmapped, flatten_values
 from hansa.data.readers.formats.columns import build_table, convert_decimal, import_library
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
@@ -87,6 +87,7 @@ class QueryResult:
                 columns[index] = [column[row] for row in order] if isinstance(column, list) else column.take(order)
 
         where = f"the query on {self._name}"
+        options = drop_unmapped(options, self._names)
         for index, name in enumerate(self._names):
             if isinstance(columns[index], list) and name not in options.unread:
                 columns[index] = _replace_unreadable(columns[index], name, where, options, keeps_text=for_prediction)
