@@ -23,7 +23,16 @@ from hansa.errors import DataError
 ROWS_PER_BATCH: Final = 10_000
 """The number of rows that are held as Python objects at a time."""
 _LITERAL_OR_COMMENT: Final = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|--[^\n]*|/\*.*?\*/""", re.DOTALL)
-_ARROW_TYPES: Final = ({int}, {float}, {int, float}, {str}, {bool}, {dt.date}, {dt.datetime}, set())
+_ARROW_TYPES: Final[Sequence[set[type]]] = (
+    {int},
+    {float},
+    {int, float},
+    {str},
+    {bool},
+    {dt.date},
+    {dt.datetime},
+    set(),
+)
 """The types of Python values that form one Arrow array, from which they come back equal and in the same order."""
 
 
