@@ -15,7 +15,7 @@ import pytest
 from hansa.deployment import daemon
 from hansa.deployment.machine.notification_settings import Notifications
 from hansa.deployment.machine.settings import HubSettings, parse
-from hansa.deployment.notifications import webhook
+from hansa.deployment.notifications import posting, webhook
 from hansa.deployment.notifications.notifier import Notifier
 from hansa.errors import ConfigError
 from tests.deployment.federation import ANYTHING, TWO, drive, federation
@@ -69,7 +69,7 @@ async def notifying(machine, home):
 
 def test_signature_matches_the_reference_vector_of_standard_webhooks():
     key = base64.b64decode("MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw")
-    signature = webhook.sign([key, KEY], "msg_p5jXN8AQM9LWM0D4loKWxJek", 1614265330, b'{"test": 2432232314}')
+    signature = posting.sign([key, KEY], "msg_p5jXN8AQM9LWM0D4loKWxJek", 1614265330, b'{"test": 2432232314}')
     assert signature.split()[0] == "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=" and len(signature.split()) == 2
 
 

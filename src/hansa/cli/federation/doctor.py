@@ -28,6 +28,9 @@ def doctor(
         Path | None,
         typer.Option(metavar="FILE", help="Check a node's tables and column mappings against this codebook or plan."),
     ] = None,
+    notify: Annotated[
+        bool, typer.Option("--notify", help="Only post a test message to the home's webhook, and show the response.")
+    ] = False,
 ) -> None:
     """Diagnose a home, a failed run, or a plan's code.
 
@@ -35,7 +38,8 @@ def doctor(
     """
     if deep and run:
         raise typer.BadParameter("it checks a whole home, so it takes no run or plan", param_hint="--deep")
-
+    if notify and (run or deep or codebook):
+        raise typer.BadParameter("it tests only the webhook, so it goes with no other check", param_hint="--notify")
     if codebook and run:
         raise typer.BadParameter("it checks a node's tables, so it takes no run or plan", param_hint="--codebook")
 
@@ -44,7 +48,9 @@ def doctor(
     from hansa.deployment import client, doctor
     from hansa.deployment.wire import api
 
-    if run.endswith(".toml"):
+    if notify:
+        findings = doctor.send_test_notification(home_dir)
+    elif run.endswith(".toml"):
         findings = doctor.examine_plan(Path(run))
     elif run:
         credentials = client.credentials_at(home_dir)

@@ -2,8 +2,9 @@
 
 Each finding is one line and includes a remedy. The checks change nothing, and report only counts about data.
 
-There are three entry points: :func:`diagnose` for a home, :func:`examine_plan` for a plan file, and :func:`post_mortem`
-for a run. Each module holds the checks of one subject, and :mod:`~hansa.deployment.doctor.home` lists those of a home.
+There are four entry points: :func:`diagnose` for a home, :func:`examine_plan` for a plan file, :func:`post_mortem`
+for a run, and :func:`send_test_notification` for a webhook.
+Each module holds the checks of one subject, and :mod:`~hansa.deployment.doctor.home` lists those of a home.
 """
 
 from hansa.deployment.doctor.diagnostic import Diagnostic, Verdict
@@ -11,6 +12,7 @@ from hansa.deployment.doctor.home import diagnose
 from hansa.deployment.doctor.loading import check_code, examine_plan
 from hansa.deployment.doctor.machine import MIN_FREE_BYTES, RECOMMENDED_FREE_BYTES
 from hansa.deployment.doctor.network import MAX_CLOCK_SKEW
+from hansa.deployment.doctor.notifications import send_test_notification
 from hansa.deployment.doctor.run import post_mortem
 
 __all__ = [
@@ -23,4 +25,5 @@ __all__ = [
     "diagnose",
     "examine_plan",
     "post_mortem",
+    "send_test_notification",
 ]

@@ -12,6 +12,7 @@ from hansa.deployment.process.http_client import check_url
 from hansa.errors import ConfigError
 
 EventType = Literal["approval.pending", "run.finished", "certificate.expiring"]
+Format = Literal["standard", "slack", "mattermost", "teams", "discord"]
 MIN_SECRET_BYTES: Final = 24
 _HINT: Final = 'create one with: echo "whsec_$(openssl rand -base64 32)"'
 
@@ -23,14 +24,17 @@ class Notifications:
 
     Args:
         url: the endpoint; empty for none.
-        secret_file, secret_variable: the file or the environment variable that holds the signing secret.
+        secret_file, secret_variable: the file or the environment variable that holds the signing secret. Only the standard
+            format needs one.
         events: the types of event to send.
+        format: the body of a request: that of Standard Webhooks, or the one that a chat tool documents.
     """
 
     url: str = field(default="", repr=False)  # the URL of a chat tool's webhook is a credential
     secret_file: str = ""
     secret_variable: str = ""
     events: tuple[EventType, ...] = get_args(EventType)
+    format: Format = field(default="standard", kw_only=True)
 
     def __post_init__(self) -> None:
         if not self.url:
@@ -41,15 +45,23 @@ class Notifications:
         except ConfigError as error:
             raise ConfigError(f"url is an {error}") from None
 
-        if bool(self.secret_file) == bool(self.secret_variable):
-            raise ConfigError(f"url needs either secret_file or secret_variable, to sign its requests; {_HINT}")
+        if self.secret_file and self.secret_variable:
+            raise ConfigError("set either secret_file or secret_variable, not both")
+        if self.format == "standard" and not (self.secret_file or self.secret_variable):
+            raise ConfigError(
+                f"url needs either secret_file or secret_variable, to sign its requests; {_HINT}. A chat tool needs"
+                ' none, but format = "slack", "mattermost", "teams" or "discord"'
+            )
 
     def read_secrets(self, home: Path) -> list[bytes]:
-        """Return the signing keys. During a rotation there are several, separated by white space.
+        """Return the signing keys; none if no source is set. During a rotation there are several, separated by white space.
 
         Raises:
-            ConfigError: there is none, or one is malformed. The message does not quote it.
+            ConfigError: the source has none, or one is malformed. The message does not quote it.
         """
+        if not (self.secret_file or self.secret_variable):
+            return []
+
         if self.secret_file:
             source = f"[notifications] secret_file: {home / self.secret_file}"
             try:

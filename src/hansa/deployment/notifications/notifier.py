@@ -16,7 +16,8 @@ from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.lifecycle.slots import awaits_approval
 from hansa.deployment.identity.certificates import BACKDATE, date, read_anchor, read_undated
 from hansa.deployment.node.node import Node
-from hansa.deployment.notifications.webhook import Webhook, count_queued, format_time
+from hansa.deployment.notifications.bodies import format_time
+from hansa.deployment.notifications.webhook import Webhook, count_queued
 from hansa.deployment.process.metrics import CERTIFICATE_KINDS
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire.packets import End, Offer
