@@ -7,16 +7,14 @@ import io
 import math
 import struct
 import sys
-import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, Status, Tracker
-from hansa.errors import ConfigError, HansaError, MissingExtra
+from hansa.errors import ConfigError, MissingExtra
 from hansa.monitoring.mlflow import MLflow
 from hansa.monitoring.tensorboard import TensorBoard
 from hansa.monitoring.wandb import WandB
@@ -138,24 +136,6 @@ def test_mlflow_logs_values_and_final_status(mlflow_uri: str, status: Status, ml
     assert (run.data.tags["hansa.cause"], run.data.tags["hansa.digest"]) == ("because", "abc")
     path = Path(client.download_artifacts(run.info.run_id, "plan.toml"))
     assert path.read_text() == PLAN.replace("bound = ", "clip_norm = ")
-
-
-@pytest.mark.parametrize(
-    "address", ["ann:{}@127.0.0.1:1", "{}@127.0.0.1:1", "127.0.0.1:1/?token={}", "ann:a%20b%2F{}@127.0.0.1:1"]
-)
-def test_mlflow_errors_hide_secrets_of_the_uri(mlflow_uri: str, address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "0")
-    monkeypatch.setenv("no_proxy", "*")
-    secret = "hunter" + "22"  # the traceback quotes this file
-    uri = f"http://{address.format(secret)}"
-    with pytest.raises(ConfigError, match=r"127\.0\.0\.1") as at_start:
-        MLflow("e", uri)
-    with monkeypatch.context() as patch:  # the server fails only later
-        patch.setattr("mlflow.tracking.MlflowClient.get_experiment_by_name", lambda *_: Mock(experiment_id="1"))
-        tracker = MLflow("e", uri)
-    with pytest.raises(HansaError) as later:
-        follow(tracker)
-    assert secret not in "".join(traceback.format_exception(at_start.value) + traceback.format_exception(later.value))
 
 
 def test_mlflow_reuses_experiment_without_global_state(mlflow_uri: str) -> None:

@@ -21,6 +21,7 @@ from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError, PlanError, RunError
 from hansa.remote.federation import Federation, Nodes
 from tests.deployment.federation import ANYTHING, TWO, drive, federation
+from tests.monitoring.tracking_servers import MLflowServer, serving
 
 PLAN = hs.Plan(hs.FedAvg(rounds=3, cohort=2), hs.learners.Softmax(batch_size=100), name="hearts")
 NODES = ("node-0", "node-1")
@@ -194,6 +195,41 @@ def test_commands_list_check_and_track(tmp_path: Path, monkeypatch: pytest.Monke
         assert [point.step for point in events.Reload().Scalars("train_loss")] == [1, 2, 3]
 
     use_federation(tmp_path, cell)
+
+
+@pytest.mark.slow
+def test_run_is_fetched_despite_a_tracker_outage_and_tracked_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("mlflow")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("no_proxy", "*")
+    monkeypatch.setattr("hansa.monitoring.delivery.START_TIMEOUT", 120.0)
+    monkeypatch.setattr("hansa.monitoring.mlflow.TIMEOUT", 120.0)
+    Path("plan.toml").write_text(PLAN.to_toml())
+
+    def hansa(*words: str) -> Any:
+        with pytest.raises(SystemExit) as exited:
+            main(words)
+        return exited.value.code
+
+    def cell(fed: Federation) -> None:
+        submit = ("submit", "plan.toml", "--watch", "--fetch", "--tracker", "mlflow", "--home", str(fed.home))
+        server.fault = lambda *_: 401
+        assert hansa(*submit) == 2 and not fed.jobs()
+
+        server.fault = lambda call, _: 503 if call == "log-batch" else None
+        with pytest.warns(UserWarning, match="hansa track FOLDER"):
+            assert hansa(*submit) == 0
+
+    with serving(MLflowServer(tmp_path / "artifacts")) as server:
+        monkeypatch.setenv("MLFLOW_TRACKING_URI", f"http://{server.address}")
+        use_federation(tmp_path, cell)
+
+        server.fault = lambda *_: None
+        (model,) = Path("runs").glob("*/model.safetensors")
+        assert hansa("track", str(model.parent), "--tracker", "mlflow") == 0
+        assert server.list_steps("train_loss") == [1, 2, 3] and [run["status"] for run in server.runs] == ["FINISHED"]
 
 
 @pytest.mark.slow

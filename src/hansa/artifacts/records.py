@@ -43,6 +43,7 @@ class RunInfo:
         signature: what a hub knows of the model's signature; empty in a simulation.
         bundle: the encoding of the plan's code bundle; empty if it has none.
         has_devices: whether the parties are the simulated devices of a fleet.
+        folder: the run folder of a simulation; empty if it has none.
     """
 
     name: str
@@ -62,6 +63,7 @@ class RunInfo:
     signature: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     bundle: bytes = field(default=b"", kw_only=True, repr=False)
     has_devices: bool = field(default=False, kw_only=True)
+    folder: str = field(default="", kw_only=True)
 
     def describe_parties(self) -> str:
         """Return the number of data owners with their kind, such as ``1,000 devices``."""

@@ -59,6 +59,7 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         "console": Entry("local.console.console", "Serve a live web dashboard of runs."),
         "compare": Entry("local.report.compare", "Compare runs by metrics, time to target, traffic and settings."),
         "report": Entry("local.report.write_report", "Regenerate the HTML report of a finished or running run."),
+        "track": Entry("local.track.track", "Send a run folder's rounds to MLflow or Weights & Biases."),
         "predict": Entry("local.predict.predict", "Run inference on a table with a run's model."),
         "payouts": Entry("local.payouts.show_payouts", "Divide a monetary reward by the parties' contributions."),
         "unlearn": Entry("model.unlearn.unlearn", "Remove a party's influence from a simulated run's model."),

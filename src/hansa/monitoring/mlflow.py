@@ -2,41 +2,62 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import time
-import traceback
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from hashlib import sha256
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, final
 from urllib.parse import quote, unquote
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.config.toml import respell_text, tables_of
-from hansa.errors import ConfigError, LinkError, MissingExtra
+from hansa.errors import ConfigError, MissingExtra
+from hansa.monitoring import delivery
+from hansa.monitoring.delivery import Delivery, LocalDelivery, Point, Service
 from hansa.reporting.compare import flat
 
+TIMEOUT = 10.0
+"""Seconds after which a server counts as unavailable if it has not answered."""
 _STATUS: Final = {"completed": "FINISHED", "stopped": "FINISHED", "interrupted": "KILLED", "failed": "FAILED"}
 _MAX_VALUE_LENGTH: Final = 500
 _MAX_KEY_BYTES: Final = 240
-_BATCH: Final = 100
-"""The number of parameters or metrics in one request."""
+_PARAMS_PER_REQUEST: Final = 100
+_METRICS_PER_REQUEST: Final = 1000
 _MIN_SECRET_LENGTH: Final = 8
 """A shorter value in a URI's query is not masked, because masking one such as that of ssl=1 would garble the message."""
 _FILE_STORE: Final = "MLFLOW_ALLOW_FILE_STORE"
-_NOTHING_LOGGED: Final = -1
-"""Stands for the last logged round if there is none. Round 0 is the evaluation of the initial model."""
+_SECRET_VARIABLES: Final = ("MLFLOW_TRACKING_PASSWORD", "MLFLOW_TRACKING_TOKEN", "DATABRICKS_TOKEN")
+_CLIENT_SETTINGS: Final = {
+    "MLFLOW_HTTP_REQUEST_MAX_RETRIES": 0,  # they hide an outage for minutes, and may log a batch twice
+    "MLFLOW_HTTP_REQUEST_TIMEOUT": 30,
+    "MLFLOW_ENABLE_ASYNC_LOGGING": False,  # it would hide failures
+    "MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT": True,  # its links contain the password, and are no JSON
+}
+"""The settings of MLflow's client for the tracker's own calls."""
+_LOGGERS: Final = (
+    "mlflow.exceptions",
+    "mlflow.store.db.utils",
+    "mlflow.tracking._tracking_service.client",
+    "urllib3.connectionpool",
+)
+"""The loggers that quote the tracking URI or a server's response."""
 
 
 @final
 class MLflow:
     """A tracker that logs to MLflow: settings as parameters, metrics by round, and the final status as tags.
 
-    It uses its own client and does not touch MLflow's global state. MLflow accepts a file store only if
+    It uses its own client and does not touch MLflow's active run or tracking URI. MLflow accepts a file store only if
     ``MLFLOW_ALLOW_FILE_STORE`` is set, so the tracker sets that variable, if unset, when ``uri`` is a folder.
     Following a networked run again continues its MLflow run after the last logged round.
+
+    A server is called in the background, so its outage gives one warning and never stalls or fails the run. Missed rounds
+    are sent when it returns, or later by ``hansa track``.
 
     Args:
         experiment: the experiment name; created if missing.
@@ -46,12 +67,11 @@ class MLflow:
 
     Raises:
         MissingExtra: MLflow is not installed.
-        ConfigError: the tracking URI is unreachable or unusable.
+        ConfigError: the tracking URI is unusable, or the server rejects the credentials or the experiment.
     """
 
     def __init__(self, experiment: str, uri: str | None = None, clock: Callable[[], float] = time.time) -> None:
         try:
-            from mlflow.entities import Metric, Param, RunTag
             from mlflow.tracking import MlflowClient
         except ImportError:
             raise MissingExtra("the MLflow tracker", "mlflow") from None
@@ -60,123 +80,168 @@ class MLflow:
         if uri.startswith("file:") or "://" not in uri:
             os.environ.setdefault(_FILE_STORE, "true")
 
-        self._secrets = _list_secrets(uri)
         self._clock = clock
-        self._names_by_key: dict[str, str] = {}
+        self._is_local = _is_local(uri)
+        self._service = _describe_service(experiment, uri)
+        self._delivery: Delivery | LocalDelivery | None = None
 
-        # MLflow is optional, so its classes are imported here and kept for the other methods.
-        self._make_metric: Any = Metric
-        self._make_param: Any = Param
-        self._make_tag: Any = RunTag
-
-        # This is the state of the current run. A networked run outlives the process that follows it, so an earlier
-        # tracker may have logged a part of it, which ``_reopen`` reads back.
-        self._run = ""  # the ID of the MLflow run
-        self._is_remote = False
-        self._last_round = 0
-        self._already_logged = _NOTHING_LOGGED  # the last round that an earlier tracker logged
-        self._has_traffic = False  # whether an earlier tracker logged the traffic up to the last round
-
-        try:
-            self._client: Any = MlflowClient(tracking_uri=uri)
-            existing = self._client.get_experiment_by_name(experiment)
-            self._experiment = existing.experiment_id if existing else self._client.create_experiment(experiment)
-        except Exception as error:  # MLflow raises whatever its stores raise
-            detail = self._mask(f"{uri}: {error}")
-            cause = None if self._secrets else error  # a traceback would show the cause unmasked
-            raise ConfigError(f"MLflow cannot track the experiment {experiment!r} at {detail}") from cause
-
-    def _mask(self, text: str) -> str:
-        """Return the first line of a text, without the secrets of the tracking URI."""
-        for secret in self._secrets:
-            text = text.replace(secret, "***")
-        return text.split("\n", 1)[0]
-
-    @contextmanager
-    def _masking_errors(self) -> Iterator[None]:
-        """Replace an error that quotes a secret, or whose cause does."""
-        try:
-            yield
-        except Exception as error:
-            shown = "".join(traceback.format_exception(error))
-            if any(secret in shown for secret in self._secrets):
-                raise LinkError(f"MLflow failed: {self._mask(str(error))}") from None
-            raise
+        # The client of a database connects when it is created, so even that may have to wait for the end of an outage.
+        self._connect = cache(partial(_connect, MlflowClient, uri, experiment))
+        _configure_client()
+        error = delivery.try_call(self._connect, None if self._is_local else delivery.START_TIMEOUT)
+        if error is not None and (self._is_local or _is_mistake(error)):
+            address = delivery.mask(uri, self._service.secrets)
+            reason = self._service.describe(error)
+            raise ConfigError(f"MLflow cannot track the experiment {experiment!r} at {address}: {reason}")
 
     def begin(self, info: RunInfo) -> None:
         """Start a run in MLflow, and log the plan."""
-        with self._masking_errors():
-            self._begin(info)
-
-    def _begin(self, info: RunInfo) -> None:
-        """Reopen the MLflow run of a networked run, which has a ``run_id``, or else create one."""
-        self._is_remote = bool(info.run_id)
-        self._already_logged = _NOTHING_LOGGED
-        self._has_traffic = False
-        if info.run_id and self._reopen(info.run_id):
-            return
-
-        identity = {"hansa.run": info.run_id} if info.run_id else None
-        run = self._client.create_run(self._experiment, tags=identity, run_name=info.name or None)
-        self._run = run.info.run_id
-        self._log_plan(info)
-
-    def _log_plan(self, info: RunInfo) -> None:
-        """Log the plan's settings as parameters, its digest as a tag, and its text as a file."""
-        settings = {**flat(tables_of(info.plan)), "parties": info.parties, "parameters": info.parameters}
-        params = [
-            self._make_param(self._assign_key(key), str(value)[:_MAX_VALUE_LENGTH]) for key, value in settings.items()
-        ]
-        for start in range(0, len(params), _BATCH):
-            self._client.log_batch(self._run, params=params[start : start + _BATCH])
-
-        tags = [self._make_tag("hansa.digest", info.digest), self._make_tag("hansa.first_round", str(info.first_round))]
-        self._client.log_batch(self._run, tags=tags)
-        self._client.log_text(self._run, respell_text(info.plan, "standard"), "plan.toml")
-
-    def _reopen(self, run_id: str) -> bool:
-        """Continue the MLflow run of a networked run; return False if there is none."""
-        matches = self._client.search_runs([self._experiment], f"tags.`hansa.run` = {run_id!r}", max_results=1)
-        if not matches:
-            return False
-
-        run = matches[0]
-        self._run = run.info.run_id
-        history = self._client.get_metric_history(self._run, "real_seconds")  # every round logs this metric
-        self._already_logged = max((point.step for point in history), default=_NOTHING_LOGGED)
-        self._last_round = max(self._already_logged, 0)
-        self._has_traffic = any(name.startswith("traffic/") for name in run.data.metrics)
-        self._client.update_run(self._run, status="RUNNING")
-
-        return True
+        run = _Run(self._connect, info, self._clock, may_exist=bool(info.run_id))
+        self._delivery = LocalDelivery(run) if self._is_local else Delivery(self._service, run, info)
 
     def round(self, record: RoundRecord) -> None:
         """Log a round's metrics."""
-        if record.round <= self._already_logged:
-            return
-
-        self._last_round = record.round
-        self._has_traffic = False
-        self._log({**record.metrics, "virtual_seconds": record.time, "real_seconds": record.seconds}, record.round)
+        assert self._delivery is not None
+        self._delivery.add(Point.from_record(record, self._clock()))
 
     def end(self, end: RunEnd) -> None:
         """Log traffic, baselines and the cause, and end the run with its status."""
-        if self._is_remote and end.status == "interrupted":
-            return  # only the client stopped following it
+        assert self._delivery is not None
+        self._delivery.finish(end)
 
-        if not self._has_traffic:
-            for kind, counts in end.traffic.items():
-                self._log({f"traffic/{kind}/{unit}": float(count) for unit, count in counts.items()}, self._last_round)
+    def send(self, info: RunInfo, points: Sequence[Point], end: RunEnd) -> str:
+        """Log what MLflow lacks of a run that has ended, as ``hansa track`` does, and return where it went.
 
-        for name, metrics in end.baselines.items():
-            self._log({f"baseline/{name}/{metric}": value for metric, value in metrics.items()}, self._last_round)
+        Raises:
+            LinkError: the server is unavailable.
+        """
+        run = _Run(self._connect, info, self._clock, may_exist=True)
+        delivery.send_now(self._service, run, points, end)
+        return self._service.name
 
-        with self._masking_errors():
-            self._client.set_tag(self._run, "hansa.status", end.status)
-            was_reopened = self._already_logged > _NOTHING_LOGGED
-            if end.cause or was_reopened:  # an empty cause replaces that of a run's earlier end
-                self._client.set_tag(self._run, "hansa.cause", end.cause[:_MAX_VALUE_LENGTH])
-            self._client.set_terminated(self._run, _STATUS[end.status])
+
+@final
+class _Run:
+    """The :class:`~hansa.monitoring.delivery.Destination` of one run in MLflow.
+
+    MLflow appends every metric that it is sent. An earlier tracker may have logged a part of the run, and a request that
+    failed may have been stored nevertheless, so in both cases each metric's history is read before more of it is logged.
+
+    Args:
+        connect: returns the client and the experiment's ID.
+        info: the run.
+        clock: returns the Unix time in seconds.
+        may_exist: whether an earlier tracker may have created the run.
+    """
+
+    def __init__(
+        self, connect: Callable[[], tuple[Any, str]], info: RunInfo, clock: Callable[[], float], *, may_exist: bool
+    ) -> None:
+        self._entities: Any = import_module("mlflow.entities")
+        self._connect = connect
+        self._info = info
+        self._clock = clock
+        self._identity = delivery.identify_run(info)
+        self._names_by_key: dict[str, str] = {}
+
+        self._client: Any = None
+        self._id = ""  # the ID of the MLflow run
+        self._may_exist = may_exist
+        self._was_reopened = False
+        self._has_plan_file = False
+        self._has_totals = False
+        self._last_round = 0
+
+        # The steps that the server had of each metric when it was asked; None while no question is necessary.
+        self._stored_steps: dict[str, set[int]] | None = None
+
+    def open(self) -> None:
+        """Find or create the MLflow run, and log the plan."""
+        self._client, experiment = self._connect()
+        if not self._id:
+            self._find_or_create(experiment)
+
+        if self._was_reopened:
+            self._client.update_run(self._id, status="RUNNING")
+        self._log_settings()
+
+        # Files go to another store than metrics, whose failure must not hold back the rounds. `close` tries again.
+        with contextlib.suppress(Exception):
+            self._log_plan_file()
+
+    def _find_or_create(self, experiment: str) -> None:
+        condition = f"tags.`hansa.run` = {self._identity!r}"
+        matches = self._client.search_runs([experiment], condition, max_results=1) if self._may_exist else []
+        if matches:
+            self._id = matches[0].info.run_id
+            self._was_reopened = True
+            self._stored_steps = {}
+            return
+
+        tags = {
+            "hansa.run": self._identity,
+            "hansa.digest": self._info.digest,
+            "hansa.first_round": str(self._info.first_round),
+        }
+        self._may_exist = True  # the server may create the run even if its response is lost
+        self._id = self._client.create_run(experiment, tags=tags, run_name=self._info.name or None).info.run_id
+
+    def _log_settings(self) -> None:
+        """Log the plan's settings as parameters, except for those that the run has, which MLflow does not let change."""
+        info = self._info
+        settings = {**flat(tables_of(info.plan)), "parties": info.parties, "parameters": info.parameters}
+        values = {self._assign_key(name): str(value)[:_MAX_VALUE_LENGTH] for name, value in settings.items()}
+
+        stored = self._client.get_run(self._id).data.params if self._was_reopened else {}
+        params = [self._entities.Param(key, value) for key, value in values.items() if key not in stored]
+        for start in range(0, len(params), _PARAMS_PER_REQUEST):
+            self._client.log_batch(self._id, params=params[start : start + _PARAMS_PER_REQUEST])
+
+    def _log_plan_file(self) -> None:
+        if not self._has_plan_file:
+            self._client.log_text(self._id, respell_text(self._info.plan, "standard"), "plan.toml")
+            self._has_plan_file = True
+
+    def log(self, points: Sequence[Point]) -> None:
+        """Log the metrics that the server lacks."""
+        metrics = []
+        for point in points:
+            for name, value in point.values.items():
+                key = self._assign_key(name)
+                if not self._is_stored(key, point.round):
+                    metrics.append(self._entities.Metric(key, float(value), int(point.time * 1000), point.round))
+
+        try:
+            for start in range(0, len(metrics), _METRICS_PER_REQUEST):
+                self._client.log_batch(self._id, metrics=metrics[start : start + _METRICS_PER_REQUEST])
+        except Exception:
+            self._stored_steps = {}
+            raise
+
+        self._last_round = points[-1].round
+
+    def _is_stored(self, key: str, step: int) -> bool:
+        if self._stored_steps is None:
+            return False
+
+        if key not in self._stored_steps:
+            self._stored_steps[key] = {metric.step for metric in self._client.get_metric_history(self._id, key)}
+        return step in self._stored_steps[key]
+
+    def close(self, end: RunEnd) -> None:
+        """Log traffic, baselines and the cause, and set the run's status."""
+        if self._info.run_id and end.status == "interrupted":
+            return  # only the client stopped following the networked run
+
+        if not self._has_totals:
+            self.log([Point(self._last_round, delivery.list_totals(end), self._clock())])
+            self._has_totals = True
+
+        self._client.set_tag(self._id, "hansa.status", end.status)
+        if end.cause or self._was_reopened:  # an empty cause replaces that of a run's earlier end
+            self._client.set_tag(self._id, "hansa.cause", end.cause[:_MAX_VALUE_LENGTH])
+        self._client.set_terminated(self._id, _STATUS[end.status])
+        self._log_plan_file()
 
     def _assign_key(self, name: str) -> str:
         """Return the key of a metric or parameter, with a digest appended if another name has the same one."""
@@ -186,15 +251,81 @@ class MLflow:
             return key
         return f"{key}-{sha256(name.encode(errors='replace')).hexdigest()[:6]}"
 
-    def _log(self, values: Mapping[str, float], step: int) -> None:
-        """Log metrics at the round ``step``."""
-        now_ms = int(self._clock() * 1000)
-        metrics = [
-            self._make_metric(self._assign_key(name), float(value), now_ms, step) for name, value in values.items()
-        ]
-        with self._masking_errors():
-            for start in range(0, len(metrics), _BATCH):
-                self._client.log_batch(self._run, metrics=metrics[start : start + _BATCH])
+
+def _connect(client_class: Any, uri: str, name: str) -> tuple[Any, str]:
+    """Return a client, and the ID of the experiment, which is created if it is missing."""
+    client = client_class(tracking_uri=uri)
+    experiment = client.get_experiment_by_name(name)
+    if experiment is None:
+        try:
+            return client, client.create_experiment(name)
+        except Exception:
+            experiment = client.get_experiment_by_name(name)  # another process may just have created it
+            if experiment is None:
+                raise
+
+    if experiment.lifecycle_stage == "deleted":
+        raise ConfigError("the experiment is deleted; restore it, or use another name")
+    return client, experiment.experiment_id
+
+
+@cache
+def _configure_client() -> None:
+    """Apply :data:`_CLIENT_SETTINGS` to the tracker's threads. The user's own retries and timeout prevail.
+
+    MLflow takes them only from the environment. Setting them there would also change the user's own calls to MLflow.
+    """
+    variables = import_module("mlflow.environment_variables")
+    for name, value in _CLIENT_SETTINGS.items():
+        variable = getattr(variables, name, None)  # older versions lack some
+        if variable is not None:
+            variable.get = partial(_read_setting, name, value, variable.get)
+
+    delivery.drop_library_logs(_LOGGERS)
+
+
+def _read_setting(name: str, value: object, read_environment: Callable[[], object]) -> object:
+    may_be_changed = name.startswith("MLFLOW_HTTP_") and name in os.environ
+    return value if delivery.is_tracker_thread() and not may_be_changed else read_environment()
+
+
+def _is_local(uri: str) -> bool:
+    """Return whether a tracking URI names a folder or a file of this machine.
+
+    >>> [_is_local(uri) for uri in ("mlruns", "sqlite:///runs.db", "databricks", "https://mlflow.example.org")]
+    [True, True, False, False]
+    """
+    if uri.startswith(("file:", "sqlite:")):
+        return True
+    return "://" not in uri and uri != "databricks" and not uri.startswith("arn:")
+
+
+def _is_mistake(error: Exception) -> bool:
+    """Return whether an error is due to the settings, and so will not pass as an outage does."""
+    if isinstance(error, ConfigError | ImportError | ValueError):  # such as a missing driver, or a malformed URI
+        return True
+    if type(error).__name__ in ("InvalidUrlException", "ArgumentError", "NoSuchModuleError"):
+        return True
+    if "CERTIFICATE_VERIFY_FAILED" in str(error):
+        return True
+
+    get_status = getattr(error, "get_http_status_code", None)
+    return get_status is not None and 400 <= get_status() < 500 and get_status() not in delivery.OUTAGE_STATUSES
+
+
+def _describe_service(experiment: str, uri: str) -> Service:
+    """Return the server's description for messages, in which credentials must not appear."""
+    uri_secrets = _list_secrets(uri)
+    secrets = [*uri_secrets, *(os.environ.get(name, "") for name in _SECRET_VARIABLES)]
+
+    options = ["--tracker", "mlflow", "--experiment", experiment]
+    hint = ""
+    if uri_secrets:
+        hint = ", with the server's URI in MLFLOW_TRACKING_URI"
+    else:
+        options += ["--uri", uri]
+
+    return Service(f"MLflow at {delivery.mask(uri, secrets)}", options, TIMEOUT, secrets, hint)
 
 
 def _list_secrets(uri: str) -> list[str]:

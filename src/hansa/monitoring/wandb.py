@@ -3,13 +3,30 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import re
+import ssl
+import time
+from collections.abc import Sequence
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Literal, final
+from typing import Any, Final, Literal, final
+from urllib.error import HTTPError, URLError
+from urllib.parse import urlsplit
+from urllib.request import Request, urlopen
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.config.toml import tables_of
 from hansa.errors import ConfigError, MissingExtra
+from hansa.monitoring import delivery
+from hansa.monitoring.delivery import Delivery, LocalDelivery, Point, Service
+
+TIMEOUT = 20.0
+"""Seconds for which the service may take to start a run, or to receive the rest of one that has ended."""
+_SEND_TIMEOUT: Final = 120.0
+"""The same for ``hansa track``, which uploads a whole run at once."""
+_REJECTION: Final = re.compile(r"\berror 40[0134]\b")
+"""How the library reports that the service has rejected a request."""
 
 
 @final
@@ -19,6 +36,9 @@ class WandB:
     Only what Hansa reports is logged: no source code, no console, no machine, packages or repository. Offline,
     everything stays in a folder until ``wandb sync`` sends it. A networked run keeps its ID in Weights & Biases, and
     following it again with the same folder continues after the last logged round.
+
+    Online, the service is called in the background, so its outage never stalls or fails the run. Missed rounds are sent
+    when it returns, or later by ``hansa track``.
 
     Args:
         project: the project's name.
@@ -48,27 +68,104 @@ class WandB:
         self._project = project
         self._mode = mode
         self._folder = None if folder is None else Path(folder)
+        self._delivery: Delivery | LocalDelivery | None = None
+
+    def begin(self, info: RunInfo) -> None:
+        """Start a run in Weights & Biases, with the plan as its configuration.
+
+        Raises:
+            ConfigError: there is no API key, or the service rejects it or the project.
+        """
+        run = self._create_run(info, TIMEOUT)
+        if self._mode != "online":
+            self._delivery = LocalDelivery(run)
+            return
+
+        service = self._describe_service()
+        self._delivery = Delivery(service, run, info)
+        error = self._delivery.wait_until_open()
+        if error is not None and self._is_mistake(error):
+            self._delivery.abandon()
+            raise ConfigError(f"{service.name} cannot track the project {self._project!r}: {service.describe(error)}")
+
+    def round(self, record: RoundRecord) -> None:
+        """Log a round's metrics."""
+        assert self._delivery is not None
+        self._delivery.add(Point.from_record(record, time.time()))
+
+    def end(self, end: RunEnd) -> None:
+        """Write traffic, baselines and the cause into the summary, and end the run."""
+        assert self._delivery is not None
+        self._delivery.finish(end)
+
+    def send(self, info: RunInfo, points: Sequence[Point], end: RunEnd) -> str:
+        """Log what the service lacks of a run that has ended, as ``hansa track`` does, and return where it went.
+
+        Raises:
+            LinkError: the service is unavailable, or rejects the run.
+        """
+        service = self._describe_service()
+        delivery.send_now(service, self._create_run(info, _SEND_TIMEOUT), points, end)
+        return service.name
+
+    def _create_run(self, info: RunInfo, timeout: float) -> _Run:
+        if self._folder is not None:
+            self._folder.mkdir(parents=True, exist_ok=True)
+        return _Run(self._library, self._project, self._mode, self._folder, info, timeout)
+
+    def _describe_service(self) -> Service:
+        options = ["--tracker", "wandb", "--experiment", self._project]
+        return Service("Weights & Biases", options, TIMEOUT, secrets=[os.environ.get("WANDB_API_KEY", "")])
+
+    def _is_mistake(self, error: Exception) -> bool:
+        """Return whether an error is due to the settings, and so will not pass as an outage does."""
+        errors = self._library.errors
+        if isinstance(error, errors.UsageError | errors.AuthenticationError | ValueError):
+            return True
+        return _REJECTION.search(str(error)) is not None
+
+
+@final
+class _Run:
+    """The :class:`~hansa.monitoring.delivery.Destination` of one run in Weights & Biases.
+
+    Between a run's start and its end, the library's own process queues the rounds and retries their upload. So only
+    :meth:`open` and :meth:`close` notice an outage.
+
+    Args:
+        library: the module ``wandb``.
+        project, mode, folder: as for :class:`WandB`.
+        info: the run.
+        timeout: the seconds after which opening or closing the run fails.
+    """
+
+    def __init__(
+        self, library: Any, project: str, mode: str, folder: Path | None, info: RunInfo, timeout: float
+    ) -> None:
+        self._library = library
+        self._project = project
+        self._mode = mode
+        self._folder = folder
+        self._info = info
+        self._timeout = timeout
+
+        self._id = info.run_id
+        if mode == "online":
+            self._id = info.run_id or os.environ.get("WANDB_RUN_ID") or delivery.identify_run(info)
+
         self._run: Any = None
+        self._next_round = 0  # earlier ones were logged before the run was opened
+        self._points: list[Point] = []  # all so far, because a failed upload is repeated from where the service stopped
 
         # A networked run can be followed again. An offline run cannot be asked for its last round, so a file holds it.
         self._cursor_file: Path | None = None
-        self._already_logged = -1
+        if info.run_id and mode == "offline":
+            name = sha256(f"{project}/{mode}/{info.run_id}".encode()).hexdigest()[:16]
+            self._cursor_file = (folder or Path()) / "wandb" / f"hansa-{name}.round"
 
-    def begin(self, info: RunInfo) -> None:
-        """Start a run in Weights & Biases, with the plan as its configuration."""
-        if self._folder is not None:
-            self._folder.mkdir(parents=True, exist_ok=True)
-
-        settings = self._library.Settings(
-            silent=True,
-            console="off",
-            disable_git=True,
-            save_code=False,
-            host="-",
-            x_disable_stats=True,
-            x_disable_meta=True,
-            x_save_requirements=False,
-        )
+    def open(self) -> None:
+        """Start or resume the run, and find out which rounds it has."""
+        info = self._info
         metadata = {
             "digest": info.digest,
             "parties": info.parties,
@@ -76,14 +173,12 @@ class WandB:
             "first_round": info.first_round,
         }
 
-        self._cursor_file = None
-        self._already_logged = -1
         identity = {}
-        if info.run_id and self._mode != "disabled":
-            self._read_cursor(info.run_id)
-            identity["id"] = info.run_id
-            if self._mode == "online":
-                identity["resume"] = "allow"
+        if self._id and self._mode != "disabled":
+            identity["id"] = self._id
+        if self._mode == "online":
+            identity["resume"] = "allow"
+            _require_service(self._library.setup().settings, self._timeout)
 
         self._run = self._library.init(
             project=self._project,
@@ -91,40 +186,112 @@ class WandB:
             mode=self._mode,
             dir=None if self._folder is None else str(self._folder),
             config={"plan": tables_of(info.plan), **metadata},
-            settings=settings,
+            settings=self._build_settings(),
             reinit="create_new",
             **identity,
         )
 
-    def _read_cursor(self, run_id: str) -> None:
-        """Find the cursor file of a networked run, and read the last round that an earlier tracker logged, if any."""
-        name = sha256(f"{self._project}/{self._mode}/{run_id}".encode()).hexdigest()[:16]
-        self._cursor_file = (self._folder or Path()) / "wandb" / f"hansa-{name}.round"
-        with contextlib.suppress(OSError, ValueError):
-            self._already_logged = int(self._cursor_file.read_text(encoding="ascii"))
+        if self._mode == "online":
+            self._next_round = self._run.starting_step
+        elif self._cursor_file is not None:
+            with contextlib.suppress(OSError, ValueError):
+                self._next_round = int(self._cursor_file.read_text(encoding="ascii")) + 1
 
-    def round(self, record: RoundRecord) -> None:
-        """Log a round's metrics."""
-        if record.round <= self._already_logged:
+    def _build_settings(self) -> Any:
+        """Return settings under which the library records nothing about the machine, and waits for a limited time."""
+        settings: dict[str, Any] = {
+            "silent": True,
+            "console": "off",
+            "disable_git": True,
+            "save_code": False,
+            "host": "-",
+            "x_disable_stats": True,
+            "x_disable_meta": True,
+            "x_save_requirements": False,
+        }
+        if self._mode == "online":
+            settings["init_timeout"] = self._timeout
+
+            # Without this limit, the library keeps the process from exiting until the service returns.
+            if "finish_timeout" in getattr(self._library.Settings, "model_fields", ()):
+                settings |= {"finish_timeout": self._timeout, "finish_timeout_raises": True}
+
+        return self._library.Settings(**settings)
+
+    def log(self, points: Sequence[Point]) -> None:
+        """Log the rounds that the run did not have when it was opened."""
+        for point in points:
+            self._log_point(point)
+        self._points += points
+
+    def _log_point(self, point: Point) -> None:
+        if point.round < self._next_round:
             return
 
-        values = {**record.metrics, "virtual_seconds": record.time, "real_seconds": record.seconds}
-        if self._cursor_file is None:
-            self._run.log(values, step=record.round)
-            return
+        if self._info.run_id:
+            self._run.log(point.values, step=point.round, commit=True)  # else it would show only after the next round
+        else:
+            self._run.log(point.values, step=point.round)
 
-        self._run.log(values, step=record.round, commit=True)  # else the round would show only when the next one ends
-        self._cursor_file.parent.mkdir(parents=True, exist_ok=True)
-        self._cursor_file.write_text(str(record.round), encoding="ascii")
+        if self._cursor_file is not None:
+            self._cursor_file.parent.mkdir(parents=True, exist_ok=True)
+            self._cursor_file.write_text(str(point.round), encoding="ascii")
 
-    def end(self, end: RunEnd) -> None:
-        """Write traffic, baselines and the cause into the summary, and end the run."""
-        is_detached = self._cursor_file is not None and end.status == "interrupted"  # the networked run continues
-        summary: dict[str, Any] = {"status": "running" if is_detached else end.status, "cause": end.cause}
-        for kind, counts in end.traffic.items():
-            summary |= {f"traffic/{kind}/{unit}": count for unit, count in counts.items()}
-        for name, metrics in end.baselines.items():
-            summary |= {f"baseline/{name}/{metric}": value for metric, value in metrics.items()}
+    def close(self, end: RunEnd) -> None:
+        """Write the summary, and wait for the upload."""
+        if self._run is None:  # an earlier attempt has ended the run with an incomplete upload
+            self.open()
+            for point in self._points:
+                self._log_point(point)
 
-        self._run.summary.update(summary)
-        self._run.finish(exit_code=1 if end.status == "failed" else 0)
+        run = self._run
+        self._run = None
+
+        is_detached = bool(self._info.run_id) and end.status == "interrupted"  # the networked run continues
+        status = "running" if is_detached else end.status
+        run.summary.update({"status": status, "cause": end.cause, **delivery.list_totals(end)})
+        run.finish(exit_code=1 if end.status == "failed" else 0)
+
+
+def _require_service(settings: Any, timeout: float) -> None:
+    """Check that the service answers, before the library is asked to start a run.
+
+    After a failed start, the library counts the run's ID as in use until the process ends, so that cannot be retried.
+
+    Args:
+        settings: the library's global settings.
+        timeout: the seconds to wait for an answer.
+
+    Raises:
+        OSError: the service is unavailable.
+    """
+    has_own_proxy = any(getattr(settings, name, None) for name in ("http_proxy", "https_proxy", "x_proxies"))
+    if has_own_proxy or not _has_credentials(
+        settings
+    ):  # the library then asks for a key, or reports that it is missing
+        return
+
+    query = b'{"query": "query { __typename }"}'
+    request = Request(f"{settings.base_url}/graphql", query, {"content-type": "application/json"})  # noqa: S310
+    try:
+        urlopen(request, timeout=timeout).close()  # noqa: S310 - the library accepts only HTTP and HTTPS
+    except HTTPError as error:
+        error.close()
+        if error.code >= 500 or error.code in delivery.OUTAGE_STATUSES:
+            raise
+    except URLError as error:
+        if not isinstance(error.reason, ssl.SSLCertVerificationError):  # the library may trust other certificates
+            raise
+
+
+def _has_credentials(settings: Any) -> bool:
+    """Return whether the library has a key or a token, or will find one where ``wandb login`` stores it."""
+    if settings.api_key or settings.identity_token_file:
+        return True
+
+    host = urlsplit(settings.base_url).netloc
+    for name in (os.environ.get("NETRC", ""), "~/.netrc", "~/_netrc"):
+        with contextlib.suppress(OSError):
+            if host in Path(name).expanduser().read_text(encoding="utf-8", errors="replace"):
+                return True
+    return False

@@ -42,6 +42,16 @@ def check_names(trackers: Sequence[Tracker | str]) -> None:
     require("the tracker", map(Need, names))
 
 
+def check_settings(trackers: Sequence[str], run_name: str) -> None:
+    """Check the settings of the trackers that will follow a run, before it is submitted.
+
+    Raises:
+        ConfigError: MLflow's URI is unusable, or its server rejects the credentials. The other trackers have no settings.
+    """
+    if "mlflow" in trackers:
+        create_tracker("mlflow", run_name, Path())
+
+
 def get_tracker_folder(view: RunView) -> Path:
     """Return the folder of a run's TensorBoard and W&B files. It depends only on the run, so that reattaching finds it."""
     return Path("runs", "trackers", f"{to_folder_name(view.name)}-{view.run}")

@@ -316,6 +316,7 @@ class Session:
             examples=self.data.source_examples if records_examples else None,
             inputs=input_files | input_runs,
             has_devices=self.plan.protocol.terms().has_devices,
+            folder="" if self.folder is None else str(self.folder.path),
         )
         for tracker in self.trackers:
             tracker.begin(info)

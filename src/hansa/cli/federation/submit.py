@@ -64,6 +64,7 @@ def submit(
     if tracker and not watch:
         raise ConfigError("--tracker needs --watch; or track the run later: hansa watch RUN --tracker NAME")
 
+    tracking.check_settings(tracker or [], source.name)
     credentials = client.credentials_at(home_dir)
     warnings = submission.check_source(credentials, source) if check else submission.list_plan_warnings(source)
     for warning in warnings:
