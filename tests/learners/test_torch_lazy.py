@@ -210,7 +210,8 @@ def test_outputs_too_large_to_hold_are_evaluated_batch_by_batch(monkeypatch):
 @pytest.mark.parametrize(
     ("source", "engine", "is_lazy"),
     [
-        (DataLoader(DATASET, 5), "auto", False),
+        (DATASET, "auto", False),
+        (DataLoader(DATASET, 5), "auto", True),
         ([*zip(X, Y, strict=True)], "auto", True),
         ([*zip(X, Y, strict=True)], "vectorized", False),
     ],
@@ -218,7 +219,7 @@ def test_outputs_too_large_to_hold_are_evaluated_batch_by_batch(monkeypatch):
 def test_tensors_in_memory_and_the_fast_engines_keep_arrays(source, engine, is_lazy, monkeypatch):
     calls = []
     monkeypatch.setattr("hansa.learners.torch.training.fit_lazy", lambda *args: calls.append(1) or fit_lazy(*args))
-    data = hs.data.from_parties({name: source if isinstance(source, DataLoader) else Pairs(source) for name in "ab"})
+    data = hs.data.from_parties({name: Pairs(source) if isinstance(source, list) else source for name in "ab"})
     hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model=net, engine=engine)), data).raise_if_failed()
     assert bool(calls) == is_lazy
 

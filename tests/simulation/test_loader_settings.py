@@ -32,7 +32,9 @@ def make_loader(is_plain, batch_size=4):
 @pytest.mark.parametrize(
     ("protocol", "settings", "is_plain", "expected"),
     [
-        (FEDAVG, {}, True, "discards its batch size (4) and order"),
+        (FEDAVG, {}, True, ""),
+        (FEDAVG, {"batch_size": 8}, True, "batch_size = 8 of the learner Torch has no effect"),
+        (NEEDS_ARRAYS, {}, True, "discards its batch size (4) and order"),
         (FEDAVG, {"batch_size": 4}, True, ""),
         (FEDAVG, {}, False, ""),
         (FEDAVG, {"batch_size": 4}, False, ""),
@@ -52,7 +54,7 @@ def test_setting_that_does_not_apply_is_reported(protocol, settings, is_plain, e
 def test_simulation_warns():
     data = hs.data.from_parties({"north": make_loader(is_plain=True)})
     with pytest.warns(UserWarning, match="discards its batch size"):
-        hs.simulate(hs.Plan(FEDAVG, make_learner()), data).raise_if_failed()
+        hs.simulate(hs.Plan(NEEDS_ARRAYS, make_learner()), data).raise_if_failed()
 
 
 def test_batch_size_of_the_algorithm_replaces_that_of_the_loader():

@@ -30,7 +30,14 @@ from hansa.core.study import Study
 from hansa.data import conversion
 from hansa.data.dataset import Assignment, Dataset, arrays, check_test_fraction, shuffle_within_parties
 from hansa.data.federated import TEST, FederatedData, Origin, Packed
-from hansa.data.lazy.deferred import DeferredDataset, DeferredParties, holds_tensors, is_lazy, open_lazily
+from hansa.data.lazy.deferred import (
+    DeferredDataset,
+    DeferredParties,
+    forms_batches,
+    holds_tensors,
+    is_lazy,
+    open_lazily,
+)
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.raw import (
     Float64Features,
@@ -173,7 +180,10 @@ def _federate_parties(
     lazy_parties = federate(lazy, seed, test)
     if any(isinstance(value, LocalDataset) for value in parties.values()):  # such a party has no array form
         return lazy_parties
-    return DeferredParties(read, lazy_parties, in_memory=all(map(_is_array_like, parties.values())))
+
+    in_memory = all(map(_is_array_like, parties.values()))
+    has_batches = any(map(forms_batches, parties.values()))
+    return DeferredParties(read, lazy_parties, in_memory, has_batches)
 
 
 def _federate_tables(parties: Mapping[str, Any]) -> FederatedData:

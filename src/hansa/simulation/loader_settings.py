@@ -38,7 +38,7 @@ def list_loader_warnings(plan: Plan, data: object) -> list[str]:
     if isinstance(data, DeferredParties):
         parties = data.lazy
         is_in_memory = data.in_memory
-        is_lazy = reads_lazily(plan, is_in_memory)
+        is_lazy = reads_lazily(plan, data.prefers_arrays)
     elif isinstance(data, LocalParties):
         parties = data
         is_in_memory = False

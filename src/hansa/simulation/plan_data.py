@@ -174,7 +174,7 @@ def _load_sites(plan: Plan, spec: DataSpec) -> FederatedData:
 def select_form(plan: Plan, data: FederatedData) -> FederatedData:
     """Return ``data`` in the form that the plan reads: lazy, or one of :mod:`hansa.data.forms`."""
     if isinstance(data, DeferredParties):
-        data = data.lazy if reads_lazily(plan, data.in_memory) else data.arrays
+        data = data.lazy if reads_lazily(plan, data.prefers_arrays) else data.arrays
     form = choose_form(plan)
     if form == "table":
         return _convert_for_queries(plan, data)

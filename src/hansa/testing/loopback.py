@@ -164,7 +164,7 @@ def _require_registered(plan: Plan) -> None:
 
 def _select_lazy_form(plans: Sequence[Plan], data: FederatedData) -> FederatedData:
     """Return the parties' own datasets and loaders if real nodes would read those, and otherwise ``data`` itself."""
-    if isinstance(data, DeferredParties) and all(reads_lazily(plan, data.in_memory) for plan in plans):
+    if isinstance(data, DeferredParties) and all(reads_lazily(plan, data.prefers_arrays) for plan in plans):
         return data.lazy
     return data
 

@@ -25,13 +25,13 @@ def _find_array_need(plan: Any) -> str:
     return ""
 
 
-def reads_lazily(plan: Any, in_memory: bool = False) -> bool:
+def reads_lazily(plan: Any, prefers_arrays: bool = False) -> bool:
     """Return whether a plan takes the lazy form of data that has both.
 
     Args:
         plan: the plan.
-        in_memory: whether the examples are tensors in memory already; a managed learner then takes the arrays, on which
-            its fast engines run.
+        prefers_arrays: whether the examples are tensors in memory that the user has not batched; a managed learner then
+            takes the arrays, on which its fast engines run.
     """
     if _find_array_need(plan):
         return False
@@ -43,7 +43,7 @@ def reads_lazily(plan: Any, in_memory: bool = False) -> bool:
             return False
 
     lazy_data = capabilities.lazy_data
-    return lazy_data == "preferred" or (lazy_data == "supported" and not in_memory)
+    return lazy_data == "preferred" or (lazy_data == "supported" and not prefers_arrays)
 
 
 def check_lazy_data(plan: Any, example: Examples) -> None:

@@ -24,7 +24,15 @@ from hansa.data.federated import FederatedData
 from hansa.data.lazy.parties import LocalDataset
 from hansa.data.partitioners import IID, Dirichlet, LabelLimited, QuantitySkew, Shards
 from hansa.data.readers.arrow import is_frame
-from hansa.data.readers.torch_and_hf import LABELS, has_torch, is_foreign, is_hugging_face, is_in_memory
+from hansa.data.readers.torch_and_hf import (
+    LABELS,
+    has_torch,
+    is_batch_list,
+    is_foreign,
+    is_hugging_face,
+    is_in_memory,
+    is_loader,
+)
 from hansa.errors import DataError
 
 _FIELDS: Final = tuple(field.name for field in fields(Dataset))
@@ -44,12 +52,14 @@ class DeferredDataset(Dataset):
         read: returns the data as arrays, which it reads once.
         open: returns the lazy form, or None if the data has none.
         in_memory: whether the examples are tensors in memory already.
+        has_batches: whether the user has formed batches, which arrays would lose.
     """
 
-    __slots__ = ("in_memory", "open", "read")
+    __slots__ = ("has_batches", "in_memory", "open", "read")
     read: Callable[[], Dataset]
     open: Callable[[], LocalDataset | None]
     in_memory: bool
+    has_batches: bool
 
     def __new__(cls, *arguments: Any, **keywords: Any) -> Any:
         return Dataset(*arguments, **keywords)  # dataclasses.replace gives plain arrays
@@ -77,6 +87,11 @@ class DeferredDataset(Dataset):
             return len(lazy)
         return len(self.read())
 
+    @property
+    def prefers_arrays(self) -> bool:
+        """Whether arrays cost nothing and lose nothing, so that a learner that can read both forms should take them."""
+        return self.in_memory and not self.has_batches
+
     def partition(
         self, how: Partitioner, *, parties: int | None = None, seed: int = 0, test: float = 0.2
     ) -> FederatedData:
@@ -91,7 +106,7 @@ class DeferredDataset(Dataset):
             return partition_arrays()
 
         lazy_parties = lazy.partition(how, parties=parties, seed=seed, test=test)
-        data = DeferredParties(partition_arrays, lazy_parties, self.in_memory)
+        data = DeferredParties(partition_arrays, lazy_parties, self.in_memory, self.has_batches)
 
         # Such data may also be read as a table, from which a run folder takes its schema.
         shape = lazy.train.shape
@@ -120,13 +135,24 @@ class DeferredParties(FederatedData):
         read: reads the arrays.
         lazy: the same parties with lazy data.
         in_memory: whether the examples are tensors in memory already.
+        has_batches: whether the user has formed batches for a party, which arrays would lose.
+
+    Attributes:
+        prefers_arrays: see :attr:`DeferredDataset.prefers_arrays`.
     """
 
-    def __init__(self, read: Callable[[], FederatedData], lazy: FederatedData, in_memory: bool) -> None:
+    def __init__(
+        self, read: Callable[[], FederatedData], lazy: FederatedData, in_memory: bool, has_batches: bool
+    ) -> None:
         self._read = read
         self.lazy = lazy
         self.in_memory = in_memory
+        self.prefers_arrays = in_memory and not has_batches
         self.names = lazy.names
+
+        # A run folder takes its schema from the arrays, if reading them is this cheap.
+        if in_memory and has_batches:
+            lazy.read_table = self.as_arrays
 
     @cached_property
     def arrays(self) -> FederatedData:
@@ -192,7 +218,7 @@ def _list_parts(value: Any) -> list[Any]:
 
 def _is_source(value: Any) -> bool:
     """Return whether a value is a dataset, loader or stream of examples, rather than an array or a table."""
-    if is_foreign(value):
+    if is_foreign(value) or is_batch_list(value):
         return True
     if isinstance(value, list):  # samples such as a tokenizer's; other lists may be arrays
         return bool(value) and isinstance(value[0], Mapping)
@@ -205,7 +231,7 @@ def _is_source(value: Any) -> bool:
 
 def _is_tensor_pair(value: Any) -> bool:
     """Return whether a value is a dataset, but not a loader, of (x, y) tensors in memory."""
-    return is_in_memory(value) and not hasattr(value, "batch_sampler")
+    return is_in_memory(value) and not is_loader(value)
 
 
 def defer(value: object, name: str, read: Callable[[], Dataset]) -> DeferredDataset:
@@ -217,6 +243,7 @@ def defer(value: object, name: str, read: Callable[[], Dataset]) -> DeferredData
         "read": cache(read),
         "open": cache(partial(open_lazily, value, name)),
         "in_memory": holds_tensors(value),
+        "has_batches": forms_batches(value),
     }
     for key, attribute in attributes.items():
         object.__setattr__(dataset, key, attribute)
@@ -229,6 +256,15 @@ def holds_tensors(value: object) -> bool:
     if isinstance(value, DeferredDataset):
         return value.in_memory
     return all(is_in_memory(part) or _is_numeric_table(part) for part in _list_parts(value))
+
+
+def forms_batches(value: object) -> bool:
+    """Return whether the training data in ``value`` is a loader or a list of batches, and so has its own batch size."""
+    if isinstance(value, DeferredDataset):
+        return value.has_batches
+
+    train, *_ = _list_parts(value)
+    return is_loader(train) or is_batch_list(train)
 
 
 def _is_numeric_table(value: Any) -> bool:

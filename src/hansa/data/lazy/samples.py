@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any, final
 
 import numpy as np
@@ -21,7 +22,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset
 from hansa.data import conversion
 from hansa.data.lazy.views import is_indexed, list_rows, replace_loader
 from hansa.data.readers.randomness import preserve_generators
-from hansa.data.readers.torch_and_hf import LABELS, is_hugging_face
+from hansa.data.readers.torch_and_hf import LABELS, is_batch_list, is_hugging_face
 
 
 def has_label(item: Any) -> bool:
@@ -219,6 +220,9 @@ class Adapted:
 
 def adapt(source: Any) -> Adapted:
     """Inspect the first sample of a dataset or loader, and wrap it if its samples need converting."""
+    if is_batch_list(source):
+        source = _load_batches(source)
+
     is_loader = isinstance(source, DataLoader)
     indexed = is_indexed(source)
     if not (is_loader or indexed or isinstance(source, Dataset) or is_hugging_face(source)):
@@ -243,6 +247,13 @@ def adapt(source: Any) -> Adapted:
         has_string_labels=not has_own_collate and _has_string_label(item),
         has_dicts=has_dicts,
     )
+
+
+def _load_batches(batches: list[Any]) -> DataLoader[Any]:
+    """Return a loader that yields these (x, y) batches. Unlike the list, it lets single examples be counted and held out."""
+    dataset: ConcatDataset[Any] = ConcatDataset([TensorDataset(_to_tensor(x), _to_tensor(y)) for x, y in batches])
+    bounds = pairwise([0, *dataset.cumulative_sizes])
+    return DataLoader(dataset, batch_sampler=[list(range(start, end)) for start, end in bounds if end > start])
 
 
 def _get_feature_shape(item: Any, *, batched: bool) -> tuple[int, ...]:

@@ -48,7 +48,7 @@ def has_torch() -> bool:
 
 def is_in_memory(value: Any) -> bool:
     """Return whether ``value`` is an (x, y) ``TensorDataset``, or a loader of one that only batches and shuffles."""
-    if _is_loader(value):
+    if is_loader(value):
         is_plain = type(value.sampler).__name__ in ("SequentialSampler", "RandomSampler", "SubsetRandomSampler")
         return is_plain and _has_default_collate(value) and is_in_memory(value.dataset)
 
@@ -63,7 +63,8 @@ def _has_plain_tensors(value: Any) -> bool:
     return getattr(getter, "__qualname__", "") == "TensorDataset.__getitem__" and isinstance(value.tensors, tuple)
 
 
-def _is_loader(value: Any) -> bool:
+def is_loader(value: Any) -> bool:
+    """Return whether a value is a ``DataLoader``."""
     return callable(getattr(value, "collate_fn", None)) and hasattr(value, "sampler")
 
 
@@ -76,9 +77,28 @@ def is_foreign(value: object) -> bool:
     return _is_torch(value) or is_hugging_face(value)
 
 
+def is_batch_list(value: object) -> bool:
+    """Return whether a value is a list of (x, y) batches, each of two tensors or arrays with a row for every example.
+
+    >>> batch = (np.zeros((3, 2)), np.zeros(3))
+    >>> is_batch_list([batch, batch]), is_batch_list(list(batch)), is_batch_list(list(zip(*batch)))
+    (True, False, False)
+    """
+    return isinstance(value, list) and bool(value) and all(map(_is_batch, value))
+
+
+def _is_batch(value: object) -> bool:
+    if not isinstance(value, tuple | list) or len(value) != 2:
+        return False
+
+    x, y = value
+    has_arrays = all(isinstance(part, np.ndarray) or hasattr(part, "detach") for part in value)
+    return has_arrays and x.ndim >= 2 and y.ndim >= 1 and len(x) == len(y)
+
+
 def _has_samples(value: object) -> bool:
-    """Return whether a value is a PyTorch or Hugging Face dataset, or a list of examples that are dicts."""
-    if is_foreign(value):
+    """Return whether a value is a PyTorch or Hugging Face dataset, or a list of batches or of examples that are dicts."""
+    if is_foreign(value) or is_batch_list(value):
         return True
     return isinstance(value, list) and bool(value) and isinstance(value[0], Mapping)
 
@@ -97,8 +117,8 @@ def convert_foreign(value: object, name: str) -> object:
     """Convert a PyTorch or Hugging Face dataset, and return any other value unchanged.
 
     Args:
-        value: a PyTorch ``Dataset``, ``TensorDataset`` or ``DataLoader``; a Hugging Face ``Dataset`` or
-            ``DatasetDict``; or a (train, test) pair of these.
+        value: a PyTorch ``Dataset``, ``TensorDataset`` or ``DataLoader``; a list of (x, y) batches; a Hugging Face
+            ``Dataset`` or ``DatasetDict``; or a (train, test) pair of these.
         name: the dataset's name, for error messages.
 
     Returns:
@@ -265,10 +285,13 @@ def _stack_column(values: Any, column: str, name: str) -> Array:
 
 
 def _read_torch(value: Any, name: str) -> tuple[Array, Array]:
-    """Read the features and targets of a PyTorch dataset or loader, in dataset order."""
+    """Read the features and targets of a PyTorch dataset or loader, in dataset order, or of a list of batches."""
+    if is_batch_list(value):
+        return _join_batches(value, name)
+
     collate = None
     rows = None
-    if _is_loader(value):  # the learner controls batching and order, so only the loader's examples matter
+    if is_loader(value):  # the learner controls batching and order, so only the loader's examples matter
         rows = _get_sampled_rows(value.sampler, name)
         collate = None if _has_default_collate(value) else value.collate_fn
         value = value.dataset
@@ -287,6 +310,16 @@ def _read_torch(value: Any, name: str) -> tuple[Array, Array]:
     features = _stack_examples([x for x, _ in pairs], "x", name)
     targets = _stack_examples([y for _, y in pairs], "y", name)
     return features, targets
+
+
+def _join_batches(batches: Sequence[Any], name: str) -> tuple[Array, Array]:
+    try:
+        x, y = (np.concatenate([_to_numpy(part) for part in parts]) for parts in zip(*batches, strict=True))
+    except ValueError as error:
+        raise DataError(
+            f"{name}: the batches cannot be joined into one array, because their examples differ in shape"
+        ) from error
+    return x, y
 
 
 def _get_sampled_rows(sampler: Any, name: str) -> list[int] | None:

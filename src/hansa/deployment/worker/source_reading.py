@@ -58,7 +58,7 @@ def _read_source(binding: Binding, lazy: str) -> Dataset | LocalDataset:
     if not isinstance(source, DeferredDataset):
         return source
 
-    prefers_lazy = lazy == "all" or (bool(lazy) and not source.in_memory)
+    prefers_lazy = lazy == "all" or (bool(lazy) and not source.prefers_arrays)
     if prefers_lazy and not binding.classes:
         opened = source.open()
         if opened is not None:
