@@ -104,6 +104,11 @@ def mask(text: str, hidden: Iterable[str]) -> str:
     return hide_url_secrets(_AUTHORIZATION.sub(r"\1 ***", text))
 
 
+def is_certificate_error(error: Exception) -> bool:
+    """Return whether a server's TLS certificate is not trusted. Libraries keep only the text of that error."""
+    return "CERTIFICATE_VERIFY_FAILED" in str(error)
+
+
 def identify_run(info: RunInfo) -> str:
     """Return the ID by which a service recognizes a run that it has a part of. The run folder determines it."""
     if info.run_id:
@@ -218,7 +223,7 @@ class Delivery:
         self._call_began: float | None = None  # the monotonic time of the call in progress
         self._progress_time = 0.0  # the monotonic time of the last successful call, or of the run's end
         self._failures = 0  # the failed calls since then
-        self._error: Exception | None = None  # the latest one, even if a retry has succeeded
+        self._error: Exception | None = None  # the first one, even if a retry has succeeded
 
         threading.Thread(target=self._run, name=_THREAD_NAME, daemon=True).start()
 
@@ -335,7 +340,7 @@ class Delivery:
         """Note a failed call, and wait for the retry. The run's end resets the count of failures, which ends the wait."""
         with self._changed:
             delay = RETRY_DELAYS[min(self._failures, len(RETRY_DELAYS) - 1)]
-            self._error = error
+            self._error = self._error or error
             self._failures += 1
             self._call_began = None
             self._changed.notify_all()

@@ -306,7 +306,7 @@ def _is_mistake(error: Exception) -> bool:
         return True
     if type(error).__name__ in ("InvalidUrlException", "ArgumentError", "NoSuchModuleError"):
         return True
-    if "CERTIFICATE_VERIFY_FAILED" in str(error):
+    if delivery.is_certificate_error(error):
         return True
 
     get_status = getattr(error, "get_http_status_code", None)

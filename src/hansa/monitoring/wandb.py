@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import ssl
 import time
 from collections.abc import Sequence
 from hashlib import sha256
@@ -280,7 +279,7 @@ def _require_service(settings: Any, timeout: float) -> None:
         if error.code >= 500 or error.code in delivery.OUTAGE_STATUSES:
             raise
     except URLError as error:
-        if not isinstance(error.reason, ssl.SSLCertVerificationError):  # the library may trust other certificates
+        if not delivery.is_certificate_error(error):  # the library may trust other certificates
             raise
 
 
