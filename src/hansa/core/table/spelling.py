@@ -5,9 +5,12 @@ from __future__ import annotations
 from typing import Final
 from unicodedata import normalize
 
-TRUE_WORDS: Final = ("true", "yes", "wahr", "vrai", "verdadero", "ja", "oui", "y", "t", "1")
-FALSE_WORDS: Final = ("false", "no", "falsch", "faux", "falso", "nein", "non", "n", "f", "0")
-_BOOLEANS: Final = {**dict.fromkeys(TRUE_WORDS, True), **dict.fromkeys(FALSE_WORDS, False)}
+BOOLEAN_WORDS: Final = {
+    True: ("true", "yes", "wahr", "vrai", "verdadero", "ja", "oui", "y", "t", "1"),
+    False: ("false", "no", "falsch", "faux", "falso", "nein", "non", "n", "f", "0"),
+}
+"""The spellings of each truth value, the preferred one first."""
+_BOOLEANS: Final = {word: truth for truth, words in BOOLEAN_WORDS.items() for word in words}
 _INVISIBLE: Final = dict.fromkeys(map(ord, "\u200b\u200e\u200f\u2060\ufeff\u00ad"))
 """A translation table that deletes zero-width characters, direction marks and soft hyphens."""
 
@@ -20,6 +23,16 @@ def fold_spaces(text: str) -> str:
 def fold(text: str) -> str:
     """Return the key under which names that differ only in case and whitespace are equal."""
     return fold_spaces(text).casefold()
+
+
+def fold_category(text: str) -> str:
+    """Return the key under which categories are equal if they differ only in case, whitespace and a final period."""
+    return strip_period(fold(text))
+
+
+def strip_period(text: str) -> str:
+    """Remove a final period that follows a letter."""
+    return text[:-1] if text.endswith(".") and text[-2:-1].isalpha() else text
 
 
 def parse_boolean(text: str) -> bool | None:

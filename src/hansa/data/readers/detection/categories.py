@@ -16,14 +16,16 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Final, final
-from unicodedata import normalize
 
-_TRUE: Final = ("true", "yes", "wahr", "vrai", "verdadero", "ja", "oui", "y", "t", "1")
-_FALSE: Final = ("false", "no", "falsch", "faux", "falso", "nein", "non", "n", "f", "0")
-BOOLEAN_WORDS: Final = {True: _TRUE, False: _FALSE}
-_BOOLEANS: Final = {**dict.fromkeys(_TRUE, True), **dict.fromkeys(_FALSE, False)}
-_INVISIBLE: Final = dict.fromkeys(map(ord, "\u200b\u200e\u200f\u2060\ufeff\u00ad"))
-"""A translation table that deletes zero-width characters, direction marks and soft hyphens."""
+from hansa.core.table import spelling
+
+# The readers take all their rules on spellings from this module. SQL expressions share these.
+BOOLEAN_WORDS: Final = spelling.BOOLEAN_WORDS
+fold: Final = spelling.fold
+fold_category: Final = spelling.fold_category
+fold_spaces: Final = spelling.fold_spaces
+parse_boolean: Final = spelling.parse_boolean
+
 _DECIMAL: Final = re.compile(r"[-+]?[0-9]{1,400}([.,][0-9]{1,400})?")
 _ZERO_PADDED: Final = re.compile(r"0[0-9]+(\.[0-9]+)?")
 _EXPONENT_CODE: Final = re.compile(r"[0-9]+[eE][0-9]+")
@@ -32,26 +34,6 @@ _MIN_TYPO_LETTERS: Final = 5
 _MAX_TYPO_LETTERS: Final = 30
 _TYPO_RATIO: Final = 10
 """A name is only taken for a misspelling of one that is at least this many times as frequent."""
-
-
-def fold_spaces(text: str) -> str:
-    """Collapse whitespace, narrow full-width characters and remove invisible characters."""
-    return " ".join(normalize("NFKC", text).translate(_INVISIBLE).split())
-
-
-def fold(text: str) -> str:
-    """Return the key under which names that differ only in case and whitespace are equal."""
-    return fold_spaces(text).casefold()
-
-
-def fold_category(text: str) -> str:
-    """Return the key under which categories are equal if they differ only in case, whitespace and a final period."""
-    return _strip_period(fold(text))
-
-
-def parse_boolean(text: str) -> bool | None:
-    """Return the truth value of a cell such as TRUE, yes, N or 1.0, or None."""
-    return _BOOLEANS.get(fold(text).removesuffix(".0"))
 
 
 def is_zero_padded(text: str) -> bool:
@@ -147,14 +129,14 @@ def _group_variants(texts: Collection[str], placeholders: Collection[str], is_bo
         elif fold(text) in ("yes", "no", "true", "false"):
             groups[fold(text)].append(text)
         else:
-            groups[_strip_period(fold_spaces(text))].append(text)
+            groups[spelling.strip_period(fold_spaces(text))].append(text)
     return groups
 
 
 def _choose_boolean_label(truth: bool, variants: Sequence[str]) -> str | None:
     """Return the preferred word among the variants of a truth value, or None if they should stay apart."""
     words = {fold(text) for text in variants}
-    preference = _TRUE if truth else _FALSE
+    preference = BOOLEAN_WORDS[truth]
     label = next((word for word in preference if word in words), "")
     if len(label) < 2 and len(words) > 1:  # N and F need not both mean no
         return None
@@ -239,11 +221,6 @@ def _spelling_key(text: str) -> object:
     if _DECIMAL.fullmatch(text):
         return Decimal(text.replace(",", "."))
     return fold_category(text)
-
-
-def _strip_period(text: str) -> str:
-    """Remove a final period that follows a letter."""
-    return text[:-1] if text.endswith(".") and text[-2:-1].isalpha() else text
 
 
 def match_names(wanted: Iterable[str], names: Collection[str]) -> Mapping[str, str]:
