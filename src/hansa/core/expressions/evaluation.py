@@ -6,8 +6,9 @@ differential privacy therefore also covers derived columns, and a failure cannot
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Final, TypeAlias
 
 import numpy as np
@@ -17,7 +18,7 @@ from hansa.core.expressions.operations import arithmetic, choices, comparisons, 
 from hansa.core.expressions.operations.conversions import cast, convert
 from hansa.core.expressions.operations.vectors import Kind, Origin, Vector
 from hansa.core.expressions.signatures import SIGNATURES
-from hansa.core.expressions.tree import Call, Constant, Name, Node, Type, split_case
+from hansa.core.expressions.tree import Call, Constant, Name, Node, Type, split_case, walk
 from hansa.core.table import Column, ColumnError
 from hansa.core.table.column import Mask
 from hansa.core.tensor import Array
@@ -32,6 +33,11 @@ _OPERATIONS: Final[dict[str, Callable[..., Vector]]] = {
     "CAST": cast,
 }
 _KINDS: Final[dict[Type, Kind]] = {"boolean": "boolean", "number": "number", "text": "text", "date": "date"}
+
+_BLOCK_ROWS: Final = 1 << 17
+_ROWS_PER_CATEGORY: Final = 1_000
+_ROWS_PER_NODE: Final = 100
+"""Each block repeats the work on categories and nodes, so blocks are larger where there are many of them."""
 
 
 def evaluate(expression: Expression, read_column: ReadColumn, size: int, *, variables: Collection[str] = ()) -> Column:
@@ -52,11 +58,13 @@ def evaluate(expression: Expression, read_column: ReadColumn, size: int, *, vari
     if expression.column is not None:
         return read_column(expression.column)
 
+    kind = _KINDS.get(expression.tree.type, "number")
     with np.errstate(all="ignore"):
-        result = _Evaluator(expression, read_column, variables).compute(expression.tree, None)
-        if result.kind == "null":
-            result = convert(result, _KINDS.get(expression.tree.type, "number"))
-        return vectors.to_column(result, size)
+        blocks = _compute_blocks(expression, _read_columns(expression, read_column, variables), size)
+        parts = (
+            vectors.to_column(convert(block, kind) if block.kind == "null" else block, rows) for block, rows in blocks
+        )
+        return _stack(parts, size)
 
 
 def evaluate_condition(
@@ -64,8 +72,8 @@ def evaluate_condition(
 ) -> Mask:
     """Return the rows in which an expression is true, and neither false nor NULL. See :func:`evaluate`."""
     with np.errstate(all="ignore"):
-        result = _Evaluator(expression, read_column, variables).compute(expression.tree, None)
-        return np.array(vectors.spread(convert(result, "boolean").is_true, size))
+        blocks = _compute_blocks(expression, _read_columns(expression, read_column, variables), size)
+        return np.concatenate([vectors.spread(convert(block, "boolean").is_true, rows) for block, rows in blocks])
 
 
 def find_problems(expression: Expression, read_column: ReadColumn, *, is_condition: bool = False) -> list[str]:
@@ -82,31 +90,77 @@ def find_problems(expression: Expression, read_column: ReadColumn, *, is_conditi
         expression, read_column: as for :func:`evaluate`.
         is_condition: whether the result is used as a condition, and so has to be a truth value.
     """
+    columns = _read_columns(expression, read_column, ())
+    size = max((len(column) for column in columns.values() if column is not None), default=1)
+
     with np.errstate(all="ignore"):
-        evaluator = _Evaluator(expression, read_column, ())
-        result = evaluator.compute(expression.tree, np.ones(evaluator.size, bool))
+        evaluator = _Evaluator(columns, slice(size))
+        result = evaluator.compute(expression.tree, np.ones(size, bool))
         if is_condition:
             convert(result, "boolean")
     return list(dict.fromkeys(evaluator.problems))
 
 
+def _read_columns(
+    expression: Expression, read_column: ReadColumn, variables: Collection[str]
+) -> dict[str, Column | None]:
+    """Return the columns that an expression reads, with None for those that have no values and so no type."""
+    columns = {name: _read(expression, read_column, name) for name in expression.columns}
+    return {name: column if name in variables or column.valid.any() else None for name, column in columns.items()}
+
+
+def _compute_blocks(
+    expression: Expression, columns: Mapping[str, Column | None], size: int
+) -> Iterator[tuple[Vector, int]]:
+    """Yield the result for each block of rows, with its number of rows. A table without rows is one block.
+
+    The intermediate arrays of a block stay in the processor's cache, and do not grow with the table.
+    """
+    categories = sum(len(column.categories) for column in columns.values() if column is not None)
+    nodes = sum(1 for _ in walk(expression.tree))
+    block_size = max(_BLOCK_ROWS, _ROWS_PER_CATEGORY * categories, _ROWS_PER_NODE * nodes)
+
+    for start in range(0, max(size, 1), block_size):
+        stop = min(start + block_size, size)
+        yield _Evaluator(columns, slice(start, stop)).compute(expression.tree, None), stop - start
+
+
+def _stack(parts: Iterator[Column], size: int) -> Column:
+    """Stack the blocks of a result. Numbers are copied as they come, so that only one block is alive at a time."""
+    first = next(parts)
+    if len(first) == size:
+        return first
+    if first.kind == "string":
+        others = list(parts)
+        if any(part.categories != first.categories for part in others):
+            return Column.concatenate([first, *others])
+        parts = iter(others)
+
+    stacked = replace(first, values=np.empty(size, first.values.dtype), valid=np.empty(size, bool))
+    start = 0
+    for part in chain([first], parts):
+        # Whole numbers are real in a block in which they are too large.
+        if part.kind == "real" and stacked.kind == "integer":
+            stacked = replace(stacked, kind="real", values=stacked.values.astype(np.float64))
+        stacked.values[start : start + len(part)] = part.values
+        stacked.valid[start : start + len(part)] = part.valid
+        start += len(part)
+    return stacked
+
+
 class _Evaluator:
-    """Computes the nodes of one expression.
+    """Computes the nodes of one expression for a block of rows.
 
     The argument ``rows`` of its methods is None unless problems are collected. It then marks the rows whose result
     depends on the node. It never changes a result.
     """
 
-    def __init__(self, expression: Expression, read_column: ReadColumn, variables: Collection[str]) -> None:
+    def __init__(self, columns: Mapping[str, Column | None], block: slice) -> None:
         self.problems: list[str] = []
-        self.size = 1
-        self._columns: dict[str, Vector] = {}
-
-        for name in expression.columns:
-            column = _read(expression, read_column, name)
-            has_type = name in variables or column.valid.any()
-            self._columns[name] = vectors.from_column(column) if has_type else vectors.make_null()
-            self.size = len(column)
+        self._columns = {
+            name: vectors.make_null() if column is None else vectors.from_column(column, block)
+            for name, column in columns.items()
+        }
 
     def compute(self, node: Node, rows: Mask | None) -> Vector:
         """Return a node's value for every row."""
@@ -121,7 +175,7 @@ class _Evaluator:
             is_constant = all(operand.is_constant for operand in operands)
 
         origin = None if rows is None else Origin(node, rows, self.problems)
-        if origin is not None and isinstance(node, Name) and result.kind == "null" and self.size:
+        if origin is not None and isinstance(node, Name) and result.kind == "null":
             origin.report("is missing in every row")
         return replace(result, is_constant=is_constant, origin=origin)
 

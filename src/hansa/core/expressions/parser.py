@@ -9,13 +9,14 @@ from typing import Any, Final
 from sqlglot import exp
 from sqlglot.dialects.duckdb import DuckDB
 from sqlglot.errors import ParseError
+from sqlglot.tokenizer_core import Token, TokenType
 
 from hansa.core.escaping import printable
 from hansa.core.expressions import limits, scalars, signatures, spellings
 from hansa.core.expressions.errors import ExpressionError
 from hansa.core.expressions.signatures import Signature, make_call, make_constant, make_name
 from hansa.core.expressions.tokens import FUNCTION_PREFIX, tokenize
-from hansa.core.expressions.tree import Call, Constant, Name, Node, get_text
+from hansa.core.expressions.tree import Call, Constant, Name, Node, Type, get_text
 from hansa.errors import nearest
 
 _BINARY: Final[dict[type, str]] = {
@@ -59,8 +60,12 @@ def parse_tree(text: str) -> Node:
     parser = DuckDB().parser(max_nodes=_NODES_PER_TOKEN * len(tokens))
     try:
         (parsed,) = parser.parse_into(exp.Condition, tokens, text)
+        _place_intervals(parsed, tokens)
         return _translate(parsed, 0, 0)
     except ParseError as error:
+        if isinstance(error.__cause__, RecursionError):
+            raise ExpressionError(limits.TOO_DEEP) from None
+
         details = error.errors[0] if error.errors else {}
         place = (details.get("line"), details.get("col"))
         token = next((token for token in tokens if (token.line, token.col) == place), tokens[-1])
@@ -68,6 +73,13 @@ def parse_tree(text: str) -> Node:
         raise ExpressionError(reason, token.start) from None
     except RecursionError:
         raise ExpressionError(limits.TOO_DEEP) from None
+
+
+def _place_intervals(parsed: Any, tokens: Sequence[Token]) -> None:
+    """Record where each INTERVAL starts. sqlglot rewrites its amount, which thereby loses its position."""
+    starts = [token.start for token in tokens if token.token_type == TokenType.INTERVAL]
+    for interval, start in zip(parsed.find_all(exp.Interval, bfs=False), starts, strict=False):
+        interval.meta["start"] = start
 
 
 def _locate(parsed: Any, default: int) -> int:
@@ -94,7 +106,7 @@ def _translate(parsed: Any, height: int, outer_position: int) -> Node:
     if isinstance(parsed, exp.Column) and len(parsed.parts) == 1:
         return make_name(parsed.name, position)
 
-    if height > limits.MAX_HEIGHT:
+    if height >= limits.MAX_HEIGHT:
         raise ExpressionError(limits.TOO_HIGH, position)
 
     operation, parts = _take_apart(parsed, position)
@@ -247,7 +259,8 @@ def _build(operation: str, operands: list[Node], position: int) -> Node:
 
 
 def _check_count(function: str, expected: int, count: int, position: int) -> None:
-    signatures.check_count(function, Signature(("any",) * expected, "any"), count, position)
+    parameter: Type = "any"
+    signatures.check_count(function, Signature((parameter,) * expected, "any"), count, position)
 
 
 def _read_unit(node: Node, units: Collection[str]) -> str:

@@ -14,7 +14,7 @@ from hansa.core.expressions.errors import ExpressionError
 from hansa.core.expressions.expression import Expression
 from hansa.core.expressions.signatures import make_call, make_constant, make_name
 from hansa.core.expressions.tree import Constant, Node
-from hansa.core.table.spelling import fold, fold_spaces
+from hansa.core.table.spelling import fold_category, fold_spaces
 
 Label: TypeAlias = str | int | float | bool
 Edge: TypeAlias = int | float | str | date
@@ -40,7 +40,7 @@ def recode(column: str, mapping: Mapping[str, Label], *, default: Label | None =
     results: dict[str, Constant] = {}
     for key, label in mapping.items():
         result = _make_label(label)
-        if results.setdefault(fold(str(key)), result) != result:
+        if results.setdefault(fold_category(str(key)), result) != result:
             raise ExpressionError(f"recode has two results for {key!r}, since case and spaces are ignored; remove one")
 
     subject = make_name(column)

@@ -54,7 +54,11 @@ def render(node: Node) -> str:
         return _render_cast(node)
     if operation == "INTERVAL":
         return _render_interval(node)
-    return f"{operation}({', '.join(map(render, node.operands))})"
+
+    # The arguments of these two functions may be separated by keywords, so a condition among them needs parentheses.
+    loosest = _CONCATENATION if operation in ("SUBSTRING", "TRIM") else _OR
+    arguments = [_render_operand(operand, loosest) for operand in node.operands]
+    return f"{operation}({', '.join(arguments)})"
 
 
 def quote_text(text: str) -> str:

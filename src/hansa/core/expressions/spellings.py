@@ -72,7 +72,7 @@ def explain_unknown_function(name: str) -> str:
     if last in _REASON_BY_FUNCTION:
         return f"{shown}() {_REASON_BY_FUNCTION[last]}"
 
-    closest = find_closest(last, KNOWN_FUNCTIONS)
+    closest = find_closest(last[:80], KNOWN_FUNCTIONS)
     if closest is None:
         return f"unknown function {shown}(); the functions are {', '.join(sorted(KNOWN_FUNCTIONS))}"
     if last == "LOG":

@@ -12,7 +12,7 @@ from typing import Final
 
 from sqlglot.dialects.duckdb import DuckDB
 from sqlglot.errors import TokenError
-from sqlglot.tokens import Token, TokenType
+from sqlglot.tokenizer_core import Token, TokenType
 
 from hansa.core.escaping import printable
 from hansa.core.expressions import limits, scalars, spellings
@@ -40,6 +40,7 @@ _TYPE_WORDS: Final = frozenset({"DATE", "TIMESTAMP", "DATETIME", "TIME"})
 _CLOSING_WORDS: Final = frozenset({"END", "ISNULL", "NOTNULL", "PRECISION"})
 _WORD: Final = re.compile(r"[A-Za-z_\x80-\U0010ffff][\w$\x80-\U0010ffff]*")
 _QUOTED: Final = re.compile(r"""'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/|(?P<unclosed>['"]|/\*)""", re.DOTALL)
+_UNQUOTED_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}\b")
 _LOOKALIKES: Final = "‘’“”„≤≥≠−–—×÷"
 
 
@@ -106,6 +107,7 @@ class _Screen:
 
     def __init__(self, tokens: list[Token], text: str) -> None:
         self._tokens = tokens
+        self._text = text
         self._sources = [_get_source(token, text) for token in tokens]
         self._words = [source.upper() if source.isascii() else source for source in self._sources]
         self._expects_operand = True
@@ -121,6 +123,8 @@ class _Screen:
         if token.token_type in (TokenType.STRING, TokenType.NUMBER, TokenType.IDENTIFIER):
             if not self._expects_operand:
                 raise self._explain_missing_operator(index)
+            if date := _UNQUOTED_DATE.match(self._text, token.start):
+                raise self._error(index, f"{date[0]} would be a subtraction; write a date as DATE '{date[0]}'")
             self._expects_operand = False
         elif not _WORD.match(word) or "'" in word:
             self._check_symbol(index)
@@ -159,7 +163,7 @@ class _Screen:
     def _explain_unclosed(self) -> ExpressionError:
         index = self._open[-1]
         if self._words[index] == "CASE":
-            return self._error(index, "this CASE has no END")
+            return self._error(index, 'this CASE has no END; if it is a column, write "case"')
         return self._error(index, "this parenthesis is never closed")
 
     def _enter(self, index: int) -> None:
@@ -235,7 +239,7 @@ class _Screen:
         """Return whether the word CASE is the keyword, and not a column of a case-control study."""
         following = self._get_word(index + 1)
         if following == "WHEN":
-            return self._get_word(index - 1) != "CASE"
+            return True
         if following in ("(", "+", "-"):
             return "WHEN" in self._words[index:]
         return following not in ("", "END", *_SYMBOLS, *_OPERATOR_WORDS)

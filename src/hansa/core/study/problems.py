@@ -35,7 +35,8 @@ def find_study_problems(study: Study, table: Table) -> list[str]:
         table = add_variables([variable], table)
 
     for criterion in study.cohort:
-        problems = find_problems(criterion.expression, make_column_reader(criterion, "criterion", table))
+        read_column = make_column_reader(criterion, "criterion", table)
+        problems = find_problems(criterion.expression, read_column, is_condition=True)
         sentences += [f"the criterion '{criterion.name}': {problem}" for problem in problems]
 
     return sentences

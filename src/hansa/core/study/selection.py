@@ -53,7 +53,8 @@ def add_variables(variables: Sequence[Definition], table: Table) -> Table:
 
         # A variable that replaces a column takes that column's spelling, so that the table does not have both.
         name = earlier.resolve(variable.name)
-        readers[name] = cache(partial(evaluate, variable.expression, read_column, len(source)))
+        derived = _list_derived(variable, earlier)
+        readers[name] = cache(partial(evaluate, variable.expression, read_column, len(source), variables=derived))
 
     return table.with_variables(readers)
 
@@ -69,10 +70,16 @@ def find_exclusions(criteria: Sequence[Definition], table: Table) -> Array:
     # The criteria are applied from last to first, so that the first one that a row fails is written last.
     for index, criterion in reversed(list(enumerate(criteria))):
         read_column = make_column_reader(criterion, "criterion", table)
-        is_met = evaluate_condition(criterion.expression, read_column, len(table))
-        excluded_by[~is_met] = index
+        derived = _list_derived(criterion, table)
+        is_met = evaluate_condition(criterion.expression, read_column, len(table), variables=derived)
+        excluded_by += ~is_met * (index - excluded_by)  # assigning through a mask is several times slower
 
     return excluded_by
+
+
+def _list_derived(definition: Definition, table: Table) -> list[str]:
+    """Return the names by which a definition reads variables, as opposed to the source's columns."""
+    return [name for name in definition.expression.columns if table.resolve(name) in table.variables]
 
 
 def make_column_reader(definition: Definition, kind: str, table: Table) -> Callable[[str], Column]:

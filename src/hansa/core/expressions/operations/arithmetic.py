@@ -16,8 +16,8 @@ import numpy as np
 from hansa.core.expressions.operations import dates
 from hansa.core.expressions.operations.conversions import align_units, convert
 from hansa.core.expressions.operations.problems import is_constant_text, report_rows
-from hansa.core.expressions.operations.vectors import Unit, Vector, both, make_null, make_numbers
-from hansa.core.expressions.scalars import DAY, parse_instant
+from hansa.core.expressions.operations.vectors import Unit, Vector, both, look_up, make_null, make_numbers
+from hansa.core.expressions.scalars import DAY, MAX_EXACT_INTEGER, parse_instant
 from hansa.core.tensor import Array
 
 _JUST_BELOW_HALF: Final = 0.49999999999999994
@@ -128,20 +128,39 @@ def round_half_away(number: Vector, digits: Vector | None = None) -> Vector:
 
     places = np.clip(np.rint(digits.floats), -308, 308)
     scale = 10.0 ** np.abs(places)
-    if (places >= 0).all():
-        rounded = _round_ties_away(number.floats * scale) / scale
-    else:
-        fine = _round_ties_away(number.floats * scale) / scale
-        coarse = _round_ties_away(number.floats / scale) * scale
-        rounded = np.where(places >= 0, fine, coarse)
-
-    # A number that overflows when it is scaled has no such decimals.
-    is_finite = np.isfinite(rounded)
-    if not is_finite.all():
-        rounded = np.where(is_finite, rounded, number.floats)
+    rounded = _round_decimals(number.floats, scale)
+    if (places < 0).any():
+        rounded = np.where(places >= 0, rounded, _round_ties_away(number.floats / scale) * scale)
 
     is_whole = digits.is_constant and bool(places[0] <= 0)
     return make_numbers(rounded, both(number.valid, digits.valid), unit=number.unit, is_whole=is_whole)
+
+
+def _round_decimals(values: Array, scale: Array) -> Array:
+    """Round to multiples of 1 / scale. The float64 2.55 lies just below 2.55, though ten times it comes out as 25.5."""
+    scaled = values * scale
+    rounded = _round_ties_away(scaled)
+
+    ties = np.flatnonzero(np.abs(rounded - scaled) == 0.5)
+    signs = np.sign(scaled[ties])
+    errors = _find_product_error(look_up(values, ties), look_up(scale, ties))
+    rounded[ties] -= signs * (errors * signs < 0)
+
+    # From 2^53 on, a number has no digits left to round.
+    return np.where(np.abs(scaled) < MAX_EXACT_INTEGER, rounded / scale, values)
+
+
+def _find_product_error(left: Array, right: Array) -> Array:
+    """Return the exact product minus the rounded one, by Dekker's splitting of each factor into two halves (1971)."""
+    halves = []
+    for factor in (left, right):
+        spread = factor * (2**27 + 1)
+        high = spread - (spread - factor)
+        halves.append((high, factor - high))
+
+    (left_high, left_low), (right_high, right_low) = halves
+    error: Array = left_high * right_high - left * right + left_high * right_low + left_low * right_high
+    return error + left_low * right_low
 
 
 def _round_ties_away(values: Array) -> Array:

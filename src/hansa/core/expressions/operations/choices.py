@@ -12,7 +12,7 @@ from hansa.core.expressions.operations.conversions import align_units, convert, 
 from hansa.core.expressions.operations.problems import is_constant_text
 from hansa.core.expressions.operations.vectors import ALL, Kind, Vector, both, either, look_up, make_null
 from hansa.core.expressions.tree import Type
-from hansa.core.table.spelling import fold
+from hansa.core.table.spelling import fold_category
 from hansa.core.tensor import Array
 
 
@@ -77,8 +77,10 @@ def _select(index: Array, alternatives: Sequence[Vector]) -> Vector:
         categories.extend(vector.categories)
 
     values = _select_arrays(index, arrays)
-    masks = [vector.valid for vector in alternatives]
-    valid = ALL if all(len(mask) == 1 and mask[0] for mask in masks) else _select_arrays(index, masks)
+    valid = ALL
+    for position, vector in enumerate(alternatives):
+        if not vector.valid.all():
+            valid = both(valid, either(index != position, vector.valid))
 
     if first.kind == "text":
         return _name_levels(Vector("text", values, valid, categories), alternatives)
@@ -87,11 +89,11 @@ def _select(index: Array, alternatives: Sequence[Vector]) -> Vector:
 
 def _select_arrays(index: Array, arrays: Sequence[Array]) -> Array:
     """Select among arrays. All those with a single element take one lookup together, however many they are."""
-    dtype = np.result_type(*{array.dtype for array in arrays})
-    table = np.array([array[0] if len(array) == 1 else 0 for array in arrays], dtype)
     if len(arrays) == 2:
         return np.where(index == 0, arrays[0], arrays[1])
 
+    dtype = np.result_type(*{array.dtype for array in arrays})
+    table = np.array([array[0] if len(array) == 1 else 0 for array in arrays], dtype)
     selected = look_up(table, index)
     for position, array in enumerate(arrays):
         if len(array) != 1:
@@ -103,10 +105,10 @@ def _name_levels(result: Vector, alternatives: Sequence[Vector]) -> Vector:
     """Give a text the order in which its literals are written, and their spelling where a cell equals one of them."""
     literals = [vector.categories[vector.values[0]] for vector in alternatives if is_constant_text(vector)]
     exact = set(literals)
-    spellings = {fold(text): text for text in reversed(literals)}
+    spellings = {fold_category(text): text for text in reversed(literals)}
 
     def respell(text: str) -> str:
-        return text if text in exact else spellings.get(fold(text), text)
+        return text if text in exact else spellings.get(fold_category(text), text)
 
     levels: list[str] = []
     for vector in alternatives:

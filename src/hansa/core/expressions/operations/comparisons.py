@@ -1,7 +1,7 @@
 """Comparisons, and SQL's three-valued logic.
 
 The readers merge spellings such as "Male" and "male" into one category, and which spelling a site keeps depends on its
-rows. Texts are therefore compared under the same folding of case and whitespace.
+rows. Texts are therefore compared under the same folding of case, whitespace and a final period.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from hansa.core.expressions.operations import problems
 from hansa.core.expressions.operations.conversions import align_units, convert, to_durations, to_flags
 from hansa.core.expressions.operations.vectors import ALL, NONE, Vector, both, either, look_up
 from hansa.core.table.column import Mask
-from hansa.core.table.spelling import fold
+from hansa.core.table.spelling import fold_category
 from hansa.core.tensor import Array
 
 _COMPARE: Final[dict[str, Callable[[Array, Array], Mask]]] = {
@@ -125,12 +125,12 @@ def _match_texts(subject: Vector, keys: Sequence[Vector]) -> tuple[Array, Mask]:
     by_number: dict[float, int] = {}
     for position, key in enumerate(keys):
         if key.kind == "text":
-            by_text.setdefault(fold(key.categories[key.values[0]]), position)
+            by_text.setdefault(fold_category(key.categories[key.values[0]]), position)
         else:
             by_number.setdefault(float(key.values[0]), position)
 
     unmatched = len(keys)
-    table = np.array([by_text.get(fold(text), unmatched) for text in subject.categories], np.int16)
+    table = np.array([by_text.get(fold_category(text), unmatched) for text in subject.categories], np.int16)
     index = look_up(table, subject.values)
 
     is_comparable = subject.valid
@@ -216,7 +216,7 @@ def _make_comparable(left: Vector, right: Vector) -> Sequence[Vector]:
 
 def rank_texts(texts: Sequence[Vector]) -> list[Vector]:
     """Replace texts by their ranks in the alphabetical order of all their folded categories."""
-    keys = [[fold(category) for category in text.categories] for text in texts]
+    keys = [[fold_category(category) for category in text.categories] for text in texts]
     ranks = {key: rank for rank, key in enumerate(sorted(set().union(*keys)))}
 
     ranked = []

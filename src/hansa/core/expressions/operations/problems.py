@@ -10,7 +10,7 @@ import numpy as np
 from hansa.core.escaping import printable
 from hansa.core.expressions.operations.vectors import Vector, both, spread
 from hansa.core.table.column import Mask
-from hansa.core.table.spelling import fold
+from hansa.core.table.spelling import fold_category
 
 _MAX_EXAMPLES: Final = 5
 
@@ -45,15 +45,15 @@ def report_absent_texts(subject: Vector, literals: Sequence[Vector]) -> None:
     texts = _list_texts(subject, subject.valid)
     spellings: dict[str, list[str]] = {}
     for text in texts:
-        spellings.setdefault(fold(text), []).append(text)
+        spellings.setdefault(fold_category(text), []).append(text)
 
     wanted = [literal.categories[literal.values[0]] for literal in literals if is_constant_text(literal)]
-    absent = [text for text in wanted if fold(text) not in spellings]
+    absent = [text for text in wanted if fold_category(text) not in spellings]
     if absent and texts:
         subject.origin.report(f"never equals {_quote(absent)}; its values are {_quote(texts)}")
 
     for text in wanted:
-        matches = spellings.get(fold(text), [])
+        matches = spellings.get(fold_category(text), [])
         if len(matches) > 1:
             subject.origin.report(f"holds {_quote(matches)}, which all equal {_quote([text])}, since case is ignored")
 
@@ -67,7 +67,7 @@ def report_never_equal(subject: Vector, literal: Vector) -> None:
 
 def report_ignored_order(vector: Vector) -> None:
     """Report that a text with declared levels is compared alphabetically, if that differs from their order."""
-    keys = [fold(level) for level in vector.order]
+    keys = [fold_category(level) for level in vector.order]
     if vector.origin is not None and keys != sorted(keys):
         vector.origin.report("has ordered levels, but text is compared alphabetically; list the levels with IN")
 

@@ -25,6 +25,8 @@ An "interval" is in hours too, but its author wrote another unit, so it cannot b
 ALL: Final[Mask] = np.ones(1, bool)
 NONE: Final[Mask] = np.zeros(1, bool)
 
+_SAMPLE_ROWS: Final = 1_000
+"""All categories usually occur among this many first rows, which saves looking at the others."""
 _FIRST_INSTANT: Final = -719_162 * DAY
 _END_OF_TIME: Final = 2_932_897 * DAY
 """Dates lie in the years 1 to 9999."""
@@ -149,15 +151,17 @@ def from_scalar(value: bool | float | str | None) -> Vector:
     return make_numbers(np.array([value]), ALL)
 
 
-def from_column(column: Column) -> Vector:
-    """Return the vector of a column."""
-    valid = ALL if column.valid.all() else column.valid
+def from_column(column: Column, block: slice) -> Vector:
+    """Return the vector of a block of a column's rows."""
+    values = column.values[block]
+    valid = ALL if column.valid[block].all() else column.valid[block]
     if column.kind == "string":
-        return Vector("text", column.values, valid, column.categories, order=column.order)
+        return Vector("text", values.astype(np.intp, copy=False), valid, column.categories, order=column.order)
     if column.kind == "date":
-        return make_dates(column.values.astype(np.float64, copy=False) * DAY, valid)
+        return make_dates(values.astype(np.float64, copy=False) * DAY, valid)
 
-    values = _widen(column.values) if column.values.dtype == np.float32 else column.values
+    if values.dtype == np.float32:
+        values = _widen(values)
     return make_numbers(values, valid, unit="hours" if column.is_duration else "")
 
 
@@ -189,7 +193,9 @@ def spread(array: Array, size: int) -> Array:
 def _to_string_column(vector: Vector, codes: Array, valid: Mask) -> Column:
     """Return a text column with only the categories that occur, so that it does not list those that were replaced."""
     occurs = np.zeros(len(vector.categories), bool)
-    occurs[codes if valid.all() else codes[valid]] = True
+    for rows in (slice(_SAMPLE_ROWS), slice(None)):
+        if not occurs.all():
+            occurs[codes[rows][valid[rows]]] = True
     categories = sorted({vector.categories[code] for code in np.flatnonzero(occurs).tolist()})
 
     new_codes = {text: code for code, text in enumerate(categories)}
