@@ -117,6 +117,7 @@ nav:
       - Troubleshooting: troubleshooting.md
   - Reference:
       - hub.toml and node.toml: settings.md
+      - SQL expressions: expressions.md
       - Wire protocol: wire.md
       - Compatibility: compatibility.md
       - Accuracy results: results.md

@@ -126,6 +126,8 @@ LABELS: Final = {
     "data/tables/frame": "Data frame of 1,000,000 x 30",
     "data/tables/rows": "CSV, ten times the rows",
     "data/tables/columns": "CSV, ten times the columns",
+    "data/expressions": "Five filters and ten variables, 1,000,000 rows",
+    "data/expressions/rows": "Filters and variables, ten times the rows",
     "analytics/statistics": "Summary statistics",
     "incentives/gtg_shapley": "GTG-Shapley, evaluations per round",
     "incentives/gtg_shapley/run": "GTG-Shapley, rank correlation per run",

@@ -22,6 +22,7 @@ from unittest.mock import patch
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from hansa.cli.home import date
+from hansa.core.expressions import parse_expression
 from hansa.crypto import attestation
 from hansa.crypto.attestation.cbor import read_cbor
 from hansa.crypto.attestation.nitro import read_document
@@ -318,6 +319,9 @@ def build_other_targets() -> dict[str, Target]:
             b'{"epochs": 2, "lr_scale": 0.5, "proximal": 0.1, "config": {}}', lambda data: decode_settings(data, Softmax(), is_training=True), mutate_json
         ),
         "encrypted file of 0.2.0": Target(encrypt_as_0_2_0(b"model"), decrypt_bytes),
+        "SQL expression": Target(
+            b"CASE WHEN \"a b\" IN (1, 'x') THEN YEAR(d + INTERVAL '1 day') END", lambda data: parse_expression.__wrapped__(as_text(data)), mutate_text
+        ),
         "age file": Target(encrypt_bytes(b"model"), decrypt_bytes, mutate_text),
     }  # fmt: skip
 

@@ -17,6 +17,8 @@ from tests.fuzzing.mutations import encode_der, mutate_bytes, replace_der
 from tests.fuzzing.targets import build_targets
 
 TARGETS = build_targets()
+COST_FACTORS = {"SQL expression": 100}
+"""Multiplies the budget per byte. sqlglot descends its whole grammar for each token, and builds objects for it."""
 
 
 class OverBudget(BaseException):
@@ -25,7 +27,8 @@ class OverBudget(BaseException):
 
 def parse_within_budget(name: str, data: bytes) -> None:
     """Parse, counting function calls, bytes copied by slicing the input, and peak allocations."""
-    budget = {"calls": 150_000 + 10 * len(data), "copied bytes": 100_000 + 100 * len(data)}
+    size = COST_FACTORS.get(name, 1) * len(data)
+    budget = {"calls": 150_000 + 10 * size, "copied bytes": 100_000 + 100 * size}
 
     def spend(resource: str, amount: int) -> None:
         budget[resource] -= amount
@@ -50,7 +53,7 @@ def parse_within_budget(name: str, data: bytes) -> None:
         sys.setprofile(None)
         peak = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
-    assert peak < 2_000_000 + 40 * len(data)
+    assert peak < 2_000_000 + 40 * size
 
 
 @pytest.mark.slow
