@@ -320,7 +320,7 @@ def build_other_targets() -> dict[str, Target]:
         ),
         "encrypted file of 0.2.0": Target(encrypt_as_0_2_0(b"model"), decrypt_bytes),
         "SQL expression": Target(
-            b"CASE WHEN \"a b\" IN (1, 'x') THEN YEAR(d + INTERVAL '1 day') END", lambda data: parse_expression.__wrapped__(as_text(data)), mutate_text
+            b"CASE WHEN \"a b\" IN (1, 'x') THEN YEAR(d + INTERVAL '1 day') END", lambda data: parse_expression(as_text(data)), mutate_text
         ),
         "age file": Target(encrypt_bytes(b"model"), decrypt_bytes, mutate_text),
     }  # fmt: skip

@@ -71,13 +71,17 @@ class Expression:
         return ""
 
 
-@lru_cache(maxsize=512)
 def parse_expression(text: str) -> Expression:
     """Parse an SQL scalar expression in DuckDB's dialect.
 
     Raises:
         ExpressionError: the text is not valid, uses something beyond the allowlist, or exceeds a limit.
     """
+    return _parse(text)
+
+
+@lru_cache(maxsize=512)
+def _parse(text: str) -> Expression:
     from hansa.core.expressions.parser import parse_tree  # sqlglot is slow to import
 
     try:
