@@ -59,6 +59,7 @@ def test_toml_blocks_load_as_plans(page: Path, tmp_path: Path) -> None:
 FOLDERS = ("src", "tests", "docs", "examples", "bench", "packaging")
 # Files of NVFlare and FLamby, and files that the reader creates.
 FOREIGN_FILES = {
+    "exports.py",
     "job.py",
     "prepare.py",
     "train.py",

@@ -238,9 +238,14 @@ def test_table_sources_take_both_values(tmp_path, missing, task):
         hs.data.arrays([[np.nan]], [0], missing=missing)
 
 
-@pytest.mark.parametrize("text", ["not toml", 'aggregation = [{ name = "clip", bound = 1.0, "x\\n[y]" = 1 }]'])
+@pytest.mark.parametrize("text", ["not toml", 'aggregation = [{ name = "clip", bound = 1.0, x = 2024-01-31 }]'])
 def test_text_that_cannot_be_rewritten_faithfully_is_left_alone(text):
     assert respell_text(text, "standard") == text
+
+
+def test_rewritten_key_cannot_start_a_table():
+    text = 'aggregation = [{ name = "clip", bound = 1.0, "x\\n[y]" = 1 }]'
+    assert respell_text(text, "standard").splitlines()[2:] == ["clip_norm = 1.0", '"x\\n[y]" = 1']
 
 
 def test_conversion_leaves_free_form_tables_and_foreign_components():
