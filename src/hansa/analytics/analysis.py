@@ -314,13 +314,14 @@ class Analysis(Protocol):
 
         state = self.query.first()
         sums = [*self.query.shapes(state), *self.query.optional_shapes(state)]
-        outline = outline_round(output_checks.list_supports(self.query, state), sums)
+        outline = outline_round(output_checks.list_supports(self.query, self.study_outline, state), sums)
         return dataclasses.replace(outline, searches=self.query.searches)
 
     def _require_allowed_columns(self, shard: Shard, table: Table) -> None:
         """Raise ``PolicyRefused`` if a column has been read from ``table`` that the node does not offer to queries."""
-        weight_column = "" if shard.table is None else shard.table.weight  # the owner chose it, and not the plan
-        self._get_checker(shard).require_allowed_columns(table.reading.columns - {weight_column})
+        # The owner chose the weights, and the policy has judged the columns from which the plan derives its variables.
+        exempt = set() if shard.table is None else {shard.table.weight, *shard.table.variables}
+        self._get_checker(shard).require_allowed_columns(table.reading.columns - exempt)
 
     def checks_outputs(self, aggregation: Aggregation[Any, Any]) -> bool:
         """Return whether the parties' sums pass the output checker. Noise replaces it, and a node's policy bounds that."""
@@ -542,7 +543,7 @@ class Analysis(Protocol):
         if not self._pools_tallies(aggregation):
             return state, await self._ask_and_sum(aggregation, me, checkpoint, state, quorum)
 
-        supports = output_checks.list_supports(self.query, state.query)
+        supports = output_checks.list_supports(self.query, self.study_outline, state.query)
         unknown = [support for support in supports if support.name not in state.findings]
         findings = {support.name: support.pass_all() for support in unknown}
 
@@ -642,7 +643,7 @@ class Analysis(Protocol):
         """Return the state of the next round, with the findings that hold for it too."""
         findings = {}
         if state.findings:
-            for support in output_checks.list_supports(self.query, state.query):
+            for support in output_checks.list_supports(self.query, self.study_outline, state.query):
                 if support.is_fixed:
                     findings[support.name] = state.findings[support.name]
         return PublicState(next_query_state, findings, partial_parties=state.partial_parties)
@@ -734,7 +735,7 @@ class Analysis(Protocol):
         """Return this party's tallies of the requested supports, and the criteria by which it wants them judged."""
         table = self._open_table(shard, state)
         checker = self._get_checker(shard)
-        tallies = checker.tally(output_checks.list_requested(self.query, state), table)
+        tallies = checker.tally(output_checks.list_requested(self.query, self.study_outline, state), table)
         self._require_allowed_columns(shard, table)
         return {FLAGS: checker.criteria.to_flags(), **tallies}
 
@@ -779,7 +780,7 @@ class Analysis(Protocol):
             return sums
 
         checker = self._get_checker(shard)
-        supports = output_checks.list_supports(self.query, state.query)
+        supports = output_checks.list_supports(self.query, self.study_outline, state.query)
         pooled = state.findings if aggregation.is_secure else None
         release = checker.release(sums, supports, table, pooled)
         return {**release.sums, FLAGS: checker.criteria.to_flags(), PARTIAL: np.array(float(release.is_partial))}
@@ -854,7 +855,7 @@ class Analysis(Protocol):
     def _list_shapes(self, aggregation: Aggregation[Any, Any], state: PublicState, parties: int) -> Shapes:
         """Return the shapes of the sums that are sent in an exchange."""
         if state.requested:
-            return output_checks.list_tally_shapes(output_checks.list_requested(self.query, state))
+            return output_checks.list_tally_shapes(output_checks.list_requested(self.query, self.study_outline, state))
 
         shapes = dict(self.query.shapes(state.query))
         if not self._has_noise(aggregation):
@@ -893,7 +894,9 @@ class Analysis(Protocol):
             is_count = name in self.query.cells or name in optional
             sums[name] = snap_to_integers(part) if is_count else part
 
-        return output_checks.suppress(self.query, state, sums, self._read_criteria(total), has_noise)
+        return output_checks.suppress(
+            self.query, self.study_outline, state, sums, self._read_criteria(total), has_noise
+        )
 
 
 def _find_position(me: Party, question: Question, state: PublicState) -> int:

@@ -74,14 +74,19 @@ def declare_clustered_rows(columns: Sequence[str], *, parameters: int) -> list[S
     return [replace(support, only_at_nodes=True) for support in supports]
 
 
-def list_indicators(query: Query) -> list[str]:
-    """Return the column names of a query that have the form ``COLUMN=CATEGORY``."""
+def list_named_columns(query: Query) -> list[str]:
+    """Return the names of the columns that a query's settings refer to."""
     names: list[str] = []
     for setting in _COLUMN_SETTINGS:
         value = getattr(query, setting, ())
         candidates = value if isinstance(value, tuple | list) else (value,)
-        names += [name for name in candidates if isinstance(name, str) and "=" in name]
+        names += [name for name in candidates if isinstance(name, str) and name]
     return names
+
+
+def list_indicators(query: Query) -> list[str]:
+    """Return the column names of a query that have the form ``COLUMN=CATEGORY``."""
+    return [name for name in list_named_columns(query) if "=" in name]
 
 
 def declare_indicators(query: Query) -> list[Support[Table]]:

@@ -15,13 +15,14 @@ import numpy as np
 from hansa.analytics.declarations import declare_indicators
 from hansa.analytics.query import AT_NODE, CHECKS_COMPLEMENTS, HIDES_EMPTY_CELLS, SUPPRESSED, Query, State, Sums
 from hansa.analytics.spelling_rules import SpellingRule
+from hansa.analytics.study_checks import declare_study
 from hansa.analytics.table import Table
 from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure import Cells, Criteria, Findings, Steps, Support, Variation
 from hansa.core.disclosure.rules import FLAG_COUNT
 from hansa.core.disclosure.suppression import Margins, add_complementary_cells, find_small_cells
 from hansa.core.examples import Examples, Shard
-from hansa.core.table import Column
+from hansa.core.table import Column, StudyOutline
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array, Tensor
 
@@ -105,10 +106,14 @@ class PublicState:
         )
 
 
-def list_supports(query: Query, state: State) -> list[Support[Table]]:
-    """Return the supports of a round: the query's own, and unless it declares none, that of its indicators."""
+def list_supports(query: Query, study: StudyOutline, state: State) -> list[Support[Table]]:
+    """Return the supports of a round: the query's own, and unless it declares none, those of its study and indicators."""
     declared = query.supports(state)
-    return [*declare_indicators(query), *declared] if declared else []
+    if not declared:
+        return []
+
+    for_study = declare_study(query, declared) if study.has_expressions else []
+    return [*for_study, *declare_indicators(query), *declared]
 
 
 def select_read_columns(query: Query, names: Sequence[str]) -> tuple[str, ...]:
@@ -127,9 +132,9 @@ def select_read_columns(query: Query, names: Sequence[str]) -> tuple[str, ...]:
     return tuple(sorted(table.reading.columns))
 
 
-def list_requested(query: Query, state: PublicState) -> list[Support[Table]]:
+def list_requested(query: Query, study: StudyOutline, state: PublicState) -> list[Support[Table]]:
     """Return the supports whose tallies a question asks for."""
-    return [support for support in list_supports(query, state.query) if support.name in state.requested]
+    return [support for support in list_supports(query, study, state.query) if support.name in state.requested]
 
 
 def list_tally_shapes(supports: Sequence[Support[Table]]) -> Shapes:
@@ -137,9 +142,11 @@ def list_tally_shapes(supports: Sequence[Support[Table]]) -> Shapes:
     return {FLAGS: (FLAG_COUNT,), **{support.name: support.tally_shape for support in supports}}
 
 
-def suppress(query: Query, state: PublicState, total: Sums, criteria: Criteria, is_noisy: bool) -> dict[str, Array]:
+def suppress(
+    query: Query, study: StudyOutline, state: PublicState, total: Sums, criteria: Criteria, is_noisy: bool
+) -> dict[str, Array]:
     """Return the totals as the query gets them: with NaN for suppressed counts, and with the masks of the findings."""
-    supports = {support.name: support for support in list_supports(query, state.query)}
+    supports = {support.name: support for support in list_supports(query, study, state.query)}
     sums = dict(total)
 
     for name in query.cells & total.keys():

@@ -155,6 +155,10 @@ class Table:
         table = self._table if is_variable else self._table.without_variables()
         return table[table.resolve(name)]
 
+    def is_variable(self, name: str) -> bool:
+        """Return whether a name denotes a column that the plan derives."""
+        return self._table is not None and self._resolve(name) in self._table.variables
+
     def has_read(self, name: str) -> bool:
         """Return whether a stored column has been read so far."""
         return self._resolve(name) in self._names_read

@@ -81,6 +81,10 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         "reject": Entry("federation.approvals.reject", "Reject your node's participation in a pending run."),
         "release": Entry("federation.release.release", "Show a result that waits for you, and release it."),
         "withhold": Entry("federation.release.withhold", "Withhold a result that waits for you from its submitter."),
+        "definitions": Entry(
+            "federation.definitions.definitions",
+            "List the cohorts and variables that you have approved for later runs.",
+        ),
         "budget": Entry("federation.budget.budget", "Show what your node's datasets have spent, and which are frozen."),
     },
     "Federated runs": {

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from hansa.deployment.identity.oidc_users import OidcUser
     from hansa.deployment.node.owner_messages import PendingList
     from hansa.deployment.node.release.owner_messages import PendingRelease
+    from hansa.deployment.wire.definitions import DefinitionApproval
 
 M = TypeVar("M", bound=Message)
 
@@ -202,6 +203,38 @@ class Member:
             owner_socket.ask(self._home, owner_messages.Approve(run), owner_messages.Approved)
         else:
             owner_socket.ask(self._home, owner_messages.Refuse(run, reason), api.Done)
+
+    def list_definitions(self) -> tuple[DefinitionApproval, ...]:
+        """Return the definitions that are approved for later runs. Raises as :meth:`list_requests` does."""
+        from hansa.deployment.node import owner_socket
+        from hansa.deployment.node.definitions.owner_messages import DefinitionList, ListDefinitions
+
+        self._require_owner()
+        try:
+            return owner_socket.ask(self._home, ListDefinitions(), DefinitionList).approvals
+        except VersionMismatch:  # the node has not been restarted since an upgrade, and so knows no definitions
+            return ()
+
+    def approve_with_definitions(self, run: str) -> None:
+        """Approve a run, and its definitions for later runs. Raises as :meth:`answer` does."""
+        from hansa.deployment.node import owner_messages, owner_socket
+        from hansa.deployment.node.definitions.owner_messages import ApproveDefinitions
+
+        self._require_owner()
+        if not self.may_decide:
+            raise NotAuthorized("an auditor may read requests, but not approve or reject them")
+        owner_socket.ask(self._home, ApproveDefinitions(run, self._officer), owner_messages.Approved)
+
+    def revoke_definitions(self, data: str, digest: str) -> None:
+        """Revoke the approval of definitions for a dataset. Raises as :meth:`answer` does."""
+        from hansa.deployment.node import owner_socket
+        from hansa.deployment.node.definitions.owner_messages import RevokeDefinitions
+        from hansa.deployment.wire import api
+
+        self._require_owner()
+        if not self.may_decide:
+            raise NotAuthorized("an auditor may read approvals, but not revoke them")
+        owner_socket.ask(self._home, RevokeDefinitions(data, digest, self._officer), api.Done)
 
     def list_releases(self, prefix: str = "") -> tuple[PendingRelease, ...]:
         """Return the results that wait for the owner. Raises as :meth:`list_requests` does."""

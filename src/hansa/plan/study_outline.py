@@ -17,6 +17,7 @@ def outline_study(study: Study, codebook: Mapping[str, Mapping[str, Any]]) -> St
         criteria=tuple(criterion.name for criterion in study.cohort),
         compared_labels=_list_compared_labels(study),
         categories=_list_categories(codebook),
+        has_expressions=bool(study.cohort or study.variables),
     )
 
 

@@ -25,6 +25,7 @@ MANUAL = replace(ANYTHING, approval="manual", min_batch_size=4)
 SURNAMES = ["Adler", "Berg", "Costa", "Dahl"]
 FEDAVG = 'protocol = { name = "fedavg", rounds = 1, cohort = 1 }\n'
 MISSPELT = 'protocol = { name = "analysis", query = { name = "statistics", columns = ["agee"] } }\n'
+STATISTICS = MISSPELT.replace("agee", "age")
 
 
 def make_table(seed: int) -> str:
@@ -59,7 +60,16 @@ def list_plans() -> list[str]:
     plans = [FEDAVG + learner + codebook for learner in (softmax, private) for codebook in codebooks]
     plans += [FEDAVG + softmax.replace("8", str(size)) for size in (4, 5, 7, 16)]
     plans += [f'protocol = {{ name = "analysis", query = {{ {query} }} }}' for query in queries]
-    return [*plans, MISSPELT]
+
+    definitions = [
+        'cohort.oldest = "age = 97"',
+        'cohort.others = "age <> 97"',
+        "cohort.family = \"surname = 'Dahl' AND died = 'unsure'\"",
+        'variables.age = "age + 1e6 * (age = 97)"',
+        'variables.age = "weight / 2"',
+    ]
+    plans += [plan + definition for plan in (STATISTICS, FEDAVG + softmax) for definition in definitions]
+    return [*plans, FEDAVG + softmax + 'target = "surname"', MISSPELT]
 
 
 @contextlib.asynccontextmanager
@@ -82,6 +92,16 @@ async def observed_node(folder, monkeypatch, policy):
 
 
 def test_hub_sees_the_same_for_all_tables_of_one_schema(tmp_path, monkeypatch):
+    require_same_transcripts(tmp_path, monkeypatch, MANUAL, list_plans())
+
+
+def test_hub_sees_the_same_until_the_owner_of_an_automatic_node_approves_definitions(tmp_path, monkeypatch):
+    plans = [plan for plan in list_plans() if "cohort." in plan or "variables." in plan]
+    require_same_transcripts(tmp_path, monkeypatch, replace(ANYTHING, expressions="approved"), plans)
+
+
+def require_same_transcripts(tmp_path, monkeypatch, policy, plans):
+    """Check that a node asks its owner about each plan, and sends the same whichever table it has."""
     measurements = []
     measure = InlineWorkers.measure
 
@@ -108,11 +128,11 @@ def test_hub_sees_the_same_for_all_tables_of_one_schema(tmp_path, monkeypatch):
         return transcript
 
     async def scenario():
-        async with observed_node(tmp_path, monkeypatch, MANUAL) as observed:
+        async with observed_node(tmp_path, monkeypatch, policy) as observed:
             transcripts = []
             for seed in range(4):
                 (tmp_path / "table.csv").write_text(make_table(seed))
-                transcripts.append({plan: await observe(*observed, plan) for plan in list_plans()})
+                transcripts.append({plan: await observe(*observed, plan) for plan in plans})
             return transcripts
 
     first, *others = drive(scenario())

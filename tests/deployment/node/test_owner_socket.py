@@ -42,7 +42,10 @@ class FakeNode:
     def __init__(self) -> None:
         self.calls: list[tuple[str, ...]] = []
         self.signed = False
-        self.database = self.offers = self
+        self.database = self.offers = self.runs = self.definitions = self
+
+    def list_standing(self) -> list[Any]:
+        return []
 
     def commit(self) -> None:
         self.calls.append(("committed",))

@@ -61,6 +61,7 @@ def draw_patients(site, world):
     positive = secret.random(size) < 0.4
     return pd.DataFrame(
         {
+            "site": site,
             "age": known.integers(30, 80, size),
             "sex": sex,
             "ward": ward,
@@ -87,7 +88,16 @@ def make_tables(world, secrets, layout):
     """Return each site's table; ``secrets`` indexes ``PLANTED_SECRETS``, or is None to leave the planted patient out."""
     tables = {site: draw_patients(site, world) for site in SITES}
     if secrets is not None:
-        identity = {"age": 97, "sex": "f", "ward": "c", "in_a": 0, "in_b": 0, "female": 1, "recorded_female": 0}
+        identity = {
+            "site": "north",
+            "age": 97,
+            "sex": "f",
+            "ward": "c",
+            "in_a": 0,
+            "in_b": 0,
+            "female": 1,
+            "recorded_female": 0,
+        }
         identity |= {"rare": 1, "common": 0, "dose": 40.0, "room": 3, "weight": 1e12}
         rows = [identity | PLANTED_SECRETS[secrets]] * (VISITS if layout == "visits" else 1)
         tables["north"] = pd.concat([tables["north"], pd.DataFrame(rows)], ignore_index=True)
@@ -107,9 +117,9 @@ def load_sites(world, secrets, layout):
     return hs.data.load(make_tables(world, secrets, layout), target="died", **options)
 
 
-def make_plan(query, is_secure=True):
+def make_plan(query, is_secure=True, **study):
     aggregation = hs.clip(1.0) | hs.secure_sum() if is_secure else hs.mean()
-    return hs.Plan(Analysis(query=query, min_rows=MIN_ROWS), aggregation=aggregation)
+    return hs.Plan(Analysis(query=query, min_rows=MIN_ROWS), aggregation=aggregation, **study)
 
 
 def simulate_at_nodes(plan, data, policy=POLICY, **options):
@@ -131,11 +141,11 @@ def change_rules(policy, **rules):
     return dataclasses.replace(policy, disclosure=dataclasses.replace(policy.disclosure, **rules))
 
 
-def ask(query, world=0, secrets=0, layout="plain", is_secure=True, policy=POLICY):
+def ask(query, world=0, secrets=0, layout="plain", is_secure=True, policy=POLICY, **study):
     """Return what the analyst gets: the answer, or the text of a refusal."""
     try:
         data = load_sites(world, secrets, layout)
-        run = simulate_at_nodes(make_plan(query, is_secure), data, policy)
+        run = simulate_at_nodes(make_plan(query, is_secure, **study), data, policy)
     except HansaError as error:
         return str(error)
     return run.results["server"] if run.status == "completed" else run.cause

@@ -42,8 +42,8 @@ def make_policy(approval="automatic", **rules):
 async def start_hospitals(folder, tables, policy, **options):
     """Yield a federation whose nodes each bind one of the tables as a CSV file."""
     # These rows only name the parties, since each node reads its own file.
-    placeholder = hs.data.arrays(np.zeros((30, 1)), np.arange(30) % 2).partition(hs.data.IID(), parties=len(SITES))
-    async with federation(folder / "homes", rename_parties(placeholder, SITES), start=[]) as fed:
+    placeholder = hs.data.arrays(np.zeros((30, 1)), np.arange(30) % 2).partition(hs.data.IID(), parties=len(tables))
+    async with federation(folder / "homes", rename_parties(placeholder, list(tables)), start=[]) as fed:
         for site, table in tables.items():
             table.to_csv(folder / f"{site}.csv", index=False)
             binding = Binding(f"csv:{folder / site}.csv", options={"target": "died", **options})
@@ -53,8 +53,11 @@ async def start_hospitals(folder, tables, policy, **options):
 
 
 async def ask_nodes(fed, query):
+    return await read_answer(fed, await fed.submit(make_plan(query).to_toml()))
+
+
+async def read_answer(fed, run):
     """Return the answer, or the cause of the failure as the submitter sees it."""
-    run = await fed.submit(make_plan(query).to_toml())
     view = await fed.end(run)
     if view.status != "completed":
         return view.cause

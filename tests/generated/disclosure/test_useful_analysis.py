@@ -12,7 +12,9 @@ from hansa import plan as plans
 from hansa.analytics import Analysis, Contingency, GroupComparison, Histogram, Quantiles, Regression, Statistics
 from hansa.deployment.machine.policy.defaults import SAFE_POLICY
 from tests.conftest import ROOT
+from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import ANY, simulate_at_nodes
+from tests.generated.disclosure.test_real_nodes import read_answer, start_hospitals
 
 pytestmark = pytest.mark.slow
 
@@ -107,3 +109,80 @@ def test_regression_on_the_heart_disease_hospitals_equals_the_pooled_one(tables,
     fit = statsmodels.Logit(pooled.diagnosis, statsmodels.add_constant(pooled[list(PREDICTORS)])).fit(disp=False)
     np.testing.assert_allclose(answer.columns["coefficient"], fit.params, rtol=1e-6)
     np.testing.assert_allclose(answer.columns["standard_error"], fit.bse, rtol=1e-5)
+
+
+HEART_COLUMNS = [
+    "age",
+    "sex",
+    "cp",
+    "trestbps",
+    "chol",
+    "fbs",
+    "restecg",
+    "thalach",
+    "exang",
+    "oldpeak",
+    "slope",
+    "ca",
+    "thal",
+    "num",
+]
+HEART_STUDY = {
+    "cohort": {
+        "aged 35 to 75": "age BETWEEN 35 AND 75",
+        "resting pressure recorded and above 0": "trestbps > 0",
+        "exercise test recorded": "thalach IS NOT NULL AND exang IS NOT NULL AND oldpeak IS NOT NULL",
+    },
+    "variables": {
+        "disease": "num > 0",
+        "sex": {"from": "sex", "recode": {"0": "female", "1": "male"}},
+        "pain": {"from": "cp", "recode": {"3": "non-anginal", "1": "typical", "2": "atypical", "4": "asymptomatic"}},
+        "chol": "NULLIF(chol, 0)",
+        "age10": "(age - 55) / 10",
+        "age_group": {"from": "age", "cut": [35, 50, 60, 76], "labels": ["35-49", "50-59", "60-75"]},
+        "hypertension": "trestbps >= 140",
+        "reserve": "10 * thalach / (220 - age)",
+    },
+}
+
+
+def test_study_with_a_cohort_and_variables_needs_one_approval_at_each_hospital(real_data, tmp_path):
+    formula = pytest.importorskip("statsmodels.formula.api")
+    folder = real_data("heart-disease-4-hospitals")
+    files = {
+        name: pd.read_csv(folder / f"processed.{name}.data", names=HEART_COLUMNS, na_values="?") for name in HOSPITALS
+    }
+    policy = dataclasses.replace(DEFAULT_POLICY, approval="automatic")
+    description = Statistics(("disease", "chol", "age10", "hypertension", "reserve"))
+    regression = Regression(
+        ("age10", "sex", "pain", "exang", "oldpeak", "reserve"), "disease", "logistic", factors=("sex", "pain")
+    )
+
+    async def scenario():
+        async with start_hospitals(tmp_path, files, policy, target="num") as fed:
+            first = await fed.submit(dataclasses.replace(make_plan(description), **HEART_STUDY).to_toml())
+            await fed.until(lambda: all(node.runs.review(first) for node in fed.nodes.values()))
+            for node in fed.nodes.values():
+                node.offers.approve_with_definitions(first)
+            statistics = await read_answer(fed, first)
+
+            second = await fed.submit(dataclasses.replace(make_plan(regression), **HEART_STUDY).to_toml())
+            return statistics, await read_answer(fed, second), fed.nodes["hungarian"].runs.review(first).definitions
+
+    statistics, fitted, findings = drive(scenario(), patience=120.0)
+    assert (findings.rows_read, *findings.rows[:3]) == (294, 278, 277, 277)
+    assert any("resting pressure" in concern.text for concern in findings.concerns)
+
+    rows = pd.concat(files.values()).query("35 <= age <= 75 and trestbps > 0")
+    rows = rows.dropna(subset=["thalach", "exang", "oldpeak"]).assign(
+        disease=lambda t: (t.num > 0).astype(int),
+        chol=lambda t: t.chol.where(t.chol > 0),
+        age10=lambda t: (t.age - 55) / 10,
+        hypertension=lambda t: (t.trestbps >= 140).astype(int),
+        reserve=lambda t: 10 * t.thalach / (220 - t.age),
+    )
+    assert statistics.columns["count"] == [828, 651, 828, 828, 828]
+    np.testing.assert_allclose(statistics.columns["mean"], rows[list(description.columns)].mean(), rtol=1e-9)
+
+    model = formula.logit("disease ~ age10 + sex + C(cp, Treatment(3)) + exang + oldpeak + reserve", rows)
+    np.testing.assert_allclose(sorted(fitted.columns["coefficient"]), sorted(model.fit(disp=False).params), rtol=1e-6)

@@ -130,7 +130,12 @@ def _summarize_findings(request: PendingRun) -> str:
         return "still reading the data"
     if data.problem:
         return "cannot use the data"
-    return "warnings" if data.warnings else ""
+
+    definitions = request.facts.definitions if request.facts else None
+    findings = None if definitions is None else definitions.findings
+    if findings is not None and findings.concerns:
+        return "sets few people apart"
+    return "warnings" if data.warnings or (findings is not None and findings.problems) else ""
 
 
 def approve(
@@ -147,9 +152,19 @@ def approve(
     ] = None,
     home: Home = None,
     json: Json = False,
+    *,
+    definitions: Annotated[
+        bool, typer.Option("--definitions", help="Also approve the run's cohort and variables for later runs.")
+    ] = False,
 ) -> None:
     """Approve your node's participation in a pending run."""
     home_dir = home_of(home, "hansa approve")
+    if definitions:
+        if not run or key or signature:
+            raise ConfigError("--definitions needs a run, and takes no signature: hansa approve RUN --definitions")
+        _approve_with_definitions(home_dir, _wait_for_review(home_dir, run), json)
+        return
+
     if run:
         request = _wait_for_review(home_dir, run)
         _approve(home_dir, request, key, signature, json)
@@ -216,6 +231,23 @@ def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: P
         show(f"it waits for {' and '.join(missing)}")
     if request.problem:
         hint(f"the node will refuse the run, whose plan cannot use the data: {printable(request.problem, 2000)}")
+
+
+def _approve_with_definitions(home_dir: Path, request: PendingRun, json: bool) -> None:
+    """Send the node an approval of a run, and of its definitions for later runs."""
+    from hansa.deployment.node import owner_messages, owner_socket
+    from hansa.deployment.node.definitions.owner_messages import ApproveDefinitions
+
+    owner_socket.ask(home_dir, ApproveDefinitions(request.run), owner_messages.Approved)
+
+    assert request.facts is not None and request.facts.definitions is not None  # or the node would have refused
+    digest = request.facts.definitions.definitions.digest
+    if json:
+        emit({"approved": request.run, "missing": [], "definitions": digest})
+        return
+
+    show(f"approved {request.run} ('{unmistakable(request.name)}' of {unmistakable(request.submitter)})")
+    show(f"approved its definitions {digest[:12]} for later runs on {unmistakable(request.data)}")
 
 
 def sign_with_ssh(text: str, key: Path) -> str:

@@ -9,6 +9,7 @@ from urllib.parse import quote
 from starlette.responses import Response
 
 from hansa.console import pages
+from hansa.console.approval.approved_definitions import render_approved_definitions
 from hansa.console.approval.code_review import render_code
 from hansa.console.approval.refusal_form import read_reason, render_refusal_form
 from hansa.console.routing import Context, Route, redirect
@@ -19,8 +20,14 @@ from hansa.reporting.svg_charts import text
 if TYPE_CHECKING:
     from hansa.deployment.node.owner_messages import PendingList, PendingRun, Spent
     from hansa.deployment.node.review.model import Item, Section
+    from hansa.deployment.wire.definitions import DefinitionApproval
 
-_OUTCOMES: Final = {"approve": "You approved the run.", "reject": "You rejected the run."}
+_OUTCOMES: Final = {
+    "approve": "You approved the run.",
+    "approve-definitions": "You approved the run, and its definitions for later runs.",
+    "reject": "You rejected the run.",
+    "revoke": "You revoked the approval of the definitions.",
+}
 
 
 def _show_requests(context: Context) -> str:
@@ -34,7 +41,13 @@ def _show_requests(context: Context) -> str:
             code[request.run] = render_code(member.read_bundle(request.run))
 
     return render_requests(
-        context.top, pending, context.csrf_token, outcome, code=code, read_only=not member.may_decide
+        context.top,
+        pending,
+        context.csrf_token,
+        outcome,
+        code=code,
+        read_only=not member.may_decide,
+        definitions=member.list_definitions(),
     )
 
 
@@ -42,10 +55,13 @@ def _answer(context: Context) -> Response:
     answer = context.form.get("answer", "")
     if answer == "refuse":  # the former spelling
         answer = "reject"
-    if answer not in _OUTCOMES:
-        return context.error("the answer must be 'approve' or 'reject'", 400)
 
-    context.view.member.answer(context.path["run"], answer, read_reason(context))
+    if answer == "approve-definitions":
+        context.view.member.approve_with_definitions(context.path["run"])
+    elif answer in ("approve", "reject"):
+        context.view.member.answer(context.path["run"], answer, read_reason(context))
+    else:
+        return context.error("the answer must be 'approve' or 'reject'", 400)
     return redirect(f"/requests?done={answer}")
 
 
@@ -57,6 +73,7 @@ def render_requests(
     *,
     code: Mapping[str, str] = {},
     read_only: bool = False,
+    definitions: Sequence[DefinitionApproval] = (),
 ) -> str:
     """Render the review of each pending run, and the node's privacy budgets.
 
@@ -67,6 +84,7 @@ def render_requests(
         outcome: a sentence on the user's last decision.
         code: the rendered code bundle of each run that has one.
         read_only: whether the user may not decide.
+        definitions: the definitions that are approved for later runs.
     """
     content = [
         top,
@@ -74,6 +92,7 @@ def render_requests(
         paragraph(outcome, "notice"),
         _render_overview(pending.runs),
         *(_render_request(request, csrf_token, code.get(request.run, ""), read_only) for request in pending.runs),
+        render_approved_definitions(definitions, csrf_token, read_only),
         _render_budgets(pending.spent),
         "</main>",
     ]
@@ -216,6 +235,9 @@ def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_toke
     else:
         button = '<button class="primary" name="answer" value="approve">Approve</button>'
         approve = pages.form(action, csrf_token, button)
+        if request.facts and request.facts.definitions and not request.problem:
+            button = '<button name="answer" value="approve-definitions">Approve, and keep the definitions</button>'
+            approve += pages.form(action, csrf_token, button)
 
     reject = render_refusal_form(action, csrf_token, "reject")
     return pages.panel("Your decision", recap, digest, approve, reject, kind="decision", level=3)

@@ -15,7 +15,7 @@ Neither scope prevents differencing: two permitted results may differ in a singl
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, NoReturn, TypeAlias, final
 
 import numpy as np
@@ -29,7 +29,8 @@ from hansa.core.disclosure.outline import (
     outline_round,
 )
 from hansa.core.disclosure.rules import MIN_ROWS_ONLY, Criteria, DisclosureRules
-from hansa.core.disclosure.supports import DisclosureError, RowSource, Source, Subset, Sums, Support
+from hansa.core.disclosure.study_supports import Sites
+from hansa.core.disclosure.supports import DisclosureError, FilteredSource, RowSource, Source, Subset, Sums, Support
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.tensor import Array
 from hansa.errors import MessageRefused, PolicyRefused
@@ -69,11 +70,13 @@ class OutputChecker:
         min_rows: the minimum number of rows behind a released number.
         rules: the further rules.
         at_node: whether they are a node's policy. In a simulation, only the plan's ``min_rows`` applies.
+        min_parties: the minimum number of sites that must add to a secure sum over a plan's cohort or variables.
     """
 
     min_rows: int
     rules: DisclosureRules = MIN_ROWS_ONLY
     at_node: bool = True
+    min_parties: int = field(default=1, kw_only=True)
 
     def for_plan(self, min_rows: int) -> OutputChecker:
         """Return the checker for a plan whose own threshold is ``min_rows``, which may be the stricter one."""
@@ -169,6 +172,7 @@ class OutputChecker:
         if pooled is not None:
             _require_matching(pooled, supports)
             self._require_within_limits(supports, pooled)
+            self._require_enough_sites(supports, pooled)
             released = _withhold(released, supports, pooled)
 
         return Release(released, is_partial)
@@ -204,9 +208,24 @@ class OutputChecker:
         if not minimum:
             return
 
-        people = count_people(source.persons, np.ones(len(source), bool))
+        # A refusal because of a small cohort would tell the submitter which site has the rare rows.
+        site = source.before_criteria() if isinstance(source, FilteredSource) else source
+        people = count_people(site.persons, np.ones(len(site), bool))
         if 0 < people < minimum:
             raise PolicyRefused(f"[policy.disclosure] min_site_rows = {minimum} allows no exact query on this dataset")
+
+    def _require_enough_sites(self, supports: Sequence[Support[Any]], findings: Findings) -> None:
+        """Raise ``PolicyRefused`` if some sites, but fewer than ``min_parties``, add to one of the sums."""
+        for support in supports:
+            if not isinstance(support, Sites):
+                continue
+
+            for label, sites in zip(support.labels, findings[support.name], strict=True):
+                if 0 < sites < self.min_parties:
+                    raise PolicyRefused(
+                        f"[policy] min_parties = {self.min_parties} does not allow a sum to which fewer sites add {label};"
+                        " a site without such rows does not count"
+                    )
 
     def _require_within_limits(self, supports: Sequence[Support[Any]], findings: Findings) -> None:
         """Raise ``PolicyRefused`` if a subset has too few rows for its parameters, levels or bins."""

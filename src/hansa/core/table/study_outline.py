@@ -29,8 +29,10 @@ class StudyOutline:
         criteria: the names of the cohort's criteria, in the order in which they apply.
         compared_labels: the labels in the criteria and variables.
         categories: each (column, label) that the codebook lists as a category or a class.
+        has_expressions: whether the plan has any criterion or variable.
     """
 
     criteria: tuple[str, ...] = ()
     compared_labels: tuple[ComparedLabel, ...] = ()
     categories: tuple[tuple[str, str], ...] = ()
+    has_expressions: bool = False

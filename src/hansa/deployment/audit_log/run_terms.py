@@ -30,6 +30,7 @@ class RunTerms:
         approvers: who approved the run; empty if the policy did so automatically.
         privacy: each DP guarantee in words, with a warning if it is weak; "none" for a run without DP.
         epsilon, delta: the first guarantee.
+        definitions: the digest and the text of the plan's cohort and variables.
     """
 
     question: str = ""
@@ -41,6 +42,7 @@ class RunTerms:
     privacy: str = ""
     epsilon: float | None = None
     delta: float | None = None
+    definitions: str = ""
 
     def describe(self) -> list[tuple[str, str]]:
         """Return the known terms as labelled, printable texts.
@@ -52,6 +54,7 @@ class RunTerms:
         texts = {
             "question": self.question,
             "method": self.method,
+            "definitions": self.definitions,
             "columns": ", ".join(self.columns),
             "rows": "" if self.rows is None else f"{self.rows:,}",
             "data version": self.data_version,
@@ -96,6 +99,7 @@ class TermsTracker:
             privacy=str(fields.get("privacy", "")),
             epsilon=_read_number(fields.get("epsilon")),
             delta=_read_number(fields.get("delta")),
+            definitions=_read_definitions(fields),
         )
 
 
@@ -126,6 +130,15 @@ def _read_question(fields: Mapping[str, Any]) -> str:
     if isinstance(driver_queries, list):
         return "; ".join(map(str, driver_queries))
     return str(fields.get("question", ""))
+
+
+def _read_definitions(fields: Mapping[str, Any]) -> str:
+    expressions = fields.get("expressions")
+    if not isinstance(expressions, list):
+        return ""
+
+    digest = str(fields.get("definitions", ""))
+    return f"{digest[:12]} ({'; '.join(map(str, expressions))})"
 
 
 def _read_number(value: object) -> float | None:

@@ -54,6 +54,9 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "ledger-gap": ("The ledger may lack runs ({evidence}), so limits are frozen until the owner confirms the spend",),
     "gap-confirmed": ("{by} confirmed the spend on {data}", "The spend on {data} was confirmed earlier"),
     "differencing": ("The owner is asked, because the query and earlier ones would reveal {reveals}",),
+    "definitions-approved": ("{by} approved the definitions {definitions:.12} for all runs on {data}: {expressions}",),
+    "definitions-revoked": ("{by} revoked the approval of the definitions {definitions:.12} on {data}",),
+    "definitions-held": ("The owner is asked, because the run's definitions set a few people apart",),
     "failed": ("The program of {party} failed with {error}",),
     "result": ("The result of {party} was stored, with the digest {sha256:.12}",),
     "release-signed": ("{by} signed the release of the result {sha256:.12} with the key {key}",),
@@ -105,6 +108,8 @@ def describe_record(kind: str, fields: Mapping[str, Any], label: RunLabel) -> st
         listed = ", ".join(f"{key} {value}" for key, value in fields.items() if key != "run")
         sentence = f"{kind}: {listed}" if listed else kind
     else:
+        if kind == "judged" and "definitions" in values:
+            sentence += f", with the definitions {str(values['definitions'])[:12]} ({values.get('expressions', '')})"
         if "through" in values:
             sentence += f", through the console of {values['through']}"
         for key in ("reason", "cause"):

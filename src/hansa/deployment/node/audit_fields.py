@@ -8,6 +8,7 @@ import textwrap
 from collections.abc import Sequence
 from typing import Final
 
+from hansa.deployment.wire.definitions import Definitions
 from hansa.deployment.wire.worker_messages import Described
 from hansa.privacy.query_text import format_driver_queries, format_query
 
@@ -20,11 +21,11 @@ _MIN_QUERY_CHARS: Final = 100
 
 def describe_plan(described: Described | None) -> dict[str, object]:
     """Return the fields that say what a run computes, and under which DP guarantee."""
-    statement = described.statement if described else None
-    if statement is None:
+    if described is None or described.statement is None:
         return {}
 
-    fields: dict[str, object] = {}
+    statement = described.statement
+    fields = describe_definitions(described.summary.definitions)
     query = statement.settings.get("protocol", {}).get("query")
     if query:
         fields["question"] = format_query(query)
@@ -33,10 +34,7 @@ def describe_plan(described: Described | None) -> dict[str, object]:
 
     driver_queries = format_driver_queries(statement.settings)
     if driver_queries:
-        # Each is cut to an equal share of the record, so that a long query cannot push the others out of it.
-        width = max(_MIN_QUERY_CHARS, _MAX_LIST_BYTES // (2 * len(driver_queries)))
-        texts = [textwrap.shorten(f"{name} ({text})", width) for name, text in driver_queries.items()]
-        fields["queries"] = _fit_to_record(texts)
+        fields["queries"] = _share_record([f"{name} ({text})" for name, text in driver_queries.items()])
 
     if not statement.dp:
         return fields | {"privacy": "none"}
@@ -50,6 +48,13 @@ def describe_plan(described: Described | None) -> dict[str, object]:
     return fields
 
 
+def describe_definitions(definitions: Definitions | None) -> dict[str, object]:
+    """Return the fields with the digest and the text of a plan's definitions; none if it has no definitions."""
+    if definitions is None:
+        return {}
+    return {"definitions": definitions.digest, "expressions": _share_record(definitions.list_lines())}
+
+
 def describe_data_use(described: Described | None) -> dict[str, object]:
     """Return the fields that say which columns and how many rows a run reads; none if its data was not loaded."""
     if described is None or not described.data_use:
@@ -57,8 +62,16 @@ def describe_data_use(described: Described | None) -> dict[str, object]:
 
     use = described.data_use
     queried = {name for columns in use.columns_by_query or () for name in columns}
-    columns = [*use.columns, *sorted(queried - set(use.columns))]
+    definitions = described.summary.definitions
+    defined_from = definitions.columns if definitions else ()
+    columns = [*use.columns, *sorted({*queried, *defined_from} - set(use.columns))]
     return {"columns": _fit_to_record(columns), "rows": use.rows}
+
+
+def _share_record(texts: Sequence[str]) -> list[str]:
+    """Cut each text to an equal share of a record, so that a long one cannot push the others out of it."""
+    width = max(_MIN_QUERY_CHARS, _MAX_LIST_BYTES // (2 * len(texts)))
+    return _fit_to_record([textwrap.shorten(text, width) for text in texts])
 
 
 def _fit_to_record(texts: Sequence[str]) -> list[str]:

@@ -12,16 +12,18 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, final
 
-from msgspec import UNSET
+from msgspec import UNSET, to_builtins
 from msgspec.structs import replace
 
 from hansa.core.examples import require_independent_rows
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.machine.data_guard import DataGuard, audit_change
 from hansa.deployment.machine.policy import Policy, check_lazy_batches, check_local_data, importable
+from hansa.deployment.machine.policy.definition_checks import check_training_cohort, find_threshold
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.node.audit_fields import describe_data_use
+from hansa.deployment.node.ledger.query_history import QueryHistory
 from hansa.deployment.node.offer_checks import select_policy
 from hansa.deployment.node.person_privacy import check_noise_for_persons
 from hansa.deployment.process.logs import Log
@@ -29,10 +31,11 @@ from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.node_runs import DataReview
 from hansa.deployment.wire import versions
 from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.definitions import Comparison
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.worker_messages import Described, Measured, RowCounts
 from hansa.deployment.worker import output_checks, signatures
-from hansa.deployment.worker.binding import DECLARED_ONLY, PLAN, SCREEN
+from hansa.deployment.worker.binding import COMPARISON, DECLARED_ONLY, PLAN, SCREEN
 from hansa.errors import DataError, HansaError
 
 
@@ -48,6 +51,7 @@ class DataReviewer:
         hub_version: returns the hub's version, once the node is connected.
         home: the node's home, which holds the model signatures of earlier runs.
         data_guard: has the key of the data's version.
+        query_history: has the definitions of earlier queries.
     """
 
     def __init__(
@@ -60,7 +64,9 @@ class DataReviewer:
         hub_version: Callable[[], Awaitable[versions.Peer]],
         home: Path,
         data_guard: DataGuard,
+        query_history: QueryHistory,
     ) -> None:
+        self._query_history = query_history
         self._data_guard = data_guard
         self._settings = settings
         self._workers = workers
@@ -85,8 +91,11 @@ class DataReviewer:
         earlier = self._runs.review(offer.run)
         earlier_shape = self._runs.shape(offer.run)
 
+        comparison = self._plan_comparison(offer, described, policy)
+
         try:
-            measured = await self._measure(self._build_binding(offer, described, settings, policy), is_approved)
+            binding = self._build_binding(offer, described, settings, policy)
+            measured = await self._measure({**binding, COMPARISON: to_builtins(comparison)}, is_approved)
         except HansaError as error:
             self._record(offer, DataReview(problem=str(error)), shape=None)
             return self._is_covered(offer, earlier, has_same_shape=False)
@@ -106,6 +115,8 @@ class DataReviewer:
                 warnings=measured.warnings,
                 people=measured.people,
                 most_rows=measured.most_rows,
+                definitions=measured.definitions or None,
+                compared=tuple(definitions.digest for definitions in comparison.earlier),
             ),
             shape,
         )
@@ -113,6 +124,26 @@ class DataReviewer:
         if earlier is None and earlier_shape is not None:  # a release without data versions examined the run
             return _matches_former_review(described, earlier_shape, measured)
         return self._is_covered(offer, earlier, has_same_shape=shape == earlier_shape)
+
+    def is_outdated(self, offer: Offer) -> bool:
+        """Return whether the node has accepted a query with other definitions since it began a run's review."""
+        review = self._runs.review(offer.run)
+        described = self._runs.described(offer.run)
+        if review is None or described is None:
+            return False
+
+        comparison = self._plan_comparison(offer, described, select_policy(self._settings(), offer, described))
+        return any(definitions.digest not in review.compared for definitions in comparison.earlier)
+
+    def _plan_comparison(self, offer: Offer, described: Described, policy: Policy) -> Comparison:
+        """Return the threshold for a run's definitions, and the earlier ones with which they must be compared."""
+        definitions = described.summary.definitions
+        threshold = find_threshold(policy, described.summary, described.statement.dp if described.statement else ())
+        if definitions is None or threshold <= 1:
+            return Comparison()
+
+        history = self._query_history.list_definitions(offer.data)
+        return Comparison(threshold, tuple(each for each in history if each.digest != definitions.digest))
 
     def _is_covered(self, offer: Offer, earlier: DataReview | None, *, has_same_shape: bool) -> bool:
         """Return whether an approval of the ``earlier`` review covers the one that was just stored, and audit any change."""
@@ -175,7 +206,8 @@ class DataReviewer:
 
         if review.problem:
             self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=review.problem)
-        for warning in review.warnings:
+        value_problems = review.definitions.problems if review.definitions else ()
+        for warning in (*review.warnings, *value_problems):
             self._log.warning("warning about the data", run=offer.run, data=offer.data, reason=warning)
 
         # The problem may quote a cell, and the audit log is meant to be handed to auditors.
@@ -232,3 +264,4 @@ def require_floors(policy: Policy, data: str, described: Described, measured: Me
 
     claims = described.statement.dp if described.statement else ()
     check_noise_for_persons(policy, summary, claims, measured.most_rows)
+    check_training_cohort(policy, summary, claims, measured.cohort_people)

@@ -304,6 +304,7 @@ class Node:
         self.supervisor.data_guard = data_guard
         reviewer = DataReviewer(
             data_guard=data_guard,
+            query_history=self.budgets.query_history,
             settings=lambda: self.settings,
             workers=workers,
             runs=self.runs,

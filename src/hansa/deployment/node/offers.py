@@ -7,6 +7,8 @@ therefore has three phases:
    is sent at once: a refusal with its reason, or "pending" if the owner must approve.
 2. The *data review* (``data_review.py``) loads the dataset. It sends nothing, and only the owner sees what it finds.
 3. Once the run is approved and its data is reviewed, the node accepts it, or sends one fixed refusal that counts as a query.
+   If the plan's cohort or variables set a few people apart, and the owner has not seen that, the run is pending again
+   instead, which counts as a query too.
 
 A run passes through these states at its node. Those marked with ``*`` occupy one of the node's run *slots*, of which
 there are ``[limits] max_concurrent_runs``::
@@ -44,6 +46,7 @@ from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.approvals import Approval, Approvals
 from hansa.deployment.node.audit_fields import describe_plan
 from hansa.deployment.node.data_review import DataReviewer
+from hansa.deployment.node.definitions.approvals import DefinitionApprovals
 from hansa.deployment.node.egress import NodeEgress
 from hansa.deployment.node.examination import Examiner
 from hansa.deployment.node.offer_checks import find_data_owner, require_new, select_policy
@@ -164,6 +167,7 @@ class Offers:
         self._log = log
         self._clock = clock
         self._spawn = spawn
+        self._definitions = DefinitionApprovals(runs, audit, clock)
         self._reviews: dict[str, _RunningReview] = {}  # by run
 
         # Hooks, which are set from outside. The first is called when a run begins to wait for the owner. The second waits
@@ -268,7 +272,7 @@ class Offers:
         offer = self._runs.offer(run)
         if not self._policy_for(offer).approvers:
             self._audit.append("approved", run=run, by=by)
-            self._mark_approved(run)
+            self._mark_approved(run, by)
             return ()
 
         if self._needs_review(run):
@@ -282,9 +286,49 @@ class Offers:
             "approved", run=run, plan=offer.digest, by=approval.name, key=approval.key, missing=list(missing)
         )
         if not missing:
-            self._mark_approved(run)
+            self._mark_approved(run, approval.name)
 
         return missing
+
+    def approve_with_definitions(self, run: str, *, by: str = "owner") -> None:
+        """Approve a run, and its cohort and variables for all runs on its dataset. The audit records name ``by``.
+
+        Raises:
+            ConfigError: the run is not pending, or its definitions cannot be approved.
+        """
+        self._require_pending(run)
+        offer = self._runs.offer(run)
+        self._definitions.approve_for_all_runs(offer, self._policy_for(offer), by)
+
+        # Other runs may have waited only for this approval.
+        definitions = self._definitions.get_definitions(run)
+        assert definitions is not None
+        for other in self._list_with_definitions("pending", offer.data, definitions.digest):
+            if other.run != run and self._policy_for(other).approval == "automatic":
+                self._runs.reopen(other.run)
+
+        self.approve(run, by=by)
+
+    def revoke_definitions(self, data: str, digest: str, *, by: str = "owner") -> None:
+        """Revoke the approval of definitions. The runs that the node has not accepted yet are examined again.
+
+        Raises:
+            ConfigError: they are not approved.
+        """
+        self._definitions.revoke(data, digest, by)
+        for offer in self._list_with_definitions("approved", data, digest):
+            self._runs.reopen(offer.run)
+        self.consider_next()
+
+    def _list_with_definitions(self, state: str, data: str, digest: str) -> list[Offer]:
+        """Return the offers in a state that use the definitions with this digest on a dataset."""
+        offers = []
+        for run in self._runs.all((state,)):
+            offer = self._runs.offer(run.run)
+            definitions = self._definitions.get_definitions(run.run)
+            if offer.data == data and definitions is not None and definitions.digest == digest:
+                offers.append(offer)
+        return offers
 
     def refuse(self, run: str, reason: str, *, by: str = "owner") -> None:
         """Refuse a run on the owner's behalf. The audit record names ``by``.
@@ -307,9 +351,10 @@ class Offers:
         hint = end_reasons.get(run) or "see: hansa pending"
         raise ConfigError(f"no run {run!r} is awaiting approval; {hint}")
 
-    def _mark_approved(self, run: str) -> None:
+    def _mark_approved(self, run: str, by: str) -> None:
         """Record that a run has all its approvals. It is accepted as soon as a slot is free."""
         admission.record_approval(self._runs.bundles, self._runs.offer(run), self._runs.described(run))
+        self._definitions.approve_for_run(self._runs.offer(run), by)
         self._runs.set_state(run, "approved")
         if run in self._reviews:  # the hub no longer waits for a person
             self._report_loading(run)
@@ -444,8 +489,10 @@ class Offers:
             return True  # a query has no code bundle
 
         policy = self._policy_for(offer)
+        has_new_definitions = self._uses_data(offer.run) and self._definitions.needs_owner(offer, policy)
+        asks_owner = policy.approval == "manual" or has_new_definitions
         # The approval of the previous attempt carries over only if the policy names no approvers.
-        is_manual = policy.approval == "manual" and (bool(policy.approvers) or not self._runs.is_preapproved(offer))
+        is_manual = asks_owner and (bool(policy.approvers) or not self._runs.is_preapproved(offer))
 
         described = self._runs.described(offer.run)
         if described is None or not described.bundle:
@@ -537,7 +584,14 @@ class Offers:
         """Answer an approved run whose data is reviewed: accept it, unless the review found a problem or the budget is spent."""
         review = self._runs.review(offer.run)
         if review is not None and review.problem:
-            refusal = self._charge_refusal(offer)
+            refusal = self._charge_answer(offer) or DataUnusable(offer.data)
+        elif self._reviewer.is_outdated(offer):
+            return  # the run stays approved, and so is reviewed again
+        elif self._definitions.list_unseen(offer, self._policy_for(offer)):
+            refusal = self._charge_answer(offer)
+            if not refusal:
+                self._hold_for_owner(offer)
+                return
         else:
             refusal = self._reserve(offer)
 
@@ -548,8 +602,14 @@ class Offers:
             admission.record_baseline(self._runs.bundles, offer, self._clock())
             self._answer(offer, "accepted", "")
 
-    def _charge_refusal(self, offer: Offer) -> Code | str:
-        """Count the refusal of a run whose plan cannot use the data as a query, and return the reason for the submitter."""
+    def _hold_for_owner(self, offer: Offer) -> None:
+        """Make an approved run pending again, because its review has a concern that the owner has not seen."""
+        self._audit.append("definitions-held", run=offer.run, data=offer.data)
+        self._runs.discard_approvals(offer.run)
+        self._answer(offer, "pending", AwaitingApproval(offer.run))
+
+    def _charge_answer(self, offer: Offer) -> Code | str:
+        """Count an answer to an offer that depends on the rows as a query; return why the run must be refused instead."""
         described = self._runs.described(offer.run)
         assert described is not None
 
@@ -560,7 +620,7 @@ class Offers:
             return _to_reason(error)
 
         self._budgets.count_refusal(offer)
-        return DataUnusable(offer.data)
+        return ""
 
     def _reserve(self, offer: Offer) -> Code | str:
         """Reserve the privacy budget of a run that is about to be accepted; return why it must be refused instead."""

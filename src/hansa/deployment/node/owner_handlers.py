@@ -6,8 +6,15 @@ from msgspec.structs import asdict
 
 from hansa.core.message import Message
 from hansa.deployment.bundles.review import PendingBundle, ShowBundle, find_pending_bundle
+from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.machine.policy import importable
 from hansa.deployment.node.budget_handlers import confirm_budget, list_budgets
+from hansa.deployment.node.definitions.owner_messages import (
+    ApproveDefinitions,
+    DefinitionList,
+    ListDefinitions,
+    RevokeDefinitions,
+)
 from hansa.deployment.node.ledger.owner_messages import ConfirmBudget, ShowBudgets
 from hansa.deployment.node.node import Node
 from hansa.deployment.node.offers import PendingOffer
@@ -49,6 +56,9 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
     if isinstance(request, ShowBudgets):
         return list_budgets(node)
 
+    if isinstance(request, ListDefinitions):
+        return DefinitionList(tuple(node.runs.definitions.list_standing()))
+
     if isinstance(request, ShowBundle):
         return _show_bundle(node, request.run)
 
@@ -65,7 +75,7 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
     # Make the effect durable before acknowledging it.
     node.database.commit()
 
-    if isinstance(request, Approve) or (isinstance(request, Decide) and request.approve):
+    if isinstance(request, Approve | ApproveDefinitions) or (isinstance(request, Decide) and request.approve):
         await node.offers.require_approval_stands(request.run)
     return response
 
@@ -84,11 +94,17 @@ def _apply_change(node: Node, request: Message) -> Message:
     if isinstance(request, Approve):
         return Approved(node.offers.approve(request.run, request.signature))
 
+    if isinstance(request, ApproveDefinitions):
+        node.offers.approve_with_definitions(request.run, by=_name_user(request.user))
+        return Approved()
+
     if isinstance(request, ConfirmBudget):
         return confirm_budget(node, request)
 
     if isinstance(request, RecordBackup):
         node.audit.append("backed-up", by="owner")
+    elif isinstance(request, RevokeDefinitions):
+        node.offers.revoke_definitions(request.data, request.digest, by=_name_user(request.user))
     elif isinstance(request, Refuse):
         node.offers.refuse(request.run, request.reason)
     elif isinstance(request, Decide) and request.approve:
@@ -96,6 +112,11 @@ def _apply_change(node: Node, request: Message) -> Message:
     elif isinstance(request, Decide):
         node.offers.refuse(request.run, request.reason, by=request.user.label)
     return Done()
+
+
+def _name_user(user: OidcUser | None) -> str:
+    """Return whom the audit log names for a request."""
+    return "owner" if user is None else user.label
 
 
 def _list_local_results(node: Node, run: str) -> KeptList:

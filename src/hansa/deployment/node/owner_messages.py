@@ -14,6 +14,7 @@ from hansa.core.message import Message
 from hansa.deployment.bundles.review import ShowBundle
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.node.approvals import Approval
+from hansa.deployment.node.definitions.owner_messages import ApproveDefinitions, ListDefinitions, RevokeDefinitions
 from hansa.deployment.node.ledger.owner_messages import ConfirmBudget, ShowBudgets
 from hansa.deployment.node.release.owner_messages import AnswerRelease, ListReleases
 from hansa.deployment.node.run_facts import RunFacts
@@ -214,5 +215,8 @@ OWNER_REQUESTS: Final = (
     ShowBundle,
     ListReleases,
     AnswerRelease,
+    ApproveDefinitions,
+    ListDefinitions,
+    RevokeDefinitions,
 )
 """Every request that a node accepts from its owner."""

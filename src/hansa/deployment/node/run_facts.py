@@ -17,6 +17,7 @@ from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.data_versions import BoundVersion
 from hansa.deployment.store.tables.node_runs import DataReview, NodeRun
+from hansa.deployment.wire.definitions import DefinitionFindings, Definitions
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.deployment.wire.worker_messages import DataUse, Described
@@ -106,6 +107,20 @@ class BudgetFacts(msgspec.Struct, frozen=True):
     differencing: str = ""
 
 
+class DefinitionFacts(msgspec.Struct, frozen=True):
+    """A plan's cohort and variables.
+
+    Args:
+        definitions: as the plan has them.
+        findings: what they do to the node's rows; None until the data is read, or if they cannot be applied to it.
+        is_approved: whether the owner has approved them for all runs on the dataset.
+    """
+
+    definitions: Definitions
+    findings: DefinitionFindings | None
+    is_approved: bool
+
+
 class RelatedRun(msgspec.Struct, frozen=True):
     """An earlier run whose plan the offered one is compared with."""
 
@@ -136,6 +151,7 @@ class RunFacts(msgspec.Struct, frozen=True):
         population: the name of a fleet's devices; empty for any other run.
         driver: the submitter's code that the server runs; empty if it runs none.
         coordinator_key: the key fingerprint of the machine that runs it, unless that is this node.
+        definitions: None if the plan has none, or no party on this node owns data.
     """
 
     node: str
@@ -158,6 +174,7 @@ class RunFacts(msgspec.Struct, frozen=True):
     population: str = ""
     driver: str = ""
     coordinator_key: str = ""
+    definitions: DefinitionFacts | None = None
 
 
 def collect_facts(
@@ -200,7 +217,17 @@ def collect_facts(
         weaker_settings=tuple(list_weaker_settings(select_policy(settings, offer, plan))),
         population=plan.population,
         driver=plan.driver,
+        definitions=_describe_definitions(offer, summary.definitions, runs) if owns_data else None,
     )
+
+
+def _describe_definitions(offer: Offer, definitions: Definitions | None, runs: NodeRunTable) -> DefinitionFacts | None:
+    if definitions is None:
+        return None
+
+    review = runs.review(offer.run)
+    is_approved = runs.definitions.get_standing(offer.data, definitions.digest) is not None
+    return DefinitionFacts(definitions, None if review is None else review.definitions, is_approved)
 
 
 def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRun | None:

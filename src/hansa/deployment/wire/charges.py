@@ -98,6 +98,7 @@ def describe_query(plan: PlanSummary, roster: Offer | Start, index: int = 0) -> 
         columns=plan.columns,
         noise_delta=noise_delta,
         index=index,
+        definitions=None if plan.definitions is None else plan.definitions.to_history(),
     )
 
 

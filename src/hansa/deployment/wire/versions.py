@@ -201,6 +201,8 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
         return "a fleet of devices", "0.4.0"
     if plan.driver:
         return "a driver", "0.4.0"
+    if plan.summary.definitions is not None:
+        return "a plan with a cohort, variables, a target or features", "0.4.0"
     if required == _PROTOCOL_OF_0_4:
         return _name_feature_of_0_4(plan.summary.protocol), "0.4.0"
 

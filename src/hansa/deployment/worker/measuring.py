@@ -7,21 +7,23 @@ from collections.abc import Callable, Mapping, Sequence, Sized
 from typing import Any, TypeAlias
 
 import numpy as np
-from msgspec import UNSET, UnsetType, structs
+from msgspec import UNSET, UnsetType, convert, structs
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.examples import LocalData, Shard
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Reading
 from hansa.data import FederatedData
-from hansa.data.forms import Form, convert_form, require_form
+from hansa.data.forms import Form, Tables, convert_form, require_form
 from hansa.data.neighbours import find_dependence, format_declarations
 from hansa.data.readers.detection.record import get_units
 from hansa.deployment.wire.data_shape import add_reading, add_units, shape_of, shape_of_reading
 from hansa.deployment.wire.data_version import rank_columns
+from hansa.deployment.wire.definitions import Comparison, DefinitionFindings
 from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
 from hansa.deployment.worker import signatures
 from hansa.deployment.worker.binding import (
+    COMPARISON,
     DECLARED_ONLY,
     FORM,
     LAZY_FORM,
@@ -30,6 +32,7 @@ from hansa.deployment.worker.binding import (
     read_serialized,
 )
 from hansa.deployment.worker.bound_data import read_bound_data
+from hansa.deployment.worker.definition_review import review_definitions
 from hansa.deployment.worker.fingerprints import read_check
 from hansa.deployment.worker.source_reading import get_own_shard, get_party_index
 from hansa.errors import DataError
@@ -86,18 +89,29 @@ def measure(
     if admit is not None:
         admit(data)
 
+    definitions = _review_study(binding, data, entries) if binding.study else UNSET
+
     for_queries = None
     if check is not None:
         for_queries = _measure_for_queries(binding, convert_form(data, "table"), check, declared_only)
         if form == "table":
-            return structs.replace(for_queries, version=version)
+            return structs.replace(for_queries, version=version, definitions=definitions)
 
     if declared_only:
         _require_declarations(data)
     measured = _measure_for_training(binding, data, screen, form, entries)
     if for_queries is not None:
         measured = _combine(measured, for_queries)
-    return structs.replace(measured, version=version)
+    return structs.replace(measured, version=version, definitions=definitions)
+
+
+def _review_study(binding: Binding, data: FederatedData, entries: Mapping[str, Any]) -> DefinitionFindings:
+    """Return what the plan's definitions do to this party's rows."""
+    tables = convert_form(data, "table")
+    assert isinstance(tables, Tables)  # reading has rejected a study on any other data
+
+    table = tables.tables(get_party_index(binding, tables)).hide_auxiliary()
+    return review_definitions(binding.study, table, convert(entries.get(COMPARISON, {}), Comparison))
 
 
 def _combine(for_training: Measured, for_queries: Measured) -> Measured:
@@ -144,6 +158,7 @@ def _measure_for_training(
         use=DataUse(tuple(data.recipe.get("columns", data.features)), rows),
         people=people,
         most_rows=most_rows,
+        cohort_people=people or rows,
     )
 
 
@@ -188,8 +203,9 @@ def count_rows(shard: Shard) -> RowCounts:
         rows = len(train) if train.has_size else None
         return RowCounts(rows, lazy=True, smallest_batch=_find_smallest_batch(train))
 
-    _, most_rows = _count_people(shard)
-    return RowCounts(len(train), labelled=train.labelled, most_rows=most_rows)
+    people, most_rows = _count_people(shard)
+    cohort_people = people or len(train) + len(shard.test)
+    return RowCounts(len(train), labelled=train.labelled, most_rows=most_rows, cohort_people=cohort_people)
 
 
 def _count_people(shard: Shard) -> tuple[int, int]:

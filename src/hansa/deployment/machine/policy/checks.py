@@ -22,6 +22,7 @@ from hansa.core.terms import UNCOUNTED
 from hansa.deployment.identity.coordinator_names import POLICY_PREFIX, is_coordinator_of, to_policy_name
 from hansa.deployment.machine.policy import floors
 from hansa.deployment.machine.policy.budget_checks import check_privacy
+from hansa.deployment.machine.policy.definition_checks import check_definitions
 from hansa.deployment.machine.policy.noise_checks import check_delta, check_noise, replaces_output_checker
 from hansa.deployment.machine.policy.refusal import refuse
 from hansa.deployment.machine.policy.rules import Required, is_listed
@@ -98,6 +99,7 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest, *, clai
     run_policy = policy.select(request.data, request.submitter, protocol)
 
     _check_allowlists(run_policy, plan, request, protocol)
+    check_definitions(run_policy, plan)
     _check_terms(run_policy, plan, request, claims)
     for query in plan.driver_queries:
         _check_driver_query(policy, run_policy, query, request)

@@ -283,7 +283,7 @@ class Policy:
     @property
     def output_checker(self) -> OutputChecker:
         """The checker that applies ``min_rows`` and ``disclosure`` to what a run sends."""
-        return OutputChecker(self.min_rows, self.disclosure)
+        return OutputChecker(self.min_rows, self.disclosure, min_parties=self.min_parties)
 
     def limit_of(self, data: str) -> float | None:
         """Return the lifetime epsilon limit for the dataset ``data``, or None if there is none."""

@@ -4,6 +4,9 @@ An exact query over other parties than an earlier one on the same columns can is
 members are the same as before, the submitter can simply query the same parties, so the node refuses. If a site has joined
 or left, nobody can, so the node asks its owner. Only the hub knows which is the case. By lying it can have the owner asked,
 but never have a query answered.
+
+Two cohorts or variables that differ in a few people allow differencing too. The history only stores the definitions, and
+the data review compares them on the current rows; see :mod:`hansa.deployment.worker.definition_review`.
 """
 
 from __future__ import annotations
@@ -15,10 +18,16 @@ from msgspec.structs import replace
 
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.machine.policy import Policy
-from hansa.deployment.machine.policy.query_checks import find_differencing, refuse_differencing, require_query_left
+from hansa.deployment.machine.policy.query_checks import (
+    find_differencing,
+    is_exact,
+    refuse_differencing,
+    require_query_left,
+)
 from hansa.deployment.node.ledger.copies import Ledger
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire.charges import describe_queries
+from hansa.deployment.wire.definitions import EncodedDefinitions
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.plan_summary import Answered, Differencing, PlanSummary
 
@@ -101,6 +110,19 @@ class QueryHistory:
         if request is None or not request.covers(finding):
             refuse_differencing(self._select_policy(offer, plan), finding)
         return replace(query, approved=True)
+
+    def list_definitions(self, data: str) -> list[EncodedDefinitions]:
+        """Return the distinct definitions of the exact queries on a dataset, including those that are about to start."""
+        queries = [query for _, query in self._list_answered(data)]
+        for run in self._runs.all(("accepted", "started")):
+            offer = self._runs.offer(run.run)
+            described = self._runs.described(run.run)
+            if offer.data == data and described is not None:
+                queries += describe_queries(described.summary, offer)
+
+        policy = self._policy()
+        definitions = (query.definitions for query in queries if query.definitions and is_exact(policy, query))
+        return list(dict.fromkeys(definitions))
 
     def resolve_earlier_queries(self) -> None:
         """Add the columns that they read to the queries that an earlier release recorded only as the plan spelled them."""

@@ -19,6 +19,7 @@ from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import findings, flows, guarantee
 from hansa.deployment.node.review.data_version import describe_version
+from hansa.deployment.node.review.definitions import describe_definitions
 from hansa.deployment.node.review.history import describe_history
 from hansa.deployment.node.review.model import Item, Section, as_sentence
 from hansa.deployment.node.run_facts import RunFacts
@@ -57,6 +58,7 @@ def review_run(request: PendingRun) -> list[Section]:
 
     sections += [
         _describe_data(request, statement, facts),
+        *describe_definitions(facts.definitions),
         *findings.describe_findings(facts.data),
         *describe_history(facts.budget, request.data),
         flows.describe_outflow(statement, facts),

@@ -171,6 +171,11 @@ MIGRATIONS: Final[Sequence[str]] = (
     CREATE TABLE result_holds (
         run TEXT NOT NULL, node TEXT NOT NULL, state TEXT NOT NULL, reason TEXT NOT NULL, PRIMARY KEY (run, node));
     """,
+    """
+    CREATE TABLE approved_definitions (
+        data TEXT NOT NULL, digest TEXT NOT NULL, run TEXT NOT NULL, approval BLOB NOT NULL,
+        PRIMARY KEY (data, digest, run));
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

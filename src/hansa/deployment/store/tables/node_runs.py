@@ -15,10 +15,12 @@ from hansa.deployment.store.database import Database
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.store.tables.bundles import BundleTable
 from hansa.deployment.store.tables.data_versions import DataVersionTable
+from hansa.deployment.store.tables.definitions import DefinitionTable
 from hansa.deployment.store.tables.result_holds import HoldTable
 from hansa.deployment.wire import translation
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion
+from hansa.deployment.wire.definitions import DefinitionFindings
 from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, OLDEST, Offer, Start
 from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body, Described
@@ -64,6 +66,8 @@ class DataReview(msgspec.Struct, frozen=True):
         may_change: whether the binding lets an approved run go on with other rows.
         column_ranks: the order of the feature columns, which an acceptance reports.
         people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
+        definitions: what the plan's cohort and variables do to the rows; None if it has none, or they cannot be applied.
+        compared: the digests of the earlier definitions with which they were compared.
     """
 
     problem: str = ""
@@ -73,6 +77,8 @@ class DataReview(msgspec.Struct, frozen=True):
     column_ranks: tuple[int, ...] = ()
     people: int = 0
     most_rows: int = 0
+    definitions: DefinitionFindings | None = None
+    compared: tuple[str, ...] = ()
 
 
 @final
@@ -84,6 +90,7 @@ class NodeRunTable:
         self.bundles = BundleTable(database)
         self.data_versions = DataVersionTable(database)
         self.holds = HoldTable(database)
+        self.definitions = DefinitionTable(database)
         self._offers: OrderedDict[str, Offer] = OrderedDict()
 
         # An offer that was being examined when the node stopped is examined again.
@@ -156,6 +163,7 @@ class NodeRunTable:
     def reopen(self, run: str) -> None:
         """Queue a run to be examined and approved again, and discard what was found about its data."""
         self.set_state(run, "offered")
+        self.definitions.forget(run)
         self._db.write("UPDATE node_runs SET shape = NULL, review = NULL WHERE run = ?", run)
 
     def keep_described(self, run: str, described: Described) -> None:
@@ -270,6 +278,7 @@ class NodeRunTable:
         self._offers.pop(run, None)
         self.data_versions.forget(run)
         self.holds.forget(run)
+        self.definitions.forget(run)
         for table in ("node_runs", "results", "recalls", "approvals", "differencing_requests"):
             self._db.write(f"DELETE FROM {table} WHERE run = ?", run)  # noqa: S608 - our own names
         self._db.write("INSERT INTO forgotten VALUES (?) ON CONFLICT (run) DO NOTHING", run)

@@ -1,0 +1,83 @@
+"""Declares what the output checker judges of a plan's cohort and variables; see :mod:`hansa.core.disclosure.study_supports`.
+
+Every exact query of such a plan gets these supports in addition to its own, so that none can forget them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from functools import partial
+
+import numpy as np
+
+from hansa.analytics.declarations import list_named_columns, read_variables
+from hansa.analytics.query import Query
+from hansa.analytics.table import Table
+from hansa.core.disclosure import Subset, Support
+from hansa.core.disclosure.study_supports import Cohort, Extremes, Sites
+from hansa.core.disclosure.tallies import count_people, tally_variation
+from hansa.core.table import IN_COHORT, ColumnError
+from hansa.core.tensor import Array
+
+
+def declare_study(query: Query, declared: Sequence[Support[Table]]) -> list[Support[Table]]:
+    """Return the supports of the cohort, and of the variables that a query names, given the query's own supports."""
+    names = list_named_columns(query)
+    labels = ["rows of the cohort"]
+    labels += [f"values of '{name}'" for name in names]
+    labels += [f"different values of '{name}'" for name in names]
+
+    supports: list[Support[Table]] = [
+        Cohort("cohort", _count_excluded_people, is_fixed=True, only_at_nodes=True),
+        Sites("sites", labels, partial(_count_contributors, names=names), is_fixed=True, only_at_nodes=True),
+        Extremes("extremes", names, partial(_read_derived, names=names), is_fixed=True, only_at_nodes=True),
+    ]
+    return supports + [_declare_sites(support) for support in declared if isinstance(support, Subset)]
+
+
+def _declare_sites(subset: Subset[Table]) -> Support[Table]:
+    """Return the support that counts the sites with rows in a subset, such as the complete cases of a regression."""
+    return Sites[Table](
+        f"sites/{subset.name}",
+        [subset.description],
+        lambda table: np.array([count_people(table.persons, subset.rows(table))]),
+        is_fixed=subset.is_fixed,
+        only_at_nodes=True,
+    )
+
+
+def _count_excluded_people(table: Table) -> int:
+    attrition = table.attrition
+    if attrition is None:
+        return 0
+    return count_people(attrition.before.persons, attrition.excluded_by != IN_COHORT)
+
+
+def _count_contributors(table: Table, names: Sequence[str]) -> Array:
+    """Count a site's people, those with a value in each column, and those who differ from the most common value of each.
+
+    The last are counted only for the plan's variables: one that is constant at the other sites isolates a site as well as
+    one that is missing there.
+    """
+    with_values = []
+    with_other_values = []
+    for name in names:
+        column = table.read_column(name)
+        with_values.append(count_people(table.persons, column.valid))
+
+        unlike_most, *_ = tally_variation(column.to_float64(), table.persons) if table.is_variable(name) else [0]
+        with_other_values.append(unlike_most)
+
+    everyone = count_people(table.persons, np.ones(len(table), bool))
+    return np.array([everyone, *with_values, *with_other_values])
+
+
+def _read_derived(table: Table, names: Sequence[str]) -> Array:
+    """Return the named columns as numbers, with only NaN in those that are stored or hold categories."""
+    values = np.full((len(table), len(names)), np.nan)
+    for index, name in enumerate(names):
+        if table.is_variable(name):
+            with contextlib.suppress(ColumnError):
+                values[:, index] = read_variables(table, [name])[:, 0]
+    return values

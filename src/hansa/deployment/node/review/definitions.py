@@ -1,0 +1,68 @@
+"""The section of a review that shows a plan's cohort and variables, and what they do to the site's rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from hansa.core.escaping import printable, unmistakable
+from hansa.deployment.node.review.model import Item, Section
+from hansa.deployment.node.run_facts import DefinitionFacts
+from hansa.deployment.wire.definitions import Definition, DefinitionFindings
+
+_MAX_PROBLEM_CHARS: Final = 2000
+_IF_APPROVED: Final = (
+    "The node counts only its own rows, so this is common for criteria that remove rare or invalid records. Approve only"
+    " if each definition has a reason in the study: together with another answer, a result can reveal these people's values."
+)
+
+
+def describe_definitions(facts: DefinitionFacts | None) -> list[Section]:
+    """Return the section on a plan's definitions; nothing if it has none."""
+    if facts is None:
+        return []
+
+    definitions = facts.definitions
+    items = list(_describe_items(definitions.items, facts.findings))
+    if definitions.target:
+        items.append(Item("Target", names=(_escape(definitions.target),)))
+    if definitions.features:
+        items.append(Item("Features", names=tuple(map(_escape, definitions.features))))
+
+    if facts.findings and facts.findings.problems:
+        points = tuple(printable(problem, _MAX_PROBLEM_CHARS) for problem in facts.findings.problems)
+        items.append(Item("Problems with values", points=points, tone="open"))
+
+    concerns = facts.findings.concerns if facts.findings else ()
+    if concerns:
+        items.append(Item("Sets few people apart", points=tuple(_escape(each.text) for each in concerns), tone="open"))
+        items.append(Item("Before you approve", _IF_APPROVED))
+
+    if facts.is_approved:
+        lead = "These definitions are approved for this dataset."
+    else:
+        lead = "The plan chooses its own rows or columns. Read each definition: one can single out a patient."
+    items.append(Item("Digest", names=(definitions.digest[:12],)))
+
+    needs_attention = bool(concerns) or not facts.is_approved
+    return [Section("definitions", "Cohort and variables", lead, tuple(items), tone="open" if needs_attention else "")]
+
+
+def _describe_items(items: tuple[Definition, ...], findings: DefinitionFindings | None) -> Iterator[Item]:
+    """Yield each criterion and variable with the columns that it reads and, once the data is read, its rows."""
+    remaining = findings.rows_read if findings else 0
+    for index, item in enumerate(items):
+        points = [f"reads {', '.join(map(_escape, item.columns)) or 'no column'}"]
+        if findings is not None and item.kind == "criterion":
+            points.append(f"keeps {findings.rows[index]:,} of {remaining:,} rows")
+            remaining = findings.rows[index]
+        elif findings is not None:
+            points.append(f"has a value in {findings.rows[index]:,} of {remaining:,} rows")
+
+        label = f"{item.kind.capitalize()} '{_escape(item.name)}'"
+        yield Item(label, names=(_escape(item.text),), points=tuple(points))
+
+
+def _escape(text: str) -> str:
+    """Escape the submitter's text without shortening it, because the part that is cut off could be the harmful one."""
+    return unmistakable(text, len(text))

@@ -1,0 +1,56 @@
+"""The approvals that a node's owner has given to plans' definitions."""
+
+from __future__ import annotations
+
+from typing import Final, final
+
+import msgspec
+
+from hansa.deployment.store.database import Database
+from hansa.deployment.store.rows import decode_value
+from hansa.deployment.wire.definitions import DefinitionApproval
+
+_ALL_RUNS: Final = ""
+"""The run of a *standing* approval, which holds until the owner revokes it."""
+
+
+@final
+class DefinitionTable:
+    """The approvals of definitions. One is either standing, or holds for a single run."""
+
+    def __init__(self, database: Database) -> None:
+        self._db = database
+
+    def put(self, approval: DefinitionApproval, *, is_standing: bool) -> None:
+        """Store an approval, in place of any earlier one with the same scope."""
+        self._db.write(
+            "INSERT INTO approved_definitions VALUES (?, ?, ?, ?) ON CONFLICT (data, digest, run) DO UPDATE SET"
+            " approval = excluded.approval",
+            approval.data,
+            approval.definitions.digest,
+            _ALL_RUNS if is_standing else approval.run,
+            msgspec.msgpack.encode(approval),
+        )
+
+    def get_standing(self, data: str, digest: str) -> DefinitionApproval | None:
+        """Return the standing approval of some definitions for a dataset, if there is one."""
+        statement = "SELECT approval FROM approved_definitions WHERE data = ? AND digest = ? AND run = ?"
+        rows = self._db.read(statement, data, digest, _ALL_RUNS)
+        return decode_value(rows[0][0], DefinitionApproval, self._db.engine.name) if rows else None
+
+    def list_standing(self) -> list[DefinitionApproval]:
+        """Return the standing approvals, by dataset and digest."""
+        return self.list_of_run(_ALL_RUNS)
+
+    def list_of_run(self, run: str) -> list[DefinitionApproval]:
+        """Return the approval that holds only for this run, if there is one."""
+        rows = self._db.read("SELECT approval FROM approved_definitions WHERE run = ? ORDER BY data, digest", run)
+        return [decode_value(encoded, DefinitionApproval, self._db.engine.name) for (encoded,) in rows]
+
+    def revoke(self, data: str, digest: str) -> None:
+        """Delete every approval of some definitions for a dataset."""
+        self._db.write("DELETE FROM approved_definitions WHERE data = ? AND digest = ?", data, digest)
+
+    def forget(self, run: str) -> None:
+        """Delete the approval that holds only for this run."""
+        self._db.write("DELETE FROM approved_definitions WHERE run = ?", run)

@@ -1,0 +1,166 @@
+"""A plan's *definitions* as a node handles them: its cohort, its variables, and its target and features.
+
+The node's own process evaluates no expression. It gets :class:`Definitions` with a plan's summary, and
+:class:`DefinitionFindings` from the worker that reviews the data.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Literal, final
+
+import msgspec
+
+from hansa.core.study import Study
+
+
+@final
+class Definition(msgspec.Struct, frozen=True):
+    """A criterion of the cohort, or a variable.
+
+    Args:
+        kind, name: what it is, and its name in the plan.
+        text: its expression in canonical form.
+        columns: the stored columns that it reads, directly or through variables.
+    """
+
+    kind: Literal["criterion", "variable"]
+    name: str
+    text: str
+    columns: tuple[str, ...]
+
+
+@final
+class EncodedDefinitions(msgspec.Struct, frozen=True):
+    """What the query history stores of :class:`Definitions`: enough to evaluate them again, and nothing about rows."""
+
+    digest: str
+    encoded: str
+
+
+@final
+class Definitions(msgspec.Struct, frozen=True):
+    """All definitions of a plan.
+
+    Args:
+        digest: identifies them, whatever else the plan says.
+        items: the criteria in the order in which they apply, and then the variables.
+        target, features: those that the plan chooses for training; empty if it leaves them to each node's binding.
+        columns: all stored columns that the definitions read.
+        encoded: the criteria and variables in a form from which a worker can evaluate them again.
+    """
+
+    digest: str
+    items: tuple[Definition, ...]
+    target: str = ""
+    features: tuple[str, ...] = ()
+    columns: tuple[str, ...] = ()
+    encoded: str = ""
+
+    def to_history(self) -> EncodedDefinitions:
+        """Return the definitions as the query history stores them."""
+        return EncodedDefinitions(self.digest, self.encoded)
+
+    def list_lines(self) -> list[str]:
+        """Return a line for each definition. The lines quote the submitter, and are not escaped.
+
+        >>> Definitions("00ff", (Definition("criterion", "adults", "age >= 18", ("age",)),), "ill").list_lines()
+        ['criterion adults: age >= 18', 'target: ill']
+        """
+        lines = [f"{item.kind} {item.name}: {item.text}" for item in self.items]
+        if self.target:
+            lines.append(f"target: {self.target}")
+        if self.features:
+            lines.append(f"features: {', '.join(self.features)}")
+        return lines
+
+
+def summarize_study(study: Study) -> Definitions:
+    """Return the definitions of a plan's study.
+
+    >>> study = Study.from_dict({"cohort": {"adults": "age>=18"}, "variables": {"age": "months / 12"}})
+    >>> summarize_study(study).items[0]
+    Definition(kind='criterion', name='adults', text='age >= 18', columns=('months',))
+    """
+    items = []
+    for criterion in study.cohort:
+        columns = study.trace_columns(criterion.expression.columns)
+        items.append(Definition("criterion", criterion.name, criterion.expression.text, columns))
+    for variable in study.variables:
+        columns = study.trace_columns([variable.name])
+        items.append(Definition("variable", variable.name, variable.expression.text, columns))
+
+    return Definitions(
+        digest=study.digest,
+        items=tuple(items),
+        target=study.target,
+        features=study.features,
+        columns=study.columns,
+        encoded=json.dumps(study.to_dict()),
+    )
+
+
+@final
+class Comparison(msgspec.Struct, frozen=True):
+    """What a node asks of the worker that reviews a plan's definitions.
+
+    Args:
+        min_rows: fewer people than this are few; with 1, the worker looks for no concerns.
+        earlier: the other definitions under which the node has answered exact queries on the dataset.
+    """
+
+    min_rows: int = 1
+    earlier: tuple[EncodedDefinitions, ...] = ()
+
+
+@final
+class Concern(msgspec.Struct, frozen=True):
+    """A way in which definitions set a few of this site's people apart. A run goes on only if the owner has seen it.
+
+    Args:
+        key: identifies it across runs and versions of the data.
+        text: a sentence for the owner.
+        is_indirect: whether it concerns only a part of an expression, and not the cohort or a variable as a whole.
+    """
+
+    key: str
+    text: str
+    is_indirect: bool = False
+
+
+@final
+class DefinitionFindings(msgspec.Struct, frozen=True):
+    """What a plan's definitions do to a site's rows. Only the node's owner may see it.
+
+    Args:
+        rows_read: the site's rows before any criterion.
+        rows: for each of :attr:`Definitions.items`, the rows that remain after the criterion, or the cohort's rows in which
+            the variable has a value.
+        concerns: the ways in which the definitions set a few people apart.
+        problems: the values that an expression silently turns into NULL, or never matches.
+    """
+
+    rows_read: int
+    rows: tuple[int, ...]
+    concerns: tuple[Concern, ...] = ()
+    problems: tuple[str, ...] = ()
+
+
+@final
+class DefinitionApproval(msgspec.Struct, frozen=True):
+    """An owner's approval of definitions for a dataset.
+
+    Args:
+        data: the dataset's name.
+        definitions: what was approved.
+        run: the run with which the owner saw them.
+        by, time: who approved them, and when, in POSIX seconds.
+        concerns: the keys of the concerns that the owner was shown.
+    """
+
+    data: str
+    definitions: Definitions
+    run: str
+    by: str
+    time: float
+    concerns: tuple[str, ...] = ()
