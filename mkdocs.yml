@@ -104,6 +104,7 @@ nav:
       - Deploying a federation: operate.md
       - Members and runs: federation.md
       - Python API and data catalogue: python-api.md
+      - The schema of a run: schema.md
       - Node policy and approvals: policy.md
       - Review a run: review.md
       - Firewalls, proxies and ingresses: network.md

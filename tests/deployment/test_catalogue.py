@@ -6,7 +6,6 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from hansa.core.message import encode
@@ -47,7 +46,7 @@ def bind(folder: Path, text: str = TABLE, **options: str) -> Binding:
 
 def test_schema_has_types_and_roles_but_no_value_or_reserved_column(tmp_path: Path) -> None:
     schema = describe_schema(bind(tmp_path, **OPTIONS, ids="patient"))
-    assert [msgspec.structs.astuple(column) for column in schema.columns] == [
+    assert [(column.name, column.type, column.role) for column in schema.columns] == [
         ("patient", "unknown", "id"), ("age", "number", "feature"), ("bmi", "number", "feature"),
         ("smoker", "boolean", "feature"), ("city", "string", "feature"), ("seen", "date", "feature"),
         ("sick", "string", "target"),

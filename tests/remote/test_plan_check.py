@@ -111,9 +111,12 @@ def test_unprovable_or_tolerated_faults_are_warnings() -> None:
     for findings in (
         check(TRAINING, [node("a", table(), complete=False)], "unpublished"),
         check(TRAINING, [node("a", table()), node("b", table()), node("c", table("other"))], least=2),
-        check(TRAINING, [node("a", table()), node("b", table(spec="bmi age sick:target"))]),
     ):
         assert not findings.errors and len(findings.warnings) == 1
+
+
+def test_another_column_order_is_no_fault() -> None:
+    assert check(TRAINING, [node("a", table()), node("b", table(spec="bmi age sick:target"))]) == Findings()
 
 
 @pytest.mark.parametrize(

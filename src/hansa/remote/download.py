@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, final
@@ -11,8 +12,10 @@ from typing import Any, final
 from msgspec import structs
 
 from hansa.artifacts import model_file, prediction
+from hansa.artifacts.model_artifact import is_self_contained
 from hansa.artifacts.run_files import read_text
 from hansa.artifacts.saved_run import SavedRun, read_tail
+from hansa.config import registry
 from hansa.config.toml import tables_of
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -86,7 +89,7 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
     elif is_node:
         files += _write_local_files(home, run, folder, notify)
     else:
-        files += _complete_signature(credentials, folder)
+        files += _make_self_contained(credentials, folder)
 
     return Download(files, tables, here)
 
@@ -127,23 +130,42 @@ def _write_local_files(home: Path, run: str, folder: Path, notify: Callable[[str
     return [path for path in written if path is not None]
 
 
-def _complete_signature(credentials: Credentials, folder: Path) -> list[Path]:
-    """Complete the model's signature from the data catalogue, and return the files that this writes.
-
-    The parties report only a digest of their columns and classes. If a table that one of them publishes has this
-    digest, the model gets its columns, so that a member without data can predict with it.
-    """
-    if not (folder / model_file.FILE).is_file():
+def _make_self_contained(credentials: Credentials, folder: Path) -> list[Path]:
+    """Store the run's signature and learner with its model, so that it predicts from a raw table. Return the new files."""
+    path = folder / model_file.FILE
+    if not path.is_file():
         return []
 
     try:
         saved = read_tail(folder)
         signature = saved.signature
-        codebook = tables_of(saved.plan).get("codebook", {})
-        nodes = client.list_nodes(credentials) if signature.digest and not signature.recipe else []
+        if signature.digest and not signature.recipe:
+            signature = _complete_signature(saved, client.list_nodes(credentials))
     except HansaError:  # an older hub, or a member who may not list the data
         return []
 
+    if not signature.recipe:
+        return []
+
+    # A fetch imports no code that the plan names. Without the learner, the file still predicts as part of its folder.
+    metadata = model_file.serialize_signature(signature)
+    with suppress(HansaError), registry.importing_only(()):
+        if is_self_contained(saved.parse_plan(), model_file.read(path)):
+            metadata |= model_file.serialize_learner(tables_of(saved.plan))
+
+    for model in (path, folder / model_file.BEST):
+        if model.is_file():
+            model_file.update_metadata(model, metadata)
+    return [_write_schema(signature, folder)]
+
+
+def _complete_signature(saved: SavedRun, nodes: list[NodeEntry]) -> Signature:
+    """Return a run's signature, with the columns of a published table that has its digest, if there is one.
+
+    A hub or nodes before release 0.4.0 agree on no schema, and report only a digest of the columns and classes.
+    """
+    signature = saved.signature
+    codebook = tables_of(saved.plan).get("codebook", {})
     for columns, declared_classes in _list_published_schemas(nodes, saved):
         if any(column.type == "date" for column in columns):  # the catalogue lacks their format
             continue
@@ -152,10 +174,9 @@ def _complete_signature(credentials: Credentials, folder: Path) -> list[Path]:
         match = reconstruct_from_columns(codebook, names, [declared_classes], signature.digest)
         if match is not None:
             features, classes, recipe = match
-            completed = structs.replace(signature, features=features, classes=classes, recipe=recipe, withheld="")
-            return [_write_signature(completed, folder)]
+            return structs.replace(signature, features=features, classes=classes, recipe=recipe, withheld="")
 
-    return []
+    return signature
 
 
 def _list_published_schemas(nodes: list[NodeEntry], run: SavedRun) -> set[tuple[tuple[Any, ...], tuple[str, ...]]]:
@@ -170,14 +191,6 @@ def _list_published_schemas(nodes: list[NodeEntry], run: SavedRun) -> set[tuple[
                 features = tuple(column for column in dataset.columns if column.role == "feature")
                 schemas.add((features, dataset.classes))
     return schemas
-
-
-def _write_signature(signature: Signature, folder: Path) -> Path:
-    """Store a signature in the folder's model files, write the prediction schema, and return the schema's path."""
-    for model in (folder / model_file.FILE, folder / model_file.BEST):
-        if model.is_file():
-            model_file.update_metadata(model, model_file.serialize_signature(signature))
-    return _write_schema(signature, folder)
 
 
 def _write_schema(signature: Signature, folder: Path) -> Path:

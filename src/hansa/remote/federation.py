@@ -20,6 +20,7 @@ from hansa.core.escaping import printable
 from hansa.core.protocol import Aggregation
 from hansa.deployment import client
 from hansa.deployment.catalogue import listing
+from hansa.deployment.catalogue.codebook_draft import draft_codebook
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.reasons import TooFewParties
@@ -112,6 +113,16 @@ class Federation:
     def nodes(self) -> Nodes:
         """Return the nodes, each with the published ``datasets`` that this member may use, and their ``columns``."""
         return Nodes(client.list_nodes(client.credentials_at(self.home)))
+
+    def draft_codebook(self, data: str) -> str:
+        """Return a plan's ``[codebook]`` as TOML, drafted from what the nodes publish and share of the dataset ``data``.
+
+        Its comments say where the nodes differ. ``tomllib.loads(draft)["codebook"]`` is the ``codebook`` of a plan in Python.
+
+        Raises:
+            ConfigError: no node publishes the columns of that dataset.
+        """
+        return draft_codebook(self.nodes(), data)
 
     def jobs(self, limit: int | None = 20) -> Jobs:
         """Return the newest runs that this member may see; all of them if ``limit`` is None."""

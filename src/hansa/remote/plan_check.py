@@ -234,6 +234,35 @@ def _check_tables(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry]])
 
     if trains:
         yield from _compare_features(plan, [(owner, dataset) for owner, dataset in tables if dataset.target])
+        yield from _check_usability(plan, tables)
+
+
+def _check_usability(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry]]) -> Iterator[_Fault]:
+    """Warn if what the nodes keep private would leave the fetched model unable to read a raw table."""
+    codebook = {fold(name): code for name, code in plan.codebook.items()}
+    prefix = "outside the nodes, the model will not predict from a raw table, because"
+
+    # One node that shares a name is enough for the model.
+    private = [set(dataset.private or ()) for _, dataset in tables]
+    private_everywhere = set.intersection(*private) if private else set()
+
+    for owner, dataset in tables:
+        if "statistics" in (dataset.private or ()):
+            remedy = "have the option removed, and set each column's mean and std in the plan's codebook"
+            yield _Fault(owner, f"{prefix} the statistics of standardize stay there; {remedy}", is_certain=False)
+
+        unknown = []
+        for column in dataset.columns:
+            code = codebook.get(fold(column.name))
+            lacks_name = "columns" in private_everywhere and code is None
+            has_categories = column.type in _PLACEHOLDERS
+            lacks_levels = "categories" in private_everywhere and has_categories and not (code or {}).get("categories")
+            if column.role == "feature" and (lacks_name or lacks_levels):
+                unknown.append(column.name)
+
+        if unknown:
+            message = f"{prefix} no node shares the encoding of {_list_columns(unknown)}; add it to the plan's codebook"
+            yield _Fault(owner, message, is_certain=False)
 
 
 def _lists_all_columns(owner: _DataOwner, dataset: DatasetEntry) -> bool:
@@ -322,8 +351,6 @@ def _compare_features(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntr
             remedy = "horizontal training needs the same features at all parties: drop the others in node.toml"
             is_certain = _lists_all_columns(owner, dataset) and _lists_all_columns(reference, reference_dataset)
             yield _Fault(owner, f"{prefix}: it {', and '.join(differences)}; {remedy}", is_certain)
-        elif list(types) != list(expected):
-            yield _Fault(owner, f"{prefix} in the order of its columns", is_certain=False)
 
         # A codebook decides how a column is read, so only the types of the other columns must agree.
         if dataset.has_codebook:

@@ -130,24 +130,6 @@ def test_node_applies_plan_codebook_like_simulator(tmp_path: Path) -> None:
         assert shard.train.x.tolist() == simulated.shard(index).train.x.tolist()
 
 
-@pytest.mark.slow
-def test_different_categories_need_codebook(tmp_path: Path) -> None:
-    bare = PLAN.format(name="fedavg")
-    simulated, bound = tables(tmp_path, parse(bare + CODEBOOK, {})[0])
-
-    async def scenario() -> None:
-        async with federation(tmp_path / "homes", simulated) as fed:
-            fed.hub.runs.running._settings = replace(fed.hub.settings, data={})
-            for name, node in fed.nodes.items():
-                node.settings = replace(node.settings, data={DATA: bound[name]})
-            view = await fed.end(await fed.submit(bare))
-            assert "feature column 1 of its table has different categories" in view.cause
-            view = await fed.end(await fed.submit(bare + CODEBOOK))
-            assert view.status == "completed", view.cause
-
-    drive(scenario())
-
-
 def test_hub_without_data_matches_simulation(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path) as fed:
@@ -172,7 +154,7 @@ def test_party_with_mismatched_features_is_excluded(tmp_path: Path, least: int) 
             run = await fed.submit(PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 3"), least=least)
             view = await fed.end(run)
             texts = " ".join(event.text for event in await fed.events(run))
-            assert "node-2 is excluded: its dataset has features of shape (13,)" in texts
+            assert "node-2 is excluded: its table has the column 'alcohol'" in texts
             if least:
                 assert view.status == "completed", view.cause
             else:

@@ -20,6 +20,10 @@ def list_data(
     name: Annotated[str, typer.Argument(metavar="[NAME]", help="Show this dataset's columns at each node.")] = "",
     home: Home = None,
     json: Json = False,
+    *,
+    codebook: Annotated[
+        bool, typer.Option("--codebook", help="Print a codebook for a plan, drafted from what the nodes share of NAME.")
+    ] = False,
 ) -> None:
     """List the nodes and the datasets that they publish.
 
@@ -29,7 +33,16 @@ def list_data(
     from hansa.deployment import client
     from hansa.deployment.catalogue import listing
 
+    if codebook and (json or not name):
+        raise ConfigError("--codebook prints TOML for one dataset; run: hansa data NAME --codebook")
+
     nodes = client.list_nodes(client.credentials_at(home_dir))
+    if codebook:
+        from hansa.deployment.catalogue.codebook_draft import draft_codebook
+
+        show(draft_codebook(nodes, name).rstrip("\n"))
+        return
+
     datasets = listing.group_by_name(nodes)
     if name and name not in datasets:
         suggestion = nearest(name, datasets) if datasets else "none is published"

@@ -10,6 +10,7 @@ table's numbers and categories, and the model's recipe is applied. In this modul
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
@@ -22,6 +23,7 @@ from hansa.core.examples import Examples, has_index_names
 from hansa.core.tensor import Array
 from hansa.data.federated import FederatedData, Packed
 from hansa.data.raw import RawData
+from hansa.data.readers.detection.categories import DeclaredCategories
 from hansa.data.signature.affine import Affine, ColumnCode, list_columns, list_features
 from hansa.data.signature.signature import Signature
 from hansa.errors import DataError
@@ -29,6 +31,8 @@ from hansa.errors import DataError
 _MAX_LISTED: Final = 5
 _MIN_STD: Final = 1e-12
 """A feature whose standard deviation is at most this counts as constant, and is not scaled."""
+_BINARY_TOLERANCE: Final = 1e-5
+"""How far undoing a standardization in float32 may move a 0 or a 1."""
 
 
 def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> FederatedData:
@@ -316,55 +320,86 @@ def _recode(x: Array, source: Mapping[str, Any], target: Mapping[str, Any]) -> A
     if columns.keys() != {column.name for column in targets}:  # one side was encoded by the user
         values = values[:, _find_positions(list_features(target), list_features(source))]
     else:
-        values = np.concatenate([_recode_column(values, columns[column.name], column) for column in targets], axis=1)
+        adjusts = target.get("reading", {}).get("codebook_mismatch") == "adjust"
+        blocks = [_recode_column(values, columns[column.name], column, adjusts) for column in targets]
+        values = np.concatenate(blocks, axis=1)
 
     recoded: Array = (values - new.mean) / new.deviation
     return recoded
 
 
-def _recode_column(values: Array, source: ColumnCode, target: ColumnCode) -> Array:
+def _recode_column(values: Array, source: ColumnCode, target: ColumnCode, adjusts: bool) -> Array:
     """Return one column's features in the target's encoding of its categories.
 
-    ``values`` holds all of the source's unscaled features. The result has the shape (rows, ``target.width``).
+    ``values`` holds all of the source's unscaled features. The result has the shape (rows, ``target.width``). If the target
+    ``adjusts``, a category that it lacks is encoded as zero, as by ``codebook_mismatch=adjust``.
     """
     block = values[:, source.start : source.start + source.width]
     name = source.name
     if source.categories and not target.categories:
         raise DataError(f"column {name!r} is categorical in the data, but numeric in the model")
-    if target.categories and not source.categories:
-        raise DataError(f"column {name!r} is numeric in the data, but categorical in the model")
-    if not source.categories:
+    if not target.categories:
         return block
 
-    source_codes = _decode_categories(block, source)
+    if source.categories:
+        categories = source.categories
+        source_codes = decode_categories(block, source)
+    else:
+        categories = _name_truth_values(block, target)
+        source_codes = np.rint(block[:, 0]).astype(np.int64)
 
     code_by_category = {category: code for code, category in enumerate(target.categories)}
-    occurring = [source.categories[code] for code in np.unique(source_codes)]
+    occurring = [categories[code] for code in np.unique(source_codes) if code < len(categories)]
     unknown = [category for category in occurring if category not in code_by_category]
-    if unknown:
+    if unknown and not adjusts:
         raise DataError(f"the categories of column {name!r} differ: only the data has {_list_names(unknown)}")
+    if unknown:
+        warnings.warn(f"the model lacks {_list_names(unknown)} of column {name!r}; it is encoded as zero", stacklevel=2)
 
-    # The default of 0 is only for categories that no row has.
-    recode = np.array([code_by_category.get(category, 0) for category in source.categories])
+    # No indicator has the code `num_categories`. The last entry is for the rows that have no category in the source.
+    num_categories = len(code_by_category)
+    unlisted = 0 if target.is_ordinal else num_categories
+    recode = np.array([*(code_by_category.get(category, unlisted) for category in categories), unlisted])
     target_codes: Array = recode[source_codes, None]
     if target.is_ordinal:
         return target_codes
 
-    num_categories = len(code_by_category)
     num_dropped = num_categories - target.width  # 1 with drop_first, and otherwise 0
     one_hot: Array = target_codes == np.arange(num_dropped, num_categories)
     return one_hot
 
 
-def _decode_categories(block: Array, column: ColumnCode) -> Array:
-    """Return each row's index in ``column.categories``, given the column's ordinal or one-hot features."""
+def _name_truth_values(block: Array, target: ColumnCode) -> list[str]:
+    """Return the target's categories for 0 and 1, if a numeric column holds nothing else and they are truth values."""
+    declared = DeclaredCategories(target.categories)
+    for_zero = declared.match("false")
+    for_one = declared.match("true")
+    if for_zero is None or for_one is None or not is_binary(block):
+        raise DataError(f"column {target.name!r} is numeric in the data, but categorical in the model")
+    return [for_zero, for_one]
+
+
+def is_binary(values: Array) -> bool:
+    """Return whether unscaled values are all 0 or 1."""
+    return bool((np.minimum(np.abs(values), np.abs(values - 1)) < _BINARY_TOLERANCE).all())
+
+
+def decode_categories(block: Array, column: ColumnCode) -> Array:
+    """Return each row's index in ``column.categories``, given the column's ordinal or one-hot features.
+
+    A row whose category a codebook did not list has no indicator, and gets the index ``len(column.categories)``.
+    """
     codes: Array
     if column.is_ordinal:
         codes = np.rint(block[:, 0]).astype(np.int64)
-    else:
-        # With drop_first, the first category has no feature, and a row of zeros stands for it.
-        num_dropped = len(column.categories) - column.width
-        codes = np.rint(block).astype(np.int64) @ np.arange(num_dropped, len(column.categories))
+        return codes
+
+    # With drop_first, the first category has no feature, and a row of zeros stands for it.
+    indicators = np.rint(block).astype(np.int64)
+    num_dropped = len(column.categories) - column.width
+    codes = indicators @ np.arange(num_dropped, len(column.categories))
+    if not num_dropped:
+        codes[~indicators.any(axis=1)] = len(column.categories)
     return codes
 
 
@@ -443,7 +478,7 @@ def _adopt_reading(source: Mapping[str, Any], target: Mapping[str, Any], fills: 
 
     The codebook is the model's, except for ``fills``, the data's fill values by column.
     """
-    category_options = ("categories", "drop_first")
+    category_options = ("categories", "drop_first", "codebook_mismatch")
     reading = {key: value for key, value in source.items() if key not in category_options}
     reading |= {key: target[key] for key in category_options if key in target}
     reading["codebook"] = {name: {**code, **fills.get(name, {})} for name, code in target.get("codebook", {}).items()}
@@ -456,6 +491,7 @@ def _align_classes(data: Packed, classes: tuple[str, ...]) -> Packed:
     x = data.x
     y = relabel[data.y]
     weights = data.weights
+    persons = data.origin.persons
     central = data.predefined_test
 
     if y.max(initial=0) < len(classes) - 1:
@@ -463,6 +499,7 @@ def _align_classes(data: Packed, classes: tuple[str, ...]) -> Packed:
         x = np.concatenate([x, x[:1]])
         y = np.concatenate([y, np.full_like(y[:1], len(classes) - 1)])
         weights = None if weights is None else np.append(weights, 0.0)
+        persons = None if persons is None else np.append(persons, persons[:1])
 
     if central is not None and central.rows is not None:
         central = Examples(x, y, central.rows, weights=weights)
@@ -484,5 +521,5 @@ def _align_classes(data: Packed, classes: tuple[str, ...]) -> Packed:
         central=central,
         recipe=data.recipe,
         weights=weights,
-        origin=replace(data.origin, raw=RawData(), unscaled=None),
+        origin=replace(data.origin, raw=RawData(), unscaled=None, persons=persons),
     )

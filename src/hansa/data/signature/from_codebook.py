@@ -1,6 +1,6 @@
-"""The signature of a networked run, reconstructed from the plan's codebook by a machine that holds no data.
+"""The signature of a networked run, reconstructed from the plan's codebook, for runs that have no schema.
 
-The parties disclose only digests of their column names and encodings. The functions here therefore search: they build
+Nodes before release 0.4.0 disclose only digests of their column names and encodings, and hubs have stored such runs. The functions here therefore search: they build
 candidate signatures from the codebook, over the encodings, column orders and class lists that are possible, and return
 the first that has the parties' digests. This succeeds if the codebook lists every feature column and the classes, and
 nothing was fitted on rows.

@@ -46,12 +46,13 @@ _UNCONFIRMED: Final = "their names are not confirmed, or have changed; hansa doc
 
 
 class _Described(NamedTuple):
-    """A dataset's cached entry, which is valid until it expires or its binding or files change."""
+    """A dataset's cached entry, which is valid until it expires, or its binding, files or floor of people change."""
 
     binding: Binding
     files: list[tuple[str, int, int]]
     expires: float
     entry: DatasetEntry
+    min_people: int | None
 
 
 @final
@@ -164,7 +165,13 @@ class Publisher:
         """Return a dataset's entry, reading it again only if its binding or files changed."""
         files = stat_files(binding)
         cached = self._described.get(name)
-        if cached is not None and (cached.binding, cached.files) == (binding, files) and self._clock() < cached.expires:
+        min_people = _find_min_people(self._settings().policy, name, binding)
+        is_cached = cached is not None and (cached.binding, cached.files, cached.min_people) == (
+            binding,
+            files,
+            min_people,
+        )
+        if cached is not None and is_cached and self._clock() < cached.expires:
             return cached.entry
 
         entry = DatasetEntry(name, binding.description)
@@ -172,7 +179,7 @@ class Publisher:
         try:
             async with asyncio.timeout(self._settings().limits.data_load_timeout):
                 # The key SCHEMA asks the worker for the dataset's columns instead of its shape.
-                measured = await self._workers.measure(binding.plain() | {SCHEMA: True})
+                measured = await self._workers.measure(binding.plain() | {SCHEMA: {"min_people": min_people}})
             assert isinstance(measured.schema, DatasetEntry)
             entry = structs.replace(measured.schema, name=name, description=binding.description)
             if entry.hides_columns and not entry.columns:
@@ -181,7 +188,7 @@ class Publisher:
             lifetime = RETRY_DELAY
             self._log.warning("dataset published without columns", data=name, reason=str(error) or "reading timed out")
 
-        self._described[name] = _Described(binding, files, self._clock() + lifetime, entry)
+        self._described[name] = _Described(binding, files, self._clock() + lifetime, entry, min_people)
         return entry
 
     def _shrink(self, catalogue: Catalogue) -> Catalogue:
@@ -207,6 +214,12 @@ class Publisher:
         """Send a catalogue to the hub if it has changed, or must be sent again."""
         must_resend = self._must_resend
         self._must_resend = False
+
+        if hub.predates_0_4:
+            publications = [
+                structs.replace(each, dataset=each.dataset.without_sharing()) for each in catalogue.publications
+            ]
+            catalogue = Catalogue(tuple(publications), catalogue.complete)
 
         stored = self._table.get(_THIS_NODE)
         frame = encode(catalogue)
@@ -255,6 +268,9 @@ class Publisher:
         lists = {
             "columns": [f"{column.name}: {column.type}, {column.role}" for column in dataset.columns],
             "classes": list(dataset.classes),
+            "categories": [
+                f"{column.name}: {level}" for column in dataset.columns for level in column.categories or ()
+            ],
             "submitters": list(publication.submitters),
         }
         for part in _split_lists(lists):
@@ -284,6 +300,14 @@ def _split_lists(lists: dict[str, list[str]]) -> Iterator[dict[str, list[str]]]:
             size += len(json.dumps(item)) + 1
 
     yield part
+
+
+def _find_min_people(policy: Policy, data: str, binding: Binding) -> int | None:
+    """Return the number of people who must hold a category for it to be published; None if none may come from the rows."""
+    # No noise covers the catalogue, so a dataset with a privacy budget publishes only what its settings declare.
+    if not binding.share or policy.limit_of(data) is not None:
+        return None
+    return max([policy.min_rows, *(rule.min_rows or 1 for rule in policy.rules)])
 
 
 def _list_submitters(policy: Policy, data: str) -> tuple[str, ...]:

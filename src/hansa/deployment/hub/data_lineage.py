@@ -1,4 +1,4 @@
-"""What the hub does with the nodes' reports on their data: the versions in a run's lineage, and the parties' column order.
+"""What the hub does with the nodes' reports on their data: the versions in a run's lineage.
 
 The versions are fingerprints of the run's privacy statement. From there they reach the run's folder, its model file, and the
 lineage of every run that starts from its model.
@@ -6,30 +6,20 @@ lineage of every run that starts from its model.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple
+from collections.abc import Mapping
+from typing import Final
 
 from msgspec.structs import replace
 
 from hansa.core.escaping import printable
 from hansa.core.message import encode
 from hansa.deployment.hub.run_events import RunEvents
-from hansa.deployment.machine.data_guard import has_test_set
-from hansa.deployment.store import Record, Seat
 from hansa.deployment.wire import events
-from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import MAX_VERSION_CHARS
 from hansa.privacy.data_versions import list_data_versions, make_fingerprint
 
 MAX_VERSIONS: Final = 1000
 """Maximum number of data versions in a run's lineage. Each node's audit log has its own in any case."""
-
-
-class PartiesEncoding(NamedTuple):
-    """How the data owners of a run encode their data: the common shape, and the ranks of its columns if a node sent them."""
-
-    shape: DataShape | None
-    column_ranks: tuple[int, ...]
 
 
 def record_versions(run_events: RunEvents, run: str, versions: Mapping[str, str]) -> None:
@@ -60,16 +50,3 @@ def record_accepted_versions(run_events: RunEvents, run: str) -> None:
     """Add the versions with which the nodes have accepted an attempt that starts now."""
     reports = run_events.data_versions.list_reports(run)
     record_versions(run_events, run, {node: report.version for node, report in reports.items()})
-
-
-def find_encoding(run_events: RunEvents, record: Record, seats: Iterable[Seat]) -> PartiesEncoding:
-    """Return what a server needs to align its test set with the data of these parties, whose shapes the hub has compared."""
-    if not has_test_set(record.described):
-        return PartiesEncoding(None, ())
-
-    shapes = {seat.host: seat.shape for seat in seats if seat.shape is not None}
-    reports = run_events.data_versions.list_reports(record.run)
-    for node, shape in shapes.items():
-        if node in reports and reports[node].column_ranks:
-            return PartiesEncoding(shape, reports[node].column_ranks)
-    return PartiesEncoding(next(iter(shapes.values()), None), ())

@@ -1,4 +1,4 @@
-"""The ``joining`` state of a run: the hub sends offers, compares the parties' data shapes, and starts or fails the run.
+"""The ``joining`` state of a run: the hub sends offers, compares the parties' data, and starts or fails the run.
 
 Each invited party has a *seat*, which records its machine's answer to the offer: none yet (empty), "accepted", "refused",
 or "pending" while the node is busy or awaits its owner's approval. A run passes through these steps:
@@ -8,7 +8,8 @@ or "pending" while the node is busy or awaits its owner's approval. A run passes
    decided, or so many have refused that the run must fail (``_give_up``).
 3. ``_decide`` closes the window, and starts or fails the run. If the run cannot start without a pending node, it waits up
    to ``[limits] approval_timeout``, and decides again on each further answer.
-4. If the plan has input model files, a *dry run* checks them before ``_start`` tells the parties.
+4. The parties' schemas are merged; see :mod:`.schema_agreement`.
+5. If the plan has input model files, a *dry run* checks them before ``_start`` tells the parties.
 
 A node that accepts *holds* one of its run slots. While the run waits for a person, such nodes are put *on standby* to
 free the slot, and are later *called up* to accept again; see :mod:`.lifecycle.slots`.
@@ -17,14 +18,16 @@ free the slot, and are later *called up* to accept again; see :mod:`.lifecycle.s
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+import dataclasses
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final, final
 
 from msgspec.structs import asdict, replace
 
 from hansa.core.message import encode
-from hansa.deployment.hub import data_lineage
+from hansa.core.table.run_schema import RunSchema
+from hansa.data.signature.from_schema import explain_undisclosed
+from hansa.deployment.hub import data_lineage, schema_agreement
 from hansa.deployment.hub.lifecycle.causes import explain_missing
 from hansa.deployment.hub.lifecycle.slots import (
     find_busy,
@@ -39,7 +42,7 @@ from hansa.deployment.hub.placement import list_file_receivers, resolve_dataset
 from hansa.deployment.hub.result_holds import ResultHolds
 from hansa.deployment.hub.resuming import history
 from hansa.deployment.hub.rosters import MachineRoster, RosterBuilder
-from hansa.deployment.hub.run_events import Ending, RunEvents, request_of, shape_of
+from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of, shape_of
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.policy import submitter_name
 from hansa.deployment.machine.settings import HubLimits
@@ -48,7 +51,6 @@ from hansa.deployment.store import Journal, Mailbox, MemberTable, Record, Seat
 from hansa.deployment.store.tables.data_versions import ReportedData
 from hansa.deployment.wire import events, versions
 from hansa.deployment.wire.api import Submit
-from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.packets import (
     MAX_PACKET,
     MODEL_FILE,
@@ -59,12 +61,14 @@ from hansa.deployment.wire.packets import (
     OfferWithLineage,
     Standby,
     Start,
+    StartWithSchema,
+    sentence,
 )
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
-from hansa.deployment.wire.reasons import CalledUp, DataUnusable, OnStandby, is_occupied
+from hansa.deployment.wire.reasons import CalledUp, DataMismatch, DataUnusable, OnStandby, is_occupied
 from hansa.deployment.wire.request_checks import MAX_NAME_LENGTH
 from hansa.deployment.wire.worker_messages import Described
-from hansa.errors import ConfigError, DataError, MessageRefused
+from hansa.errors import ConfigError, MessageRefused
 
 MAX_OFFER_BYTES: Final = MAX_PACKET - (1 << 18)
 """Maximum offer size in bytes: one packet, minus headroom for certificates that grow on renewal."""
@@ -335,7 +339,7 @@ class Joining:
 
         if answer.verdict == "accepted":
             self._table.set_answer(record.run, node, "accepted", "", address, answer.shape)
-            report = ReportedData(answer.data_version, answer.column_ranks, answer.holds_result)
+            report = ReportedData(answer.data_version, answer.schema, answer.holds_result)
             self._run_events.data_versions.keep_report(record.run, node, report)
         else:
             self._table.set_answer(
@@ -471,8 +475,7 @@ class Joining:
         now = self._run_events.clock()
         self._closed_windows.add(run)
         if not self._list_called_up(run):  # otherwise a further answer follows, and the comparison is costly
-            self._exclude_mismatched_newcomers(record)
-            self._exclude_mismatched_shapes(record)
+            self._exclude_mismatched(record)
 
         # Fail if there would be too few parties even if every pending node accepted.
         seats = self._table.seats(run)
@@ -511,6 +514,11 @@ class Joining:
         if not has_slot:
             return
 
+        agreed_seats = self._agree_on_schema(record, seats)
+        if agreed_seats is None:
+            return
+        seats = agreed_seats
+
         attempts = [*self._run_events.attempts.of(record.run), history.describe_attempt(record, seats)]
         failure = history.find_outdated(record, attempts, (seat.host for seat in seats), self._peers)
         if failure is not None:
@@ -540,51 +548,48 @@ class Joining:
 
         self._end(run, explain_missing(record, seats, [seat for seat in seats if seat.answer == "refused"]))
 
-    def _exclude_mismatched_newcomers(self, record: Record) -> None:
-        """Exclude the parties that join a resumed run with other features or classes than its model has."""
-        previous = self._run_events.attempts.last(record.run)
-        for seat in self._table.seats(record.run):
-            reason = history.explain_mismatch(previous, seat) if seat.answer == "accepted" else ""
-            if reason:
-                self._table.set_answer(record.run, seat.host, "refused", reason)
-                self._run_events.record(record.run, events.Excluded(seat.host, reason), party=seat.party)
-
-    def _exclude_mismatched_shapes(self, record: Record) -> None:
-        """Exclude parties whose features or classes differ from the most common data shape, since they cannot share a model.
-
-        Skipped unless exactly one role owns data: in vertical FL each party has different columns.
-        """
-        if sum(role.owns for role in record.described.roles.values()) != 1:
-            return
-
+    def _exclude_mismatched(self, record: Record) -> None:
+        """Exclude the parties whose data cannot share a model with that of the others."""
         accepted = [seat for seat in self._table.seats(record.run) if seat.answer == "accepted"]
-        shapes = [seat.shape for seat in accepted if seat.shape is not None]
+        self._exclude(record, accepted, self._compare_data(record, accepted).mismatches)
 
-        distinct = [shape for shape, _ in Counter(shapes).most_common()]  # the most common one comes first
-        earlier = self._find_earlier_shape(record)
-        errors = dict[DataShape | None, str]()
-        for shape in distinct:
-            try:
-                if earlier is not None:
-                    shape.require_same_names(earlier)
-                shape.require_same(distinct[0])
-                shape.require_same_units(shapes)
-            except DataError as error:
-                errors[shape] = str(error)
+    def _compare_data(self, record: Record, seats: list[Seat]) -> schema_agreement.Outcome:
+        upload = self._journal.given(record.run, "model") if "model" in record.described.files else None
+        model_path = None if upload is None else self._mailbox.locate(upload[1].blob)
+        return schema_agreement.compare_data(self._run_events, record, seats, model_path)
 
-        for seat in accepted:
-            reason = errors.get(seat.shape)
-            if reason:
-                self._table.set_answer(record.run, seat.host, "refused", reason)
+    def _exclude(self, record: Record, seats: Collection[Seat], mismatches: Mapping[str, str]) -> None:
+        for seat in seats:
+            if seat.host in mismatches:
+                reason = sentence(mismatches[seat.host])
+                self._table.set_answer(record.run, seat.host, "refused", reason, code=DataMismatch(reason))
                 self._run_events.record(record.run, events.Excluded(seat.host, reason), party=seat.party)
 
-    def _find_earlier_shape(self, record: Record) -> DataShape | None:
-        """Return the data shape of the run whose model this one starts from, if it is known."""
-        earlier = self._table.get(record.described.inputs.get("model", ""))
-        if earlier is None:
+    def _agree_on_schema(self, record: Record, seats: list[Seat]) -> list[Seat] | None:
+        """Store the schema of a run that is about to start, and return its seats with the shape that the schema gives.
+
+        Returns None if the run cannot start with these parties, and has then decided on it again or ended it.
+        """
+        outcome = self._compare_data(record, seats)
+        if outcome.mismatches:  # a party that tipped the earlier comparison has accepted, but does not take part
+            self._exclude(record, seats, outcome.mismatches)
+            self._decide(record.run)
             return None
-        accepted = [seat for seat in self._table.seats(earlier.run) if seat.answer == "accepted"]
-        return shape_of(earlier.described, accepted)
+
+        # A privacy budget is spent for good, so it must not buy a model that its submitter cannot use.
+        if outcome.schema is not None and outcome.is_withheld and record.described.dp_unit:
+            obstacle = explain_undisclosed(outcome.schema)
+            if obstacle:
+                cause = f"the model would not predict from a raw table, because {obstacle}"
+                self._end(
+                    record.run, failed("joining", cause, "", "no privacy budget was spent; submit the plan again")
+                )
+                return None
+
+        self._run_events.data_versions.keep_schema(record.run, outcome.schema)
+        if outcome.shape is None:
+            return seats
+        return [seat if seat.shape is None else dataclasses.replace(seat, shape=outcome.shape) for seat in seats]
 
     def _ensure_dry_run(self, record: Record, seats: list[Seat]) -> bool:
         """Start the dry run with the input model if needed, and return whether it has finished. Its end triggers a decision.
@@ -622,6 +627,14 @@ class Joining:
             if seat.answer == "accepted":
                 self._table.set_answer(run, seat.host, "", "it was offline when the run started")
 
+        for seat in seats:
+            if seat.shape is not None:
+                self._table.set_shape(run, seat.host, seat.shape)
+
+        schema = self._run_events.data_versions.get_schema(run)
+        for notice in schema_agreement.list_notices(schema, shape_of(plan, seats)):
+            self._run_events.record(run, notice)
+
         n_data_owners = sum(plan.roles[plan.role_of(seat.party)].owns for seat in seats)
         self._table.set(run, status="running", started=self._run_events.clock())
         n_gateways = sum(plan.roles[plan.role_of(seat.party)].serves_devices for seat in seats)
@@ -635,7 +648,7 @@ class Joining:
         data_lineage.record_accepted_versions(self._run_events, run)
         ResultHolds(self._run_events).begin_attempt(run)
 
-        starts = self._build_starts(record, seats)
+        starts = self._add_schema(run, self._build_starts(record, seats), schema)
         for machine in dict.fromkeys(seat.host for seat in self._table.seats(run)):
             if machine in starts:
                 self._run_events.send(machine, starts[machine])
@@ -689,6 +702,19 @@ class Joining:
         if any(len(encode(start)) > MAX_OFFER_BYTES // 2 for start in starts.values()):
             return {machine: replace(start, addresses={}) for machine, start in starts.items()}
         return starts
+
+    def _add_schema(self, run: str, starts: dict[str, Start], schema: RunSchema | None) -> dict[str, Start]:
+        """Return the ``Start`` messages with the run's schema, for the nodes that can decode it."""
+        if schema is None:
+            return starts
+
+        # A node that is offline since the hub restarted has no known version, but only a current one reports a schema.
+        capable = {node for node, report in self._run_events.data_versions.list_reports(run).items() if report.schema}
+        capable |= {node for node, peer in self._peers.items() if not peer.predates_0_4}
+        return {
+            node: StartWithSchema(**asdict(start), schema=schema) if node in capable else start
+            for node, start in starts.items()
+        }
 
     def _send_left_out(self, record: Record, machine: str) -> None:
         """Tell a machine that the run has started without it."""

@@ -104,10 +104,10 @@ class RunEvents:
         """
 
         def stale(frame: bytes) -> bool:
-            message = decode(frame, (*packets.OFFERS, Start), packets.MAX_PACKET)
+            message = decode(frame, (*packets.OFFERS, *packets.STARTS), packets.MAX_PACKET)
             return isinstance(message, Offer | Start) and message.run == run
 
-        self._mailbox.withdraw(machine, [*(kind.tag for kind in packets.OFFERS), Start.tag], stale)
+        self._mailbox.withdraw(machine, [kind.tag for kind in (*packets.OFFERS, *packets.STARTS)], stale)
 
     def forget(self, run: str) -> None:
         """Delete a finished run, and wake its readers."""

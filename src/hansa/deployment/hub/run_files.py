@@ -17,12 +17,14 @@ import msgspec
 from hansa.artifacts.records import MAX_MEMBERS, RunEnd, RunInfo, Status
 from hansa.config.toml import tables_of
 from hansa.core.message import decode
+from hansa.core.table.run_schema import RunSchema
 from hansa.deployment.hub.reports.facts import describe_deployment
 from hansa.deployment.hub.result_access import WITHOUT_RESULT
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Record
 from hansa.deployment.wire.api import Event, RunView
 from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.reasons import DataMismatch
 from hansa.deployment.wire.timeline import Timeline
 from hansa.deployment.wire.worker_messages import Described, Result
 from hansa.plan.exported_learner import restore_learner
@@ -42,6 +44,7 @@ def write_run(
     traffic: Mapping[str, tuple[int, int]],
     spool: Spool,
     shape: DataShape | None = None,
+    schema: RunSchema | None = None,
 ) -> Path:
     """Rewrite a run's folder: metrics, report and, if the server ran on the hub, its model, answer or table.
 
@@ -53,6 +56,7 @@ def write_run(
             on secret cohorts, because the message count reveals the cohort size.
         spool: stores large models.
         shape: the parties' common data shape, if they have one.
+        schema: the schema on which they agreed, if they have one.
     """
     # Imported lazily, or every hub and node would load the report code and all learners at startup.
     from hansa.monitoring.run_folder import RunFolder
@@ -64,7 +68,7 @@ def write_run(
     if result.answer:
         rounds = list(rounds)  # they are written again below, for the copy without the answer
 
-    files.begin(_build_run_info(record, view, result, shape))
+    files.begin(_build_run_info(record, view, result, shape, schema))
     timeline = _write_metrics(files, record, view, rounds, result)
 
     metadata = _collect_model_metadata(record.described, result)
@@ -96,6 +100,7 @@ def write_run(
             traffic=traffic,
             spool=spool,
             shape=shape,
+            schema=schema,
         )
 
     return folder
@@ -131,7 +136,9 @@ def _write_metrics(
     return timeline
 
 
-def _build_run_info(record: Record, view: RunView, result: Result, shape: DataShape | None) -> RunInfo:
+def _build_run_info(
+    record: Record, view: RunView, result: Result, shape: DataShape | None, schema: RunSchema | None
+) -> RunInfo:
     plan = record.described
     members = _list_members(plan, view)
     taking_part = [party for party, reason in members.items() if not reason]
@@ -150,7 +157,7 @@ def _build_run_info(record: Record, view: RunView, result: Result, shape: DataSh
         virtual=False,
         began=record.started or record.created,
         inputs=plan.inputs,
-        signature={} if shape is None else _describe_signature(plan, shape),
+        signature={} if shape is None else _describe_signature(plan, shape, schema),
     )
 
 
@@ -164,6 +171,8 @@ def _list_members(plan: Described, view: RunView) -> dict[str, str]:
         answer = seat.answer or "no answer"
         if answer == "accepted":
             members[seat.party] = ""
+        elif isinstance(seat.code, DataMismatch):
+            members[seat.party] = f"excluded: {seat.reason}"
         elif seat.reason:
             members[seat.party] = f"{answer}: {seat.reason}"
         else:
@@ -171,29 +180,35 @@ def _list_members(plan: Described, view: RunView) -> dict[str, str]:
     return members
 
 
-def _describe_signature(plan: Described, shape: DataShape) -> dict[str, Any]:
-    """Return the model's signature as far as the parties' digests and the plan's codebook determine it."""
+def _describe_signature(plan: Described, shape: DataShape, schema: RunSchema | None) -> dict[str, Any]:
+    """Return the model's signature, as far as the parties have disclosed it."""
     from hansa.data.signature.digests import digest_encoding
     from hansa.data.signature.from_codebook import reconstruct
+    from hansa.data.signature.from_schema import STATISTICS_STAY, build_signature, explain_undisclosed
     from hansa.data.signature.signature import Signature
 
     if shape.is_lazy:
         return Signature([], list(shape.features), [], {}).to_dict()
 
-    dtype = "int64" if shape.tokens else "float32"
-    digest = digest_encoding(shape.names, shape.codes, shape.standardize)
+    obstacle = "" if schema is None else explain_undisclosed(schema)
+    if schema is not None and not obstacle:
+        signature = build_signature(schema)
+    else:  # nodes before release 0.4.0 disclose only digests
+        features, classes, recipe = reconstruct(plan.codebook, shape.names, shape.codes, shape.classes) or ([], [], {})
+        signature = Signature(classes, list(shape.features), features, recipe)
 
-    reconstruction = reconstruct(plan.codebook, shape.names, shape.codes, shape.classes)
-    features, classes, recipe = reconstruction or ([], [], {})
-
-    withheld = ""  # why the signature has no recipe
     if shape.standardize != "none":
-        recipe = {}
-        withheld = "the statistics of standardize stay with the parties"
-    elif not recipe and shape.codes:
-        withheld = "the plan's codebook does not list all columns and classes, so only the parties know their encoding"
+        signature = msgspec.structs.replace(signature, recipe={}, withheld=STATISTICS_STAY)
+    elif not signature.recipe and shape.codes:
+        unlisted = "the plan's codebook does not list all columns and classes, so only the parties know their encoding"
+        signature = msgspec.structs.replace(signature, withheld=obstacle or unlisted)
 
-    return Signature(classes, list(shape.features), features, recipe, dtype, digest=digest, withheld=withheld).to_dict()
+    dtype = "int64" if shape.tokens else "float32"
+    if schema is not None and schema.is_float64:
+        dtype = "float64"
+
+    digest = digest_encoding(shape.names, shape.codes, shape.standardize)
+    return msgspec.structs.replace(signature, dtype=dtype, digest=digest).to_dict()
 
 
 def _traffic_by_class(plan: Described, traffic: Mapping[str, tuple[int, int]]) -> dict[str, dict[str, int]]:

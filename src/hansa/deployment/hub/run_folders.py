@@ -85,11 +85,12 @@ class RunFolders:
         traffic = self._hub.runs.table.traffic(record.run)
         accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
         shape = shape_of(record.described, accepted)
+        schema = self._hub.runs.run_events.data_versions.get_schema(record.run)
         bundle = self._hub.runs.run_events.bundles.read(record.run)
 
         def write_files() -> dict[str, str]:
             self._verify(stored)
-            write_run(folder, record, view, rounds, traffic, self._hub.spool, shape)
+            write_run(folder, record, view, rounds, traffic, self._hub.spool, shape, schema)
             if bundle:
                 (folder / BUNDLE_FILE).write_bytes(bundle)
             return hash_files(folder)

@@ -32,7 +32,7 @@ from hansa.errors import HansaError
 DATA_CHANGED: Final = "DataChanged"
 """The ``kind`` of the report that a party's data has changed."""
 _NOT_READING: Final = frozenset(
-    {"source", "train", "public", "options", "publish", "description", "version", "on_change"}
+    {"source", "train", "public", "options", "publish", "description", "share", "version", "on_change"}
 )
 """The settings of a binding that the digest of its settings omits, or holds in another form."""
 

@@ -41,11 +41,11 @@ from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import Journal, NodeRunTable
 from hansa.deployment.wire import packets, versions
-from hansa.deployment.wire.packets import Absences, End, Offer, Start, Trouble
+from hansa.deployment.wire.packets import Absences, End, Offer, Start, StartWithSchema, Trouble
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
-from hansa.deployment.worker import output_checks, server_alignment, signatures
+from hansa.deployment.worker import output_checks, schema_sharing, server_alignment, signatures
 from hansa.deployment.worker.binding import SPLIT_SECRET
 from hansa.errors import HansaError, PolicyRefused, StoreError, VersionMismatch
 
@@ -233,19 +233,20 @@ class ActiveRuns:
         )
 
     def _make_data_checks(self, offer: Offer, start: Start, described: Described) -> dict[str, Any]:
-        """Return the entries with which a worker verifies the data's version, and a server aligns its test set."""
+        """Return the entries with which a worker verifies the data's version, and encodes it as the run does."""
         binding = self._settings().data.get(offer.data)
         guard = self._supervisor.data_guard
         if binding is None or guard is None:
             return {}
 
+        entries = schema_sharing.make_entries(start.schema if isinstance(start, StartWithSchema) else None)
         shape = self._runs.shape(offer.run)
         if shape is not None:  # a party on this node owns the data
             columns = described.data_use.columns if described.data_use else ()
-            return guard.make_entries(offer.run, offer.data, binding, shape=shape, columns=columns)
+            return entries | guard.make_entries(offer.run, offer.data, binding, shape=shape, columns=columns)
         if not has_test_set(described):
             return {}
-        return guard.make_entries(offer.run, offer.data, binding) | server_alignment.make_entries(start.shape, ranks=())
+        return entries | guard.make_entries(offer.run, offer.data, binding) | server_alignment.make_entries(start.shape)
 
     def check_changed_rows(self, spec: RunSpec, ready: Ready) -> None:
         """Check data that differs from the reviewed version against the policy's floors.

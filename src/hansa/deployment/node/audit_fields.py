@@ -8,6 +8,8 @@ import textwrap
 from collections.abc import Sequence
 from typing import Final
 
+from hansa.core.table.run_schema import RunSchema
+from hansa.deployment.node.shared_names import list_shared
 from hansa.deployment.wire.definitions import Definitions
 from hansa.deployment.wire.worker_messages import Described
 from hansa.privacy.query_text import format_driver_queries, format_query
@@ -17,6 +19,7 @@ _MAX_LIST_BYTES: Final = 8000
 _MAX_LIST_ITEMS: Final = 150
 """Their number, below the log's limit for a list."""
 _MIN_QUERY_CHARS: Final = 100
+_MAX_SHARED_CHARS: Final = 500
 
 
 def describe_plan(described: Described | None) -> dict[str, object]:
@@ -66,6 +69,13 @@ def describe_data_use(described: Described | None) -> dict[str, object]:
     defined_from = definitions.columns if definitions else ()
     columns = [*use.columns, *sorted({*queried, *defined_from} - set(use.columns))]
     return {"columns": _fit_to_record(columns), "rows": use.rows}
+
+
+def describe_sharing(shared: RunSchema | None) -> dict[str, object]:
+    """Return the field that lists the names which an acceptance of the run discloses; none if the data has no schema."""
+    if shared is None:
+        return {}
+    return {"shares": _fit_to_record([textwrap.shorten(line, _MAX_SHARED_CHARS) for line in list_shared(shared)])}
 
 
 def _share_record(texts: Sequence[str]) -> list[str]:

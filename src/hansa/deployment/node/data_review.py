@@ -22,7 +22,7 @@ from hansa.deployment.machine.policy import Policy, check_lazy_batches, check_lo
 from hansa.deployment.machine.policy.definition_checks import check_training_cohort, find_threshold
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
-from hansa.deployment.node.audit_fields import describe_data_use
+from hansa.deployment.node.audit_fields import describe_data_use, describe_sharing
 from hansa.deployment.node.ledger.query_history import QueryHistory
 from hansa.deployment.node.offer_checks import select_policy
 from hansa.deployment.node.person_privacy import check_noise_for_persons
@@ -111,7 +111,7 @@ class DataReviewer:
                 problem=problem,
                 version=measured.version or None,
                 may_change=settings.data[offer.data].on_change == "continue",
-                column_ranks=measured.column_ranks or (),
+                shared=measured.shared or None,
                 warnings=measured.warnings,
                 people=measured.people,
                 most_rows=measured.most_rows,
@@ -219,6 +219,7 @@ class DataReviewer:
             data_version=str(review.version or ""),
             shape=None if review.problem else str(shape),
             **describe_data_use(self._runs.described(offer.run)),
+            **describe_sharing(None if review.problem else review.shared),
         )
 
 

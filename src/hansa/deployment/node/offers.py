@@ -676,7 +676,7 @@ class Offers:
                 address=advertised,
                 shape=shape,
                 data_version=self._disclose_version(offer.run) if verdict == "accepted" else "",
-                column_ranks=review.column_ranks if review else (),
+                schema=review.shared if review else None,
                 holds_result=holds_result,
                 detail=packets.detail(reason) if isinstance(reason, Code) else b"",
             )

@@ -14,6 +14,7 @@ from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.ledger.freezing import describe_gaps
 from hansa.deployment.node.offer_checks import select_policy
 from hansa.deployment.node.privacy_ledger import DataBudgets
+from hansa.deployment.node.shared_names import list_shared
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.data_versions import BoundVersion
 from hansa.deployment.store.tables.node_runs import DataReview, NodeRun
@@ -63,6 +64,7 @@ class DataFacts(msgspec.Struct, frozen=True):
         problem: why the plan cannot use the data; empty if it can.
         warnings: the values that the plan would clip, blank or leave out, and other doubts about the data.
         people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
+        shared: the names of columns, categories and classes that an acceptance discloses, as lines.
     """
 
     source: str
@@ -80,6 +82,7 @@ class DataFacts(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     people: int = 0
     most_rows: int = 0
+    shared: tuple[str, ...] = ()
 
 
 class BudgetFacts(msgspec.Struct, frozen=True):
@@ -323,4 +326,5 @@ def _describe_binding(binding: Binding, use: DataUse, review: DataReview | None)
         warnings=() if review is None else review.warnings,
         people=0 if review is None else review.people,
         most_rows=0 if review is None else review.most_rows,
+        shared=() if review is None or review.shared is None else tuple(list_shared(review.shared)[:MAX_NAMES]),
     )

@@ -11,6 +11,7 @@ from hansa.core.message import Message
 MAX_DATASETS: Final = 100
 MAX_COLUMNS: Final = 2000
 MAX_CLASSES: Final = 100
+MAX_CATEGORIES: Final = 1000
 MAX_SUBMITTERS: Final = 1000
 MAX_LABEL_CHARS: Final = 200
 MAX_DESCRIPTION_CHARS: Final = 1000
@@ -20,6 +21,7 @@ MAX_CATALOGUE_BYTES: Final = 1 << 19
 Label = Annotated[str, msgspec.Meta(max_length=MAX_LABEL_CHARS)]
 ColumnType = Literal["number", "boolean", "category", "string", "date", "unknown"]
 ColumnRole = Literal["feature", "target", "outcome", "id"]
+Private = Literal["columns", "categories", "classes", "statistics"]
 
 
 @final
@@ -31,11 +33,15 @@ class ColumnEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         type: "number", "boolean", "category" (strings that have numeric codes), "string", "date", or "unknown" for an
             ID or a column that cannot be parsed.
         role: "feature", "target", "outcome" (the event or exposure beside the target) or "id".
+        categories: its categories or classes, if the owner shares them. Omitted before protocol 3.
     """
 
     name: Label
     type: ColumnType
     role: ColumnRole
+    categories: Annotated[tuple[Label, ...], msgspec.Meta(max_length=MAX_CATEGORIES)] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
 
 
 @final
@@ -49,6 +55,8 @@ class DatasetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         classes: the target's classes, if the owner declared them.
         hides_columns: whether the table has further columns, which its owner dropped, reserved or has not confirmed.
         has_codebook: whether the binding has its own codebook, which replaces a plan's.
+        private: what a run does not learn although its model needs it: the "columns", "categories" or "classes" that the
+            owner does not share, and the "statistics" of standardization. Omitted if there is none, and before protocol 3.
     """
 
     name: Label
@@ -57,6 +65,12 @@ class DatasetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     classes: Annotated[tuple[Label, ...], msgspec.Meta(max_length=MAX_CLASSES)] = ()
     hides_columns: bool = False
     has_codebook: bool = False
+    private: Annotated[tuple[Private, ...], msgspec.Meta(max_length=4)] | msgspec.UnsetType = msgspec.UNSET
+
+    def without_sharing(self) -> DatasetEntry:
+        """Return the entry without the fields that protocol 2 lacks."""
+        columns = tuple(msgspec.structs.replace(column, categories=msgspec.UNSET) for column in self.columns)
+        return msgspec.structs.replace(self, columns=columns, private=msgspec.UNSET)
 
     @property
     def target(self) -> str:

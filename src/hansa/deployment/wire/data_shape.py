@@ -196,7 +196,8 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             if code != other_code:
                 raise DataError(
                     f"feature column {column} of its table has different categories or a different scale than the "
-                    "other parties'; add a codebook to the plan"
+                    "other parties', or its columns stand in another order; add a codebook to the plan, or upgrade all "
+                    "nodes to Hansa 0.4.0, which agree on these by themselves"
                 )
 
     def _require_same_reading(self, other: DataShape) -> None:
@@ -251,6 +252,20 @@ def add_reading(shape: DataShape, query_shape: DataShape) -> DataShape:
     """Return the shape for a plan that both trains and queries, given the shapes for each alone."""
     reading = _digest_shortly(json.dumps([query_shape.names, query_shape.codes]))
     return msgspec.structs.replace(shape, reading=reading)
+
+
+def with_encoding(shape: DataShape, features: Sequence[str], classes: Sequence[str], codes: Sequence[str]) -> DataShape:
+    """Return the shape that a table has once it is encoded with these names and codes."""
+    encoding = _digest_encoding(features, classes, codes)
+    folded = _digest_folded_encoding(features, classes, codes)
+    return msgspec.structs.replace(
+        shape,
+        features=(len(features),),
+        classes=len(classes),
+        names=encoding[0],
+        codes=encoding[1],
+        folded="" if folded == encoding else _digest_shortly(json.dumps(folded)),
+    )
 
 
 def _digest_shortly(text: str) -> str:

@@ -6,7 +6,6 @@ the machine, so the hub can compare two versions of one site, but cannot test a 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Annotated, Final, Literal, TypeAlias, final
 
 import msgspec
@@ -17,8 +16,6 @@ MAX_LABEL_CHARS: Final = 64
 """Maximum length of the ``version`` that an owner writes into a binding."""
 MAX_VERSION_CHARS: Final = MAX_LABEL_CHARS + 32
 """Maximum length of a version as text."""
-MAX_RANKS: Final = 1 << 16
-"""Maximum number of columns whose order a node reports."""
 
 Scope: TypeAlias = Literal["rows", "file", "listing", "settings"]
 """What a version covers besides the binding's settings.
@@ -29,10 +26,6 @@ location, and its number of examples if it has one.
 """
 VersionText = Annotated[str, msgspec.Meta(max_length=MAX_VERSION_CHARS)]
 """A :class:`DataVersion` as :meth:`~DataVersion.disclose` words it."""
-ColumnRanks = Annotated[
-    tuple[Annotated[int, msgspec.Meta(ge=0, lt=MAX_RANKS)], ...], msgspec.Meta(max_length=MAX_RANKS)
-]
-"""The result of :func:`rank_columns`."""
 
 
 @final
@@ -85,29 +78,3 @@ class VersionCheck(msgspec.Struct, frozen=True):
     columns: tuple[str, ...] = ()
     approved: DataVersion | None = None
     shape: DataShape | None = None
-
-
-def rank_columns(columns: Sequence[str]) -> tuple[int, ...]:
-    """Return each column's position in alphabetical order; empty if there are too many.
-
-    A server that has the same columns can restore their order from these ranks, which name none of them.
-
-    >>> rank_columns(["chol", "Sex", "age"])
-    (1, 2, 0)
-    """
-    if len(columns) > MAX_RANKS:
-        return ()
-    ranks = {name: rank for rank, name in enumerate(sorted(columns, key=str.lower))}
-    return tuple(ranks[name] for name in columns)
-
-
-def order_by_ranks(columns: Sequence[str], ranks: Sequence[int]) -> list[str]:
-    """Return the columns in the order that has these ranks, or in their own if the ranks cannot be theirs.
-
-    >>> order_by_ranks(["age", "chol", "sex"], (1, 2, 0))
-    ['chol', 'sex', 'age']
-    """
-    if sorted(ranks) != list(range(len(columns))):
-        return list(columns)
-    alphabetical = sorted(columns, key=str.lower)
-    return [alphabetical[rank] for rank in ranks]

@@ -136,6 +136,19 @@ class Excluded(EventCode, frozen=True, tag="excluded"):
 
 
 @final
+class ModelLimited(EventCode, frozen=True, tag="model-limited"):
+    """What the parties share limits the model, for this `reason`. Unless it `can_predict`, only nodes can apply it."""
+
+    reason: str
+    can_predict: bool
+
+    def __str__(self) -> str:
+        if self.can_predict:
+            return f"note: {self.reason}"
+        return f"warning: outside the nodes, the model will not predict from a raw table, because {self.reason}"
+
+
+@final
 class Started(EventCode, frozen=True, tag="started", omit_defaults=True):
     """The attempt started with this number of data owners or, for a fleet, of gateways."""
 
@@ -373,6 +386,7 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     Waiting,
     Answered,
     Excluded,
+    ModelLimited,
     Started,
     StartedWithout,
     PartiesChanged,

@@ -18,9 +18,10 @@ import msgspec
 
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import Message, encode
+from hansa.core.table.run_schema import RunSchema
 from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.data_shape import DataShape
-from hansa.deployment.wire.data_version import ColumnRanks, VersionText
+from hansa.deployment.wire.data_version import VersionText
 from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import MalformedMessage
@@ -383,16 +384,19 @@ class Answer(AnswerV1, frozen=True):
     Args:
         detail: the code of ``reason``; empty if it has none.
         data_version: with an acceptance, the keyed fingerprint of the node's data and its owner's label for it.
-        column_ranks: with an acceptance, the position of each feature column in alphabetical order.
+        schema: with an acceptance, the table's columns, levels and classes, as far as the node's owner shares them.
         holds_result: with an acceptance, whether the hub must hold the run's result until this node releases it.
     """
 
     tag = "hansa.control.answer/2"
-    discloses = f"{AnswerV1.discloses}; a keyed version of the data, and the order of its columns"
+    discloses = (
+        f"{AnswerV1.discloses}; a keyed version of the data; the order and types of its columns, and those names of "
+        "columns, categories and classes that its owner shares"
+    )
 
     detail: Detail = b""
     data_version: VersionText = ""
-    column_ranks: ColumnRanks = ()
+    schema: RunSchema | None = None
     holds_result: bool = False
 
     @property
@@ -423,6 +427,20 @@ class Start(Message, frozen=True):
     shape: DataShape | None = None
     epochs: dict[str, Epoch] = {}
     others: dict[str, Parties] = {}
+
+
+class StartWithSchema(Start, frozen=True):
+    """A :class:`Start` for a run whose parties have agreed on a schema; from protocol 3 on.
+
+    Args:
+        run, attempt, roles, addresses, shape, epochs, others: as in :class:`Start`.
+        schema: how every machine encodes its table.
+    """
+
+    tag = "hansa.control.start-with-schema/1"
+    discloses = "a run's parties, their addresses, the shape of their data, and the names that they have shared"
+
+    schema: RunSchema | None = None
 
 
 class End(Message, frozen=True):
@@ -659,7 +677,8 @@ TO_HUB: Final[tuple[type[Message], ...]] = (
 )
 """The control messages that a hub accepts from a node."""
 OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)
-TO_NODE: Final[tuple[type[Message], ...]] = (*OFFERS, Start, End, Standby, Absences, Recall, LogHead)
+STARTS: Final[tuple[type[Message], ...]] = (Start, StartWithSchema)
+TO_NODE: Final[tuple[type[Message], ...]] = (*OFFERS, *STARTS, End, Standby, Absences, Recall, LogHead)
 """The control messages that a node accepts from its hub."""
 IN_RUN: Final[tuple[type[Message], ...]] = (Committed,)
 """The messages on a run's lane that are for the hub itself, and not for a party."""

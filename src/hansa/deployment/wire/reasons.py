@@ -117,6 +117,19 @@ class DatasetFrozen(Code, frozen=True, tag="dataset-frozen"):
         )
 
 
+# Why the hub excludes a node that has accepted.
+
+
+@final
+class DataMismatch(Code, frozen=True, tag="data-mismatch"):
+    """The node has accepted, but its data cannot share a model with the other parties', for this `reason`."""
+
+    reason: str
+
+    def __str__(self) -> str:
+        return self.reason
+
+
 ANSWER_CODES: Final[tuple[type[Code], ...]] = (
     Busy,
     LoadingData,
@@ -127,6 +140,7 @@ ANSWER_CODES: Final[tuple[type[Code], ...]] = (
     DatasetNotBound,
     DataUnusable,
     DatasetFrozen,
+    DataMismatch,
 )
 
 

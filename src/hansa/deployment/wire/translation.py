@@ -20,6 +20,7 @@ from hansa.core.codes import decode_code, encode_code
 from hansa.core.message import Message, encode
 from hansa.core.patterns.progress import attach_codes, decode_progress, has_codes, read_codes, remove_codes
 from hansa.deployment.wire import api, packets
+from hansa.deployment.wire.catalogue import DatasetEntry, NodeList
 from hansa.deployment.wire.reasons import PartiesMissing
 from hansa.errors import MessageError
 
@@ -140,6 +141,11 @@ def downgrade(message: Message, protocol: int) -> Message:
         return api.RunListV1(tuple(map(_downgrade_view, message.runs)), message.more)
     if isinstance(message, api.ProblemWithCode):
         return _convert(message, api.Problem)
+    if isinstance(message, NodeList):
+        nodes = [
+            replace(node, datasets=tuple(map(DatasetEntry.without_sharing, node.datasets))) for node in message.nodes
+        ]
+        return replace(message, nodes=tuple(nodes))
     return message
 
 

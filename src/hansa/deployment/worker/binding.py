@@ -30,6 +30,7 @@ from hansa.config.file_patterns import iter_folder, match_paths, match_tables
 from hansa.config.plan_files import LAZY, resolve_lazy_options, resolve_lazy_source
 from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, add_scheme, redact, split_path, split_source
 from hansa.core.study import Study
+from hansa.core.table.run_schema import SHAREABLE, Shareable
 from hansa.data import Partitioner
 from hansa.data.codebook import add_plan_codebook
 from hansa.data.dataset import check_test_fraction
@@ -67,7 +68,7 @@ COMPARISON: Final = "@comparison"
 VERSION_CHECK: Final = "@version_check"
 """The entry with a :class:`~hansa.deployment.wire.data_version.VersionCheck`."""
 SCHEMA: Final = "@schema"
-"""The entry that asks a worker for the dataset's catalogue entry instead of its shape."""
+"""The entry that asks a worker for the dataset's catalogue entry instead of its shape. It holds that call's options."""
 
 
 @final
@@ -94,6 +95,9 @@ class Binding:
         publish: whether a node lists the dataset's name, columns and their types in the hub's data catalogue. A list of
             names, or a header's digest, also confirms names; see :mod:`hansa.deployment.worker.confirmed_names`.
         description: a text that is published with them.
+        share: which of a table's ``"columns"``, ``"categories"`` and ``"classes"`` a node names when it accepts a run, so
+            that the sites can agree on one encoding and the submitter can use the model. By default it names all three,
+            except for levels that too few people hold. With ``publish``, those listed here are also in the catalogue.
         person: the column that identifies each row's person, so that the policy's thresholds count people. It becomes the
             option of that name, which only tables have.
         version: the owner's name for the current state of the data, such as the date of an export. It is part of the
@@ -120,6 +124,7 @@ class Binding:
     public: str = ""
     publish: bool | str | tuple[str, ...] = field(default=False, kw_only=True)
     description: str = field(default="", kw_only=True)
+    share: tuple[Shareable, ...] | None = field(default=None, kw_only=True)
     person: str = field(default="", kw_only=True)
     version: str = field(default="", kw_only=True)
     on_change: Literal["withdraw", "continue"] = field(default="withdraw", kw_only=True)
@@ -136,6 +141,10 @@ class Binding:
             )
 
         check_test_fraction(self.test)
+        if self.share is not None:
+            object.__setattr__(self, "share", tuple(self.share))
+            if not set(self.share) <= set(SHAREABLE):
+                raise DataError(f"share must be a list of any of {', '.join(SHAREABLE)}, not {list(self.share)}")
         if isinstance(self.publish, list):
             object.__setattr__(self, "publish", tuple(self.publish))
         if isinstance(self.publish, str) and not self.publish.startswith("sha256:"):
@@ -220,6 +229,10 @@ class Binding:
         # The binding's classes belong to its own target.
         classes = () if study.replaces_target(self.target) else self.classes
         return replace(self, options=add_plan_study(self.source, self.options, study), classes=classes, study=study)
+
+    def shares(self, kind: Shareable) -> bool:
+        """Return whether an accepted run may learn the names of the table's columns, categories or classes."""
+        return self.share is None or kind in self.share
 
     def plain(self, codebook: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Serialize the binding to plain data for a message. The inverse is :func:`read`.

@@ -15,7 +15,7 @@ from hansa.data.neighbours import find_dependence, require_independent_clients, 
 from hansa.data.train_test_split import count_test_rows
 from hansa.deployment.wire.data_shape import shape_of
 from hansa.deployment.wire.data_version import DataVersion, VersionCheck
-from hansa.deployment.worker import fingerprints, server_alignment, signatures
+from hansa.deployment.worker import fingerprints, schema_sharing, server_alignment, signatures
 from hansa.deployment.worker.binding import (
     DP_UNIT,
     FORM,
@@ -28,7 +28,7 @@ from hansa.deployment.worker.binding import (
 )
 from hansa.deployment.worker.bound_data import read_bound_data
 from hansa.deployment.worker.source_reading import get_own_shard, get_party_index
-from hansa.errors import DataError
+from hansa.errors import ConfigError, DataError, HansaError
 
 
 def load_serialized(table: Mapping[str, Any], many: bool) -> Shard:
@@ -73,7 +73,8 @@ def load(
             split, so the secret is not used.
         screen: the DP unit for which invalid rows of the party's own table are skipped; empty rejects them.
         lazy, form: as :data:`LAZY_FORM` and :data:`FORM`.
-        entries: the version check, :data:`WITH_TABLE`, and the entries of :mod:`.signatures` and :mod:`.server_alignment`, if any.
+        entries: the version check, :data:`WITH_TABLE`, and the entries of :mod:`.signatures`,
+            :mod:`.schema_sharing` and :mod:`.server_alignment`, if any.
 
     Raises:
         DataChangedError: the data is not the one that the run is bound to.
@@ -101,7 +102,7 @@ def load(
 
     federated = convert_form(federated, form)
     if form != "table":
-        federated = _align(federated, bound.version, check, entries)
+        federated = _align(federated, bound.version, check, entries, is_at_data_owner)
     if not is_at_data_owner:  # the hub has compared a data owner's shape with the others'
         federated = server_alignment.align_to_parties(federated, entries)
 
@@ -129,21 +130,37 @@ def _fix_public_size(shard: Shard, source_rows: int, test_fraction: float) -> Sh
 
 
 def _align(
-    data: FederatedData, version: DataVersion | None, check: VersionCheck | None, entries: Mapping[str, Any]
+    data: FederatedData,
+    version: DataVersion | None,
+    check: VersionCheck | None,
+    entries: Mapping[str, Any],
+    is_at_data_owner: bool,
 ) -> FederatedData:
-    """Encode the data as the run has so far. Rows that the node has not reviewed must also give the shape that it reported."""
-    if check is None or version is None or fingerprints.is_approved(check, version):
-        return signatures.align_to_earlier(data, entries)
+    """Encode the data as the run has so far, and a data owner's by the run's schema.
 
+    Rows that the node has not reviewed must fit that schema too, or if there is none, give the shape that the node reported.
+    """
+    is_reviewed = check is None or version is None or fingerprints.is_approved(check, version)
     try:
         aligned = signatures.align_to_earlier(data, entries)
-    except DataError as error:
-        if check.approved is None:
+        if is_at_data_owner:
+            aligned = _align_to_schema(aligned, entries)
+    except HansaError as error:
+        if is_reviewed or check is None or version is None or check.approved is None:
             raise
         raise fingerprints.DataChangedError(str(error), version) from None
 
-    fingerprints.require_reported_shape(check, version, shape_of(aligned))
+    if check is not None and version is not None and not is_reviewed and not schema_sharing.applies_to(data, entries):
+        fingerprints.require_reported_shape(check, version, shape_of(aligned))
     return aligned
+
+
+def _align_to_schema(data: FederatedData, entries: Mapping[str, Any]) -> FederatedData:
+    """Encode a data owner's table by the run's schema. A mismatch names only what the schema holds, so it may leave."""
+    try:
+        return schema_sharing.align_to_run(data, entries, under_dp=bool(entries.get(SCREEN)))
+    except DataError as error:
+        raise ConfigError(f"its table does not fit the run's schema: {error}") from None
 
 
 def _split_for_dp(data: FederatedData, binding: Binding, owns_data: bool, unit: str, secret: bytes) -> FederatedData:

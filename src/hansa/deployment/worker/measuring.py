@@ -18,10 +18,9 @@ from hansa.data.forms import Form, Tables, convert_form, require_form
 from hansa.data.neighbours import find_dependence, format_declarations
 from hansa.data.readers.detection.record import get_units
 from hansa.deployment.wire.data_shape import add_reading, add_units, shape_of, shape_of_reading
-from hansa.deployment.wire.data_version import rank_columns
 from hansa.deployment.wire.definitions import Comparison, DefinitionFindings
 from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
-from hansa.deployment.worker import signatures
+from hansa.deployment.worker import schema_sharing, signatures
 from hansa.deployment.worker.binding import (
     COMPARISON,
     DECLARED_ONLY,
@@ -148,13 +147,18 @@ def _measure_for_training(
     shard = get_own_shard(binding, data)
     rows = train_rows + len(shard.test)
     people, most_rows = _count_people(shard)
+
+    shared = schema_sharing.describe_shared(binding, data, aligned, entries, under_dp=bool(screen))
+    if shared is not None:
+        shared = structs.replace(shared, is_float64=form == "float64")
+
     return Measured(
         shape,
         mixed_by=mixed_by,
         unstable_split=unstable_split,
         train_rows=train_rows,
         labelled=data.example.labelled,
-        column_ranks=rank_columns(aligned.recipe.get("columns", ())),
+        shared=shared or UNSET,
         use=DataUse(tuple(data.recipe.get("columns", data.features)), rows),
         people=people,
         most_rows=most_rows,

@@ -18,6 +18,13 @@ def make_entries(checker: OutputChecker) -> dict[str, Any]:
     return {OUTPUT_CHECKER: msgspec.to_builtins(checker)}
 
 
+def read_min_rows(entries: Mapping[str, Any]) -> int:
+    """Return the number of people that the node's policy requires behind a released value; 1 outside a node."""
+    if OUTPUT_CHECKER not in entries:
+        return 1
+    return msgspec.convert(entries[OUTPUT_CHECKER], OutputChecker).min_rows
+
+
 def attach_checker(shard: Shard, entries: Mapping[str, Any]) -> Shard:
     """Return the shard with the node's output checker, if the entries hold one."""
     if OUTPUT_CHECKER not in entries:

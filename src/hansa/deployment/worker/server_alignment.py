@@ -1,12 +1,12 @@
 """Aligns the data that no node has compared with the others': a server's test set, and ``train`` and ``public`` sources.
 
-The hub compares the shapes of the data owners before a run starts. The remaining data is matched to theirs here, by name.
+The hub compares the data owners' schemas or shapes before a run starts. The remaining data is matched to theirs here, by name.
 Data whose features are only numbered has no names to match, and is used by position.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import islice, permutations
 from typing import Any, Final
@@ -17,30 +17,29 @@ import numpy as np
 from hansa.core.examples import Examples, LocalData, has_index_names
 from hansa.data import IID, Columns, Dataset, FederatedData
 from hansa.data.forms import Tables
-from hansa.data.signature.affine import list_columns
 from hansa.data.signature.alignment import align
 from hansa.data.signature.digests import digest_codes, digest_names
 from hansa.data.signature.signature import Signature, parse_signature
 from hansa.deployment.wire.data_shape import DataShape
-from hansa.deployment.wire.data_version import order_by_ranks
+from hansa.deployment.worker import schema_sharing
 from hansa.errors import ConfigError, DataError
 
 PARTIES_SHAPE: Final = "@parties_shape"
-COLUMN_RANKS: Final = "@column_ranks"
-"""The entries of a serialized binding with the data owners' common shape, and with the order of their columns."""
+"""The entry of a serialized binding with the data owners' common shape."""
 MODEL_SIGNATURE: Final = "@model_signature"
 """The entry with the signature of a fleet's model, which stands for the data of its devices."""
 _MAX_CLASS_ORDERS: Final = 720
 """The number of orders in which the classes are tried: all orders of up to six classes."""
+_MISMATCH: Final = "the test set that this machine binds does not match the parties' data"
 _MOMENTS: Final = ("mean", "deviation", "parties", "features")
 """The entries of a recipe that standardize the features."""
 
 
-def make_entries(shape: DataShape | None, ranks: Sequence[int]) -> dict[str, Any]:
-    """Return the entries that tell a server how the parties encode their data; none if they have no common shape."""
+def make_entries(shape: DataShape | None) -> dict[str, Any]:
+    """Return the entry that tells a server how the parties encode their data; none if they have no common shape."""
     if shape is None:
         return {}
-    return {PARTIES_SHAPE: msgspec.to_builtins(shape), COLUMN_RANKS: list(ranks)}
+    return {PARTIES_SHAPE: msgspec.to_builtins(shape)}
 
 
 def make_model_entries(signature: Signature | None) -> dict[str, Any]:
@@ -64,16 +63,20 @@ def _align_to_model(data: FederatedData, signature: Signature) -> FederatedData:
 
 
 def align_to_parties(data: FederatedData, entries: Mapping[str, Any]) -> FederatedData:
-    """Return a server's data with its columns and classes in the order of the parties'.
+    """Return a server's data with the columns, categories and classes of the parties'.
 
-    The server knows only digests of the parties' names. It puts its own columns in the order that the parties' ranks give,
-    and checks the result against those digests.
+    If the run has no schema, the server knows only digests of the parties' names, against which it checks its own.
 
     Raises:
-        ConfigError: its columns, categories or classes are not the parties'. The message names none of them.
+        ConfigError: its columns, categories or classes are not the parties'. The message names only what they have shared.
     """
     if MODEL_SIGNATURE in entries and _has_feature_arrays(data):
         return _align_to_model(data, parse_signature(entries[MODEL_SIGNATURE]))
+    if schema_sharing.applies_to(data, entries):
+        try:
+            return schema_sharing.align_to_run(data, entries, under_dp=False)
+        except DataError as error:
+            raise ConfigError(f"{_MISMATCH}: {error}") from None
     if PARTIES_SHAPE not in entries or not _has_feature_arrays(data):
         return data
 
@@ -86,33 +89,18 @@ def align_to_parties(data: FederatedData, entries: Mapping[str, Any]) -> Federat
     if not data.features or has_index_names(data.features):
         return data
 
-    ranks = entries[COLUMN_RANKS]
-    for features, codes in _list_column_orders(data, ranks):
-        for classes in islice(permutations(data.classes), _MAX_CLASS_ORDERS):
-            if _matches(shape, features, classes, codes):
-                return align(data, Signature(list(classes), [], features, {}))
+    for classes in islice(permutations(data.classes), _MAX_CLASS_ORDERS):
+        if _matches(shape, data.features, classes, data.codes):
+            return align(data, Signature(list(classes), [], list(data.features), {}))
 
-    differing = "names" if ranks else "names or the order"  # nodes before release 0.4.0 send no ranks
-    raise _make_mismatch(f"the {differing} of its columns, categories or classes differ from theirs, or a scale does")
+    raise _make_mismatch(
+        "the names or the order of its columns, categories or classes differ from theirs, or a scale does"
+    )
 
 
 def _has_feature_arrays(data: FederatedData) -> bool:
     """Return whether the data has the features of one horizontal model in memory."""
     return not isinstance(data, Columns | Tables) and not isinstance(data.example, LocalData)
-
-
-def _list_column_orders(data: FederatedData, ranks: Sequence[int]) -> Iterator[tuple[list[str], list[str]]]:
-    """Yield the data's features and the codes of its columns: in its own order, and then in the order of ``ranks``."""
-    yield list(data.features), list(data.codes)
-
-    features_by_column = {column.name: column.features for column in list_columns(data.recipe)}
-    if not features_by_column:
-        return
-
-    codes_by_column = dict(zip(features_by_column, data.codes, strict=False))
-    columns = order_by_ranks(list(features_by_column), ranks)
-    features = [feature for column in columns for feature in features_by_column[column]]
-    yield features, [codes_by_column[column] for column in columns if column in codes_by_column]
 
 
 def _matches(shape: DataShape, features: Sequence[str], classes: Sequence[str], codes: Sequence[str]) -> bool:
@@ -133,8 +121,8 @@ def _number(names: Sequence[str]) -> list[str]:
 
 def _make_mismatch(difference: str) -> ConfigError:
     return ConfigError(
-        f"the test set that this machine binds does not match the parties' data: {difference}. Give it the parties'"
-        " columns and options, and list all categories and classes in the plan's codebook"
+        f"{_MISMATCH}: {difference}. Give it the parties' columns and options, and list all categories and classes in"
+        " the plan's codebook"
     )
 
 

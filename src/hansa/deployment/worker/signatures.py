@@ -25,7 +25,7 @@ from hansa.data.forms import Tables
 from hansa.data.readers.inference_rows import get_party_recipe
 from hansa.data.signature.affine import Affine
 from hansa.data.signature.alignment import align
-from hansa.data.signature.digests import digest_names
+from hansa.data.signature.digests import digest_encoding, digest_names
 from hansa.data.signature.signature import Signature, describe, parse_signature
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.errors import ConfigError, DataError
@@ -120,6 +120,10 @@ def check_model_file(signature: Signature | None, shape: DataShape | None) -> No
         ConfigError: the parties have other columns or classes, or lack the scaling that the model was trained with.
     """
     if signature is None or shape is None or shape.is_lazy or has_index_names(signature.features):
+        return
+
+    # A model that these parties have trained fits, even if it has placeholders for the names that they did not share.
+    if signature.digest == digest_encoding(shape.names, shape.codes, shape.standardize):
         return
 
     _require_same_names(signature, shape)

@@ -1,7 +1,8 @@
 """The schema of a bound dataset, as its node publishes it in the data catalogue.
 
-Only a column's coarse type depends on the rows. Row counts, inferred categories and inferred classes are never part of
-it, and neither are the columns that the binding drops or reserves, or whose names its owner has not confirmed.
+A column's coarse type depends on the rows, and so do the categories and classes that an owner publishes by listing them in
+``share``. Row counts are never part of it, and neither are the columns that the binding drops or reserves, or whose names its
+owner has not confirmed.
 """
 
 from __future__ import annotations
@@ -10,16 +11,24 @@ import warnings
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
+import numpy as np
+from msgspec import UNSET, structs
+
 from hansa.config.plan_files import LAZY
 from hansa.config.source_strings import split_source
 from hansa.core.table import Table
-from hansa.data import Dataset
+from hansa.core.table.run_schema import SHAREABLE
+from hansa.data import Dataset, codebook
 from hansa.data.forms import read_for_query
 from hansa.data.lazy.deferred import DeferredDataset
+from hansa.data.readers.categorical_columns import sort_categories
 from hansa.data.readers.detection.categories import fold
-from hansa.data.readers.encoding.target import name_threshold_classes
+from hansa.data.readers.encoding.columns import MISSING_CATEGORY
+from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES, name_threshold_classes
+from hansa.data.signature.vocabularies import list_frequent
 from hansa.data.sources import load_party
 from hansa.deployment.wire.catalogue import (
+    MAX_CATEGORIES,
     MAX_CLASSES,
     MAX_COLUMNS,
     MAX_LABEL_CHARS,
@@ -27,6 +36,7 @@ from hansa.deployment.wire.catalogue import (
     ColumnRole,
     ColumnType,
     DatasetEntry,
+    Private,
 )
 from hansa.deployment.worker.binding import Binding
 from hansa.deployment.worker.confirmed_names import digest_names, select_confirmed
@@ -37,8 +47,10 @@ _BUILT_IN: Final = ("sklearn", "synthetic")
 _MAX_SHOWN_NAMES: Final = 50
 
 
-def describe_schema(binding: Binding) -> DatasetEntry:
+def describe_schema(binding: Binding, min_people: int | None = None) -> DatasetEntry:
     """Return a dataset's catalogue entry, without a name. It has no columns if the source is no table.
+
+    A category that the binding shares is listed if its codebook declares it, or if ``min_people`` is set and that many hold it.
 
     Raises:
         DataError: the table cannot be read or published.
@@ -51,7 +63,7 @@ def describe_schema(binding: Binding) -> DatasetEntry:
     confirmed = _select_confirmed(binding, table)
     _require_publishable(confirmed)
     with warnings.catch_warnings(action="ignore"):  # a run that reads the data reports them
-        columns = tuple(_describe_column(table, name) for name in confirmed)
+        columns = tuple(_add_levels(_describe_column(table, name), table, binding, min_people) for name in confirmed)
 
     if table.threshold is None:
         declared_classes = table.ordinal.get(table.target, ())
@@ -66,6 +78,7 @@ def describe_schema(binding: Binding) -> DatasetEntry:
         classes=_limit_classes(binding.classes or declared_classes),
         hides_columns=reserves_columns or confirmed != usable,
         has_codebook="codebook" in options,
+        private=_list_private(binding) or UNSET,
     )
 
 
@@ -137,6 +150,59 @@ def _describe_column(table: Table, name: str) -> ColumnEntry:
     if name in table.ids:
         return ColumnEntry(name, "unknown", "id")
     return ColumnEntry(name, _find_type(table, name), _find_role(table, name))
+
+
+def _list_private(binding: Binding) -> tuple[Private, ...]:
+    """Return what a model needs but no run learns. It follows from the binding's settings alone."""
+    private: list[Private] = [kind for kind in SHAREABLE if not binding.shares(kind)]
+    if binding.source_options.get("standardize", "none") != "none":
+        private.append("statistics")
+    return tuple(private)
+
+
+def _add_levels(entry: ColumnEntry, table: Table, binding: Binding, min_people: int | None) -> ColumnEntry:
+    """Return a column's entry with its categories or classes, if the binding explicitly shares them."""
+    kind = {"feature": "categories", "target": "classes"}.get(entry.role)
+    if kind not in (binding.share or ()) or entry.type in ("date", "unknown"):
+        return entry
+
+    options = binding.source_options
+    declared = {fold(name): code.categories for name, code in codebook.read(options.get("codebook", {})).items()}
+    levels = declared.get(fold(entry.name), ())
+    if not levels and min_people is not None:
+        levels = _list_frequent_levels(table, entry, options, min_people)
+
+    fits = 0 < len(levels) <= MAX_CATEGORIES and all(len(level) <= MAX_LABEL_CHARS for level in levels)
+    return structs.replace(entry, categories=levels) if fits else entry
+
+
+def _list_frequent_levels(
+    table: Table, entry: ColumnEntry, options: dict[str, Any], min_people: int
+) -> tuple[str, ...]:
+    """Return the levels of a column that enough people hold, in the order in which training encodes them."""
+    column = table[entry.name]
+    persons = None if table.persons is None else table.persons[column.valid]
+    values = column.values[column.valid]
+
+    if column.kind == "string":
+        names = list(column.categories)
+    else:
+        distinct, values = np.unique(values, return_inverse=True)
+        is_plain_target = entry.role == "target" and table.threshold is None and not table.outcomes
+        are_few_integers = len(distinct) <= MAX_INFERRED_CLASSES and not (distinct % 1).any()
+        if not (is_plain_target and are_few_integers) or options.get("task") == "regression":
+            return ()
+        names = [str(int(number)) for number in distinct.tolist()]
+
+    frequent = list_frequent(names, values, persons, min_people)
+    levels = [level for level in column.order if level in frequent] or list(sort_categories(frequent))
+
+    # Under these options, an empty cell is a category of its own.
+    if entry.role == "feature" and options.get("missing") in ("mean", "keep") and MISSING_CATEGORY not in levels:
+        absent = ~column.valid
+        absent_persons = None if table.persons is None else table.persons[absent]
+        levels += list_frequent([MISSING_CATEGORY], np.zeros(absent.sum(), np.int64), absent_persons, min_people)
+    return tuple(levels)
 
 
 def _require_publishable(names: list[str]) -> None:

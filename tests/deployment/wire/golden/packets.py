@@ -23,6 +23,40 @@ SHAPE = {
     "folded": "ab" * 8,
     "units": [["12" * 8, "34" * 8]],
 }
+# No field has its default, which the encoding would omit.
+NAMES = {
+    "names": ["ward"],
+    "ranks": [0],
+    "digest": "12" * 16,
+    "positions": [2],
+    "is_withheld": True,
+    "is_partial": True,
+}
+COLUMN = {
+    "levels": NAMES,
+    "dates": "day-first",
+    "is_binary": True,
+    "scale_digest": "56" * 8,
+    "scale": {"fill": 60.0, "mean": 55.0, "std": 10.0},
+    "unit": "mg",
+    "decimal": ",",
+    "thousands": ".",
+    "na_values": ["-9"],
+}
+SCHEMA = {
+    "names": NAMES,
+    "columns": [COLUMN],
+    "classes": NAMES,
+    "target": "stay",
+    "is_table": False,
+    "encoding": "ordinal",
+    "missing": "mean",
+    "keeps_default_na": False,
+    "date_format": "%d.%m.%Y",
+    "divisor": 255.0,
+    "variables": {"definitions": [["adult", "age >= 18"]], "inputs": {"age": COLUMN}, "categorical": []},
+    "is_float64": True,
+}
 Fields = dict[str, Any]
 
 PARTICIPATION = {"number": 4, "run": RUN, "attempt": 1, "charge": b"\x81\xa4data\xa1x", "ended": None}
@@ -92,6 +126,8 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
                                    "epochs": {"hospital-b": "e3" * 16}, "others": {"client": 2}}),
         ("hansa.control.end/1", {"run": RUN, "attempt": 1, "status": "failed", "cause": "no quorum"}),
         ("hansa.control.standby/1", {"run": RUN, "attempt": 1, "waiting": True}),
+        ("hansa.control.start-with-schema/1", {"run": RUN, "attempt": 1, "roles": {"client": ["hospital-a"]}, "addresses": {},
+                                               "shape": None, "epochs": {}, "others": {}, "schema": SCHEMA}),
         ("hansa.control.absences/1", {"run": RUN, "attempt": 1, "offline": ["hospital-b"], "gone": [], "round": 3}),
         ("hansa.control.recall/1", {"names": ["hospital-b"]}),
         ("hansa.control.log-head/1", {"old": 5, "checkpoint": "hansa/audit/1\n7\n", "proof": [b"\x01" * 32], "certificate": "-----"}),
@@ -100,7 +136,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.control.answer/1", {"run": RUN, "attempt": 1, "verdict": "refused", "reason": "node.toml:9: no", "address": "",
                                     "shape": None}),
         ("hansa.control.answer/2", {"run": RUN, "attempt": 1, "verdict": "pending", "reason": "busy", "address": "",
-                                    "shape": None, "detail": DETAIL, "data_version": "", "column_ranks": [],
+                                    "shape": None, "detail": DETAIL, "data_version": "", "schema": None,
                                     "holds_result": False}),
         ("hansa.control.report/1", {"run": RUN, "party": "server", "progress": b"HNSA"}),
         ("hansa.control.trouble/1", {"run": RUN, "attempt": 1, "party": "hospital-a", "kind": "DataError", "cause": "no rows",

@@ -15,7 +15,7 @@ from hansa.deployment.process.metrics import ERRORS
 from hansa.deployment.store import Record, Seat
 from hansa.deployment.wire.events import MAX_LISTED
 from hansa.deployment.wire.packets import Trouble
-from hansa.deployment.wire.reasons import DatasetNotBound, PolicyViolation, format_aside, is_occupied
+from hansa.deployment.wire.reasons import DataMismatch, DatasetNotBound, PolicyViolation, format_aside, is_occupied
 from hansa.deployment.wire.worker_messages import Described
 
 SECONDARY_ERRORS: Final = ("QuorumNotReached", "DeadlineExpired")
@@ -91,7 +91,9 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
         clients = [seat for seat in seats if plan.is_one_of_several(seat.party)]
         n_accepted = sum(seat.answer == "accepted" and seat not in missing for seat in clients)
         n_required = request.least or len(clients)
-        cause = f"{n_accepted} of {len(clients)} parties accepted and {n_required} are required: {reasons}"
+        has_mismatch = any(isinstance(seat.code, DataMismatch) for seat in missing)
+        outcome = "can take part" if has_mismatch else "accepted"
+        cause = f"{n_accepted} of {len(clients)} parties {outcome} and {n_required} are required: {reasons}"
         remedy = (
             "contact their owners, exclude them by naming the others with --parties, or set a lower --min-parties; "
             "both hansa resume and hansa submit take these options"
@@ -147,6 +149,9 @@ def _describe_answer(seat: Seat) -> str:
         return f"{name} is {seat.reason}"
     if seat.answer == "pending":
         return f"the owner of {name} has not approved it in time"
+
+    if isinstance(seat.code, DataMismatch):
+        return f"{name} is excluded{format_aside(seat.reason)}"
 
     description = f"{name} refused" if seat.answer else f"{name} did not answer"
     if seat.reason:

@@ -198,6 +198,9 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
     for option, columns in data.options.items():
         if _uses_option(option, facts):
             items.append(Item(_OPTIONS[option], names=(columns,)))
+    if data.shared and not data.problem:
+        receivers = "The hub, the submitter and the other sites learn these once you approve."
+        items.append(Item("Names shared", receivers, names=tuple(map(_escape, data.shared))))
     if statement.settings.get("data"):
         items.append(Item("Not used", UNUSED_DATA))
 

@@ -176,6 +176,9 @@ MIGRATIONS: Final[Sequence[str]] = (
         data TEXT NOT NULL, digest TEXT NOT NULL, run TEXT NOT NULL, approval BLOB NOT NULL,
         PRIMARY KEY (data, digest, run));
     """,
+    """
+    CREATE TABLE run_schemas (run TEXT PRIMARY KEY, agreed BLOB NOT NULL);
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

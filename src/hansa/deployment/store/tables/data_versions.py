@@ -1,4 +1,4 @@
-"""The version of this machine's data to which each run is bound and, at a hub, what the nodes have reported of theirs."""
+"""The version of this machine's data to which each run is bound and, at a hub, the nodes' reports and the run's schema."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import final
 
 import msgspec
 
+from hansa.core.table.run_schema import RunSchema
 from hansa.deployment.store.database import Database
 from hansa.deployment.wire.data_version import DataVersion
 
@@ -30,7 +31,7 @@ class ReportedData(msgspec.Struct, frozen=True):
     """The fields of a node's acceptance that describe its data; see :class:`~hansa.deployment.wire.packets.Answer`."""
 
     version: str = ""
-    column_ranks: tuple[int, ...] = ()
+    schema: RunSchema | None = None
     holds_result: bool = False
 
 
@@ -72,6 +73,17 @@ class DataVersionTable:
             "SELECT host, data FROM seats WHERE run = ? AND answer = 'accepted' AND data IS NOT NULL ORDER BY host", run
         )
         return {str(node): msgspec.json.decode(report, type=ReportedData) for node, report in rows}
+
+    def keep_schema(self, run: str, schema: RunSchema | None) -> None:
+        """Store the schema on which a run's parties have agreed, or that they have none."""
+        self._db.write("DELETE FROM run_schemas WHERE run = ?", run)
+        if schema is not None:
+            self._db.write("INSERT INTO run_schemas VALUES (?, ?)", run, msgspec.json.encode(schema))
+
+    def get_schema(self, run: str) -> RunSchema | None:
+        """Return the schema of a run at its hub, if it has one."""
+        rows = self._db.read("SELECT agreed FROM run_schemas WHERE run = ?", run)
+        return msgspec.json.decode(rows[0][0], type=RunSchema) if rows else None
 
     def forget(self, run: str) -> None:
         """Delete the version of a run that is forgotten. The reports are deleted with its seats."""

@@ -23,6 +23,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, final
 
 from hansa.deployment.process.spool import Spool
@@ -346,6 +347,10 @@ class Mailbox:
     def scan(self, body: Body) -> Iterable[bytes | memoryview]:
         """Return the frame of a body in chunks, without copying it; see :meth:`Spool.scan`."""
         return (body.inline,) if body.inline is not None else self._spool.scan(body.blob)
+
+    def locate(self, blob: str) -> Path:
+        """Return the file of a blob."""
+        return self._spool.path(blob)
 
     def pin(self, blob: str) -> None:
         """Protect a blob from deletion while this process uses it, regardless of its reference count."""

@@ -11,6 +11,7 @@ import msgspec
 
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import decode, encode
+from hansa.core.table.run_schema import RunSchema
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.store.tables.bundles import BundleTable
@@ -21,7 +22,7 @@ from hansa.deployment.wire import translation
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion
 from hansa.deployment.wire.definitions import DefinitionFindings
-from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, OLDEST, Offer, Start
+from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, OLDEST, STARTS, Offer, Start
 from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body, Described
 
@@ -64,7 +65,7 @@ class DataReview(msgspec.Struct, frozen=True):
         warnings: the values that the run would clip, blank or leave out.
         version: the version of the data; None if it could not be read.
         may_change: whether the binding lets an approved run go on with other rows.
-        column_ranks: the order of the feature columns, which an acceptance reports.
+        shared: what an acceptance discloses of the table's columns, levels and classes; None if it has no named columns.
         people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
         definitions: what the plan's cohort and variables do to the rows; None if it has none, or they cannot be applied.
         compared: the digests of the earlier definitions with which they were compared.
@@ -74,7 +75,7 @@ class DataReview(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     version: DataVersion | None = None
     may_change: bool = False
-    column_ranks: tuple[int, ...] = ()
+    shared: RunSchema | None = None
     people: int = 0
     most_rows: int = 0
     definitions: DefinitionFindings | None = None
@@ -238,7 +239,9 @@ class NodeRunTable:
         """Return the start of a run, once it has begun."""
         rows = self._db.read("SELECT start FROM node_runs WHERE run = ?", run)
         if rows and rows[0][0] is not None:
-            return decode(rows[0][0], Start, MAX_PACKET)
+            start = decode(rows[0][0], STARTS, MAX_PACKET)
+            assert isinstance(start, Start)
+            return start
         return None
 
     def all(self, states: Sequence[str]) -> list[NodeRun]:

@@ -201,7 +201,7 @@ class RunTable:
 
         self._flush_traffic()
         self._seats.pop(run, None)
-        for table in ("events", "seats", "attempts", "traffic", "commitments", "runs"):
+        for table in ("events", "seats", "attempts", "run_schemas", "traffic", "commitments", "runs"):
             self._db.write(f"DELETE FROM {table} WHERE run = ?", run)  # noqa: S608 - our own names
 
     def add_seat(self, run: str, party: str, host: str) -> None:
@@ -260,6 +260,10 @@ class RunTable:
         self._update_seats(
             run, "host", host, answer=answer, reason=reason, address=address, shape=shape_json, detail=encode_code(code)
         )
+
+    def set_shape(self, run: str, host: str, shape: DataShape) -> None:
+        """Replace the data shape that a machine reported by the one that its data has in the run."""
+        self._update_seats(run, "host", host, shape=msgspec.json.encode(shape))
 
     def set_reason(self, run: str, host: str, reason: str, *, code: Code | None = None) -> None:
         """Replace the reason of a machine's answer, keeping its address and data shape."""

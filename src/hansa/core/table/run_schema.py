@@ -1,0 +1,174 @@
+"""The schema of a run: the columns, types, levels and classes by which all machines encode their tables.
+
+The same structs describe one site's table, as far as its owner shares it, and the result on which the sites agree. They
+arrive from the network, so each checks its own consistency. :mod:`hansa.data.signature` builds, merges and applies them.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, Final, Literal, TypeAlias, final
+
+import msgspec
+
+Shareable: TypeAlias = Literal["columns", "categories", "classes"]
+"""What an owner can allow a node to disclose of a table."""
+SHAREABLE: Final[tuple[Shareable, ...]] = ("columns", "categories", "classes")
+MAX_SCHEMA_BYTES: Final = 1 << 20
+"""Maximum size of an encoded schema, so that it fits into one packet with the message that carries it."""
+
+_Word = Annotated[str, msgspec.Meta(max_length=200)]
+
+
+@final
+class Vocabulary(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """An ordered set of names, of which some may be undisclosed: a table's columns, a column's levels, or the classes.
+
+    Args:
+        names: the names in the order of their encoding; an undisclosed one is empty.
+        ranks: each name's position in alphabetical order, ignoring case. A site that has the same set restores the order
+            from them.
+        digest: a digest of the set that ignores order and case.
+        positions: each name's position in an order that the source declares; empty if it declares none.
+        is_withheld: whether the site's settings or differential privacy keep names back, however many people hold them.
+        is_partial: whether a site of the run may have further levels, which it encodes as zero.
+    """
+
+    names: tuple[str, ...]
+    ranks: tuple[int, ...]
+    digest: _Word
+    positions: tuple[int, ...] = ()
+    is_withheld: bool = False
+    is_partial: bool = False
+
+    def __post_init__(self) -> None:
+        size = len(self.names)
+        if not size or sorted(self.ranks) != list(range(size)) or len(self.positions) not in (0, size):
+            raise ValueError("a vocabulary needs a name, and one rank and at most one position for each")
+        if len(set(self.disclosed)) < len(self.disclosed):
+            raise ValueError("a vocabulary lists a name twice")
+
+    @property
+    def disclosed(self) -> list[str]:
+        """The names that are known."""
+        return [name for name in self.names if name]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all names are known."""
+        return all(self.names)
+
+    @property
+    def identity(self) -> tuple[str, int]:
+        """A value that is equal for vocabularies with the same set of names."""
+        return self.digest, len(self.names)
+
+    @property
+    def labels(self) -> list[str]:
+        """The names, with a numbered placeholder for each that is undisclosed."""
+        return [name or f"(undisclosed {number})" for number, name in enumerate(self.names, start=1)]
+
+
+@final
+class Scale(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The codebook's entry for a numeric column. It never holds a statistic that a node computed.
+
+    Args:
+        fill: the value that is imputed; nil if the codebook has none.
+        mean, std: a value v becomes (v - mean) / std.
+    """
+
+    fill: float | None = None
+    mean: float = 0.0
+    std: float = 1.0
+
+    def __post_init__(self) -> None:
+        if not all(map(math.isfinite, (self.fill or 0.0, self.mean, self.std))) or self.std <= 0:
+            raise ValueError("fill and mean must be finite, and std positive")
+
+
+@final
+class ColumnSchema(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The type and encoding of one feature column.
+
+    Args:
+        levels: the categories; nil for numbers and dates.
+        dates: "day-first", "month-first" or "unambiguous" for a column of dates; otherwise empty.
+        is_binary: whether a numeric column holds only 0 and 1, which match another site's "no" and "yes".
+        scale_digest: a digest of the codebook's entry for a numeric column; empty if that changes no value.
+        scale: that entry; nil if there is none, or if it is undisclosed.
+        unit, decimal, thousands: the unit and the separators with which the numbers are written; empty if unknown.
+        na_values: the strings that the site's options declare to be missing values.
+    """
+
+    levels: Vocabulary | None = None
+    dates: Literal["", "day-first", "month-first", "unambiguous"] = ""
+    is_binary: bool = False
+    scale_digest: _Word = ""
+    scale: Scale | None = None
+    unit: _Word = ""
+    decimal: _Word = ""
+    thousands: _Word = ""
+    na_values: tuple[str, ...] = ()
+
+
+@final
+class Variables(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The plan's variables that a model computes from a raw table.
+
+    Args:
+        definitions: the name and the canonical SQL of each, in their order.
+        inputs: the format of each column that they read.
+        categorical: those of these columns whose numbers are categories.
+    """
+
+    definitions: tuple[tuple[str, str], ...]
+    inputs: dict[str, ColumnSchema]
+    categorical: tuple[str, ...]
+
+
+@final
+class RunSchema(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """How a table becomes a model's features and targets.
+
+    Args:
+        names: the names of the feature columns.
+        columns: the type and encoding of each, in the same order.
+        classes: the classes; nil for regression.
+        target: the name of the target column; empty if it is undisclosed.
+        is_table: whether the source is a table, and not arrays with named features.
+        encoding: how categories become features.
+        missing: the source's option for missing values.
+        keeps_default_na: whether strings such as "NA" are missing values.
+        date_format: the `strptime` format of the dates; empty if it is detected.
+        divisor: the number by which the source divides all features, such as 255 for pixels.
+        variables: those among the features, or that these depend on; nil if there are none.
+        is_float64: whether the model reads unrounded features, as trees do, whose thresholds are values of the rows.
+    """
+
+    names: Vocabulary
+    columns: tuple[ColumnSchema, ...]
+    classes: Vocabulary | None = None
+    target: str = ""
+    is_table: bool = True
+    encoding: Literal["onehot", "drop_first", "ordinal"] = "onehot"
+    missing: Literal["error", "drop", "mean", "keep"] = "error"
+    keeps_default_na: bool = True
+    date_format: _Word = ""
+    divisor: Annotated[float, msgspec.Meta(gt=0, le=1e300)] = 1.0
+    variables: Variables | None = None
+    is_float64: bool = False
+
+    def __post_init__(self) -> None:
+        if len(self.columns) != len(self.names.names):
+            raise ValueError("a schema needs one type for each column")
+
+    @property
+    def is_sendable(self) -> bool:
+        """Whether it is small enough for a control message."""
+        return len(msgspec.msgpack.encode(self)) <= MAX_SCHEMA_BYTES
+
+    def order_columns(self, ranks: tuple[int, ...]) -> list[ColumnSchema]:
+        """Return the columns in the order of another schema that has the same names, given that schema's ranks."""
+        by_rank = dict(zip(self.names.ranks, self.columns, strict=True))
+        return [by_rank[rank] for rank in ranks]

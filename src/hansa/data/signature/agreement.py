@@ -1,0 +1,375 @@
+"""The merge of the sites' schemas into that of a run, and the reasons for which a site cannot share its model.
+
+The result is the encoding that a simulation derives from the same files: the columns stand in the order of the first site
+by name, and each has the levels of all sites.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypeVar, final
+
+from msgspec import structs
+
+from hansa.core.table.run_schema import ColumnSchema, RunSchema, Variables, Vocabulary
+from hansa.data.readers.categorical_columns import MAX_CATEGORIES
+from hansa.data.readers.detection.categories import fold
+from hansa.data.readers.detection.record import require_same_units
+from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
+from hansa.data.signature.site_schema import has_truth_values
+from hansa.data.signature.vocabularies import (
+    complete_names,
+    find_most_common,
+    list_unknown,
+    make_vocabulary,
+    merge_vocabularies,
+)
+from hansa.errors import DataError
+
+_T = TypeVar("_T", bound=Hashable)
+_MAX_LISTED: Final = 5
+_MAX_NAME_CHARS: Final = 60
+_ENCODING_OPTIONS: Final = {"onehot": "categories=onehot", "drop_first": "drop_first", "ordinal": "categories=ordinal"}
+
+
+class Agreement(NamedTuple):
+    """A run's schema, or None if no site is left, and why each of the other sites does not fit it."""
+
+    schema: RunSchema | None
+    mismatches: dict[str, str]
+
+
+def agree(sites: Mapping[str, RunSchema], earlier: RunSchema | None = None, *, keeps_scales: bool = True) -> Agreement:
+    """Merge the sites' schemas. Where they conflict, the majority decides, and then the first site by name.
+
+    Args:
+        sites: what each site has disclosed.
+        earlier: the schema of a model that is trained further. Its columns, levels and classes cannot change.
+        keeps_scales: whether its fills and scales cannot change either, as in a resumed run.
+    """
+    remaining = dict(sorted(sites.items()))
+    mismatches: dict[str, str] = {}
+
+    # An excluded site must not add its levels to the model, so the others are merged again.
+    while remaining:
+        merger = _Merger(remaining, earlier, keeps_scales)
+        schema = merger.merge()
+        if not merger.mismatches:
+            return Agreement(schema, mismatches)
+
+        mismatches |= merger.mismatches
+        remaining = {site: schema for site, schema in remaining.items() if site not in mismatches}
+
+    return Agreement(None, mismatches)
+
+
+@final
+class _Merger:
+    """One attempt to merge some sites. Its result is valid only if it leaves no ``mismatches``."""
+
+    def __init__(self, sites: Mapping[str, RunSchema], earlier: RunSchema | None, keeps_scales: bool) -> None:
+        self._sites = sites
+        self._earlier = earlier
+        self._keeps_scales = keeps_scales
+        self._others = "the other parties" if earlier is None else "the model's earlier parties"
+        self.mismatches: dict[str, str] = {}
+
+    def _exclude(self, site: str, reason: str) -> None:
+        self.mismatches.setdefault(site, reason)
+
+    def merge(self) -> RunSchema | None:
+        """Return the schema, or None if a site's columns or task rule out comparing the rest."""
+        schemas = list(self._sites.values())
+        names = self._merge_names()
+        has_classes = self._choose_task()
+        if self.mismatches:
+            return None
+
+        # The options matter only to the sites that have a categorical column.
+        encodings = {site: schema.encoding for site, schema in self._sites.items()}
+        encoding = self._earlier.encoding if self._earlier else _find_majority(encodings.values())
+
+        ordered = {site: schema.order_columns(names.ranks) for site, schema in self._sites.items()}
+        columns = []
+        for index, name in enumerate(names.names):
+            subject = f"column {_quote([name])}" if name else f"feature column {index + 1}"
+            by_site = {site: site_columns[index] for site, site_columns in ordered.items()}
+            earlier_column = None if self._earlier is None else self._earlier.columns[index]
+            columns.append(self._merge_column(subject, by_site, earlier_column, encoding))
+
+        if any(column.levels is not None for column in columns):
+            for site in self._sites:
+                if encodings[site] != encoding:
+                    self._exclude(
+                        site,
+                        f"it encodes categories with {_ENCODING_OPTIONS[encodings[site]]}, but {self._others} with"
+                        f" {_ENCODING_OPTIONS[encoding]}; set the same option at all nodes",
+                    )
+
+        target = next((schema.target for schema in schemas if schema.target), "")
+        return structs.replace(
+            schemas[0],
+            names=names,
+            columns=tuple(columns),
+            classes=self._merge_classes(target) if has_classes else None,
+            target=target,
+            variables=self._merge_variables(),
+            encoding=encoding,
+            keeps_default_na=all(schema.keeps_default_na for schema in schemas),
+            date_format=_get_only({schema.date_format for schema in schemas}),
+        )
+
+    def _merge_names(self) -> Vocabulary:
+        """Return the run's columns, and exclude the sites that have others."""
+        vocabularies = [schema.names for schema in self._sites.values()]
+        names = self._earlier.names if self._earlier else find_most_common(vocabularies)
+
+        # As in a simulation, a header in capitals takes the spelling of one that is not.
+        has_capitals = "".join(names.names).isupper()
+        spelled = [other for other in vocabularies if other.is_complete and not "".join(other.names).isupper()]
+        if has_capitals and self._earlier is None:
+            blank = structs.replace(names, names=("",) * len(names.names))
+            names = complete_names(blank, [*spelled, names])
+        names = complete_names(names, vocabularies)
+
+        for site, schema in self._sites.items():
+            if schema.names.identity != names.identity:
+                self._exclude(site, self._explain_other_columns(schema.names, names))
+        return names
+
+    def _explain_other_columns(self, site_names: Vocabulary, names: Vocabulary) -> str:
+        site_keys = set(map(fold, site_names.disclosed))
+        run_keys = set(map(fold, names.disclosed))
+        extra = [name for name in site_names.disclosed if names.is_complete and fold(name) not in run_keys]
+        absent = [name for name in names.disclosed if site_names.is_complete and fold(name) not in site_keys]
+
+        if extra and absent:
+            return (
+                f"its table has the column {_quote(extra)} where {self._others} have {_quote(absent)}; rename it in the"
+                " node's column mapping, or name the common columns as the plan's features"
+            )
+        if extra:
+            return (
+                f"its table has the column {_quote(extra)}, which {self._others} lack; name the common columns as the"
+                " plan's features, or exclude it at the node with drop="
+            )
+        if absent:
+            return (
+                f"its table lacks the column {_quote(absent)}, which {self._others} have; name the common columns as the"
+                " plan's features, or exclude it at the other nodes with drop="
+            )
+        return (
+            f"the names of its {len(site_names.names)} feature columns differ from the {len(names.names)} of"
+            f' {self._others}; to see which, every node\'s share must include "columns"'
+        )
+
+    def _choose_task(self) -> bool:
+        """Return whether the run has classes, and exclude the sites with the other kind of target."""
+        by_site = {site: schema.classes is not None for site, schema in self._sites.items()}
+        has_classes = self._earlier.classes is not None if self._earlier else _find_majority(by_site.values())
+
+        kinds = {True: "classes", False: "real numbers"}
+        for site, schema in self._sites.items():
+            if by_site[site] != has_classes:
+                target = f"target {_quote([schema.target])}" if schema.target else "target"
+                self._exclude(
+                    site,
+                    f"its {target} is read as {kinds[not has_classes]}, but that of {self._others} as"
+                    f" {kinds[has_classes]}; set task=regression or task=classification at all nodes",
+                )
+        return has_classes
+
+    def _merge_column(
+        self, subject: str, by_site: Mapping[str, ColumnSchema], earlier: ColumnSchema | None, encoding: str
+    ) -> ColumnSchema:
+        """Return one column of the run. ``subject`` names it in a message."""
+        kinds = {site: _name_kind(column) for site, column in by_site.items()}
+        levels = {site: column.levels for site, column in by_site.items() if column.levels is not None}
+
+        # Where one site writes "no" and "yes", another's 0 and 1 mean the same.
+        earlier_levels = None if earlier is None else earlier.levels
+        candidates = [earlier_levels] if earlier_levels else list(levels.values())
+        if any(map(has_truth_values, candidates)):
+            kinds |= {site: "categories" for site, column in by_site.items() if column.is_binary}
+
+        kind = _name_kind(earlier) if earlier else _find_majority(kinds.values())
+        for site in by_site:
+            if kinds[site] != kind:
+                self._exclude(
+                    site,
+                    f"its {subject} holds {kinds[site]}, but that of {self._others} holds {kind}; convert it in the node's"
+                    " column mapping, or if numbers stand for categories, list these in the plan's codebook",
+                )
+
+        columns = {site: column for site, column in by_site.items() if kinds[site] == kind}
+        na_values = _merge_na_values(columns.values())
+        if kind != "categories":
+            merged = self._merge_numbers(subject, columns, earlier)
+            return structs.replace(merged, na_values=na_values)
+
+        merged_levels = self._merge_levels(f"categories of {subject}", levels, earlier_levels, are_classes=False)
+        if encoding != "ordinal" and len(merged_levels.names) > MAX_CATEGORIES:
+            self._exclude(
+                max(levels, key=lambda site: len(levels[site].names), default=next(iter(by_site))),
+                f"with it, {subject} has more than {MAX_CATEGORIES} categories; exclude the column, or recode it",
+            )
+
+        markers = tuple(marker for marker in na_values if marker not in merged_levels.names)
+        return ColumnSchema(levels=merged_levels, na_values=markers)
+
+    def _merge_numbers(
+        self, subject: str, by_site: Mapping[str, ColumnSchema], earlier: ColumnSchema | None
+    ) -> ColumnSchema:
+        """Return a column of numbers or dates, and exclude the sites with another unit or scale."""
+        columns = list(by_site.values())
+        if not columns:
+            return ColumnSchema()
+
+        if earlier is not None and self._keeps_scales:
+            digest = earlier.scale_digest
+        else:
+            digest = _find_majority(column.scale_digest for column in columns)
+
+        units = [column.unit for column in columns if column.unit]
+        unit = earlier.unit if earlier is not None and earlier.unit else _find_majority(units or [""])
+
+        for site, column in by_site.items():
+            if column.scale_digest != digest:
+                self._exclude(
+                    site,
+                    f"its codebook gives {subject} another fill or scale than that of {self._others}; use one codebook,"
+                    " best the plan's",
+                )
+            if column.unit and not _are_same_unit(column.unit, unit):
+                self._exclude(
+                    site,
+                    f"its {subject} is in {_quote([column.unit])}, but that of {self._others} in {_quote([unit])}; convert"
+                    " it in the node's column mapping",
+                )
+
+        # A format on which the sites differ is left open, so that a new table must make its own clear.
+        dates: Any = ""
+        if any(column.dates for column in columns):
+            dates = _get_only({column.dates for column in columns} - {"", "unambiguous"}) or "unambiguous"
+
+        return ColumnSchema(
+            dates=dates,
+            scale_digest=digest,
+            scale=next((column.scale for column in columns if column.scale and column.scale_digest == digest), None),
+            unit=unit,
+            decimal=_get_only({column.decimal for column in columns} - {""}),
+            thousands=_get_only({column.thousands for column in columns} - {""}),
+        )
+
+    def _merge_variables(self) -> Variables | None:
+        """Return the plan's variables, with the formats on which the sites agree for the columns that these read."""
+        by_site = {site: schema.variables for site, schema in self._sites.items() if schema.variables is not None}
+        if not by_site:
+            return None
+
+        # All sites copy the definitions from one plan, so the majority only keeps one of them from changing the model.
+        definitions = _find_majority(variables.definitions for variables in by_site.values())
+        reference = next(variables for variables in by_site.values() if variables.definitions == definitions)
+
+        inputs = {}
+        for name in reference.inputs:
+            formats = {site: each.inputs[name] for site, each in by_site.items() if name in each.inputs}
+            merged = self._merge_numbers(f"column {_quote([name])}", formats, None)
+            inputs[name] = structs.replace(merged, na_values=_merge_na_values(formats.values()))
+        return Variables(definitions, inputs, reference.categorical)
+
+    def _merge_classes(self, target: str) -> Vocabulary:
+        by_site = {site: schema.classes for site, schema in self._sites.items() if schema.classes is not None}
+        subject = f"classes of {_quote([target])}" if target else "classes"
+        earlier = None if self._earlier is None else self._earlier.classes
+        return self._merge_levels(subject, by_site, earlier, are_classes=True)
+
+    def _merge_levels(
+        self, subject: str, by_site: Mapping[str, Vocabulary], earlier: Vocabulary | None, *, are_classes: bool
+    ) -> Vocabulary:
+        """Return the levels of a column or the classes. ``subject`` names them in a message."""
+        if earlier is None:
+            merged, unmatched = merge_vocabularies(by_site, are_classes=are_classes)
+        else:
+            merged = complete_names(earlier, by_site.values())
+            unmatched = self._match_earlier(subject, by_site, merged)
+
+        for site in unmatched:
+            if by_site[site].is_withheld:
+                cause = "it does not disclose them"
+            else:
+                cause = "too few of its people hold one for it to be disclosed"
+            self._exclude(
+                site, f"its {subject} differ from those of {self._others}, and {cause}; list all in the plan's codebook"
+            )
+
+        return _name_numbered_classes(merged) if are_classes else merged
+
+    def _match_earlier(self, subject: str, by_site: Mapping[str, Vocabulary], earlier: Vocabulary) -> list[str]:
+        """Exclude the sites that disclose a name which an existing model lacks, and return those that hide one."""
+        unmatched = []
+        for site, vocabulary in by_site.items():
+            if vocabulary.identity == earlier.identity:
+                continue
+
+            unknown = list_unknown(earlier, vocabulary.disclosed)
+            has_more = len(vocabulary.names) > len(earlier.names)
+            if unknown:
+                self._exclude(
+                    site,
+                    f"its {subject} include {_quote(unknown)}, which the model lacks; recode it in the node's column"
+                    " mapping, or train a new model",
+                )
+            elif vocabulary.is_withheld or (has_more and not earlier.is_partial):
+                unmatched.append(site)
+        return unmatched
+
+
+def _name_numbered_classes(classes: Vocabulary) -> Vocabulary:
+    """Name undisclosed classes that are numbered from 0 or from 1, which their digest and their number give away."""
+    count = len(classes.names)
+    if classes.is_complete or count > MAX_INFERRED_CLASSES:
+        return classes
+
+    # The digest of 0 and 1 is also that of "no" and "yes", for which they are fitting names.
+    numberings = [make_vocabulary([str(first + index) for index in range(count)]) for first in (0, 1)]
+    if all(name.isdigit() for name in classes.disclosed):
+        return complete_names(classes, numberings)
+    return classes
+
+
+def _merge_na_values(columns: Iterable[ColumnSchema]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(marker for column in columns for marker in column.na_values))
+
+
+def _name_kind(column: ColumnSchema) -> str:
+    if column.levels is not None:
+        return "categories"
+    return "dates" if column.dates else "numbers"
+
+
+def _are_same_unit(first: str, second: str) -> bool:
+    try:
+        require_same_units("", {"first": first, "second": second})
+    except DataError:
+        return False
+    return True
+
+
+def _find_majority(values: Iterable[_T]) -> _T:
+    """Return the most common value; of several, the one that comes first."""
+    ((value, _),) = Counter(values).most_common(1)
+    return value
+
+
+def _get_only(values: set[Any]) -> str:
+    """Return the single element of a set, or an empty string if it has none or several."""
+    return str(next(iter(values))) if len(values) == 1 else ""
+
+
+def _quote(names: Sequence[str]) -> str:
+    listing = ", ".join(repr(name[:_MAX_NAME_CHARS]) for name in names[:_MAX_LISTED])
+    if len(names) > _MAX_LISTED:
+        listing += f" and {len(names) - _MAX_LISTED} more"
+    return listing

@@ -1,0 +1,180 @@
+"""The hub's part in the agreement on a run's schema: which parties can share a model, and what the submitter must know.
+
+Each node that accepts a run reports a data shape, which holds only digests, and for a table also its schema, as far as its
+owner shares it. If every party has a schema, they are merged, and each machine encodes its table by the result. A node of an
+earlier release cannot do that, and neither can data without named columns, so the shapes must then be equal as they are.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from hansa.core.table.run_schema import RunSchema, Vocabulary
+from hansa.data.signature.agreement import agree
+from hansa.data.signature.from_schema import (
+    STATISTICS_STAY,
+    build_signature,
+    explain_undisclosed,
+    list_limits,
+    read_schema,
+)
+from hansa.deployment.hub.resuming import history
+from hansa.deployment.hub.run_events import RunEvents, shape_of
+from hansa.deployment.store import Record, Seat
+from hansa.deployment.wire import events
+from hansa.deployment.wire.data_shape import DataShape, with_encoding
+from hansa.errors import DataError, HansaError
+
+
+class Outcome(NamedTuple):
+    """What the hub concludes from the parties' reports.
+
+    Args:
+        schema: the run's schema; None if no party has one.
+        shape: the shape of every party's data once it follows the schema; None if each party keeps its own.
+        mismatches: why a node's data does not fit the others', by node.
+        is_withheld: whether a node's settings keep the names of columns or of declared categories from the hub.
+    """
+
+    schema: RunSchema | None
+    shape: DataShape | None
+    mismatches: Mapping[str, str]
+    is_withheld: bool = False
+
+
+def compare_data(run_events: RunEvents, record: Record, seats: Sequence[Seat], model_path: Path | None) -> Outcome:
+    """Compare the data of the parties in ``seats``, who have accepted a run that may start from an uploaded model."""
+    reporting = sorted((seat for seat in seats if seat.shape is not None), key=lambda seat: seat.host)
+    shapes = {seat.host: seat.shape for seat in reporting if seat.shape is not None}
+    previous = run_events.attempts.last(record.run)
+    newcomers = {seat.host: history.explain_mismatch(previous, seat) for seat in reporting}
+    newcomer_mismatches = {node: reason for node, reason in newcomers.items() if reason}
+
+    is_vertical = sum(role.owns for role in record.described.roles.values()) != 1
+    if is_vertical:  # each party has other columns
+        return Outcome(None, None, newcomer_mismatches)
+
+    reports = run_events.data_versions.list_reports(record.run)
+    schemas = {node: report.schema for node, report in reports.items() if report.schema and node in shapes}
+
+    # A resumed run keeps its own schema, and a warm start takes that of the run whose model it trains further.
+    initial_shape = _find_initial_shape(run_events, record)
+    earlier_run = record.run if previous is not None else record.described.inputs.get("model", "")
+    earlier = run_events.data_versions.get_schema(earlier_run)
+    earlier_shape = initial_shape if previous is None else previous.shape
+
+    has_model_without_schema = earlier is None and earlier_shape is not None
+    if schemas and schemas.keys() == shapes.keys() and not has_model_without_schema:
+        if earlier is None and model_path is not None:
+            earlier = _read_fitting_schema(model_path, schemas)
+        return _merge_schemas(schemas, shapes, earlier, keeps_scales=previous is not None)
+
+    comparable = {node: shape for node, shape in shapes.items() if node not in newcomer_mismatches}
+    mismatches = newcomer_mismatches | _compare_shapes(comparable, initial_shape)
+
+    # The remaining parties encode their data alike, so the schema of one describes the model.
+    first = next((node for node in schemas if node not in mismatches), None)
+    schema = None if first is None else agree({first: schemas[first]}, earlier, keeps_scales=False).schema
+    return Outcome(schema, None, mismatches)
+
+
+def _find_initial_shape(run_events: RunEvents, record: Record) -> DataShape | None:
+    """Return the data shape of the run whose model this one starts from, if it is known."""
+    earlier = run_events.table.get(record.described.inputs.get("model", ""))
+    if earlier is None:
+        return None
+    accepted = [seat for seat in run_events.table.seats(earlier.run) if seat.answer == "accepted"]
+    return shape_of(earlier.described, accepted)
+
+
+def _read_fitting_schema(model_path: Path, schemas: Mapping[str, RunSchema]) -> RunSchema | None:
+    """Return the schema of a model file if all parties fit it. If they do not, the run's dry run explains the difference."""
+    # Imported lazily, so that a hub starts without the safetensors library.
+    from hansa.artifacts.model_file import read_signature
+
+    try:
+        signature = read_signature(model_path)
+    except (HansaError, OSError):
+        return None
+
+    schema = None if signature is None else read_schema(signature)
+    if schema is None or agree(schemas, schema, keeps_scales=False).mismatches:
+        return None
+    return schema
+
+
+def _merge_schemas(
+    schemas: Mapping[str, RunSchema], shapes: Mapping[str, DataShape], earlier: RunSchema | None, *, keeps_scales: bool
+) -> Outcome:
+    """Merge the schemas of the parties that agree in what only their shapes say, such as how they standardize."""
+    blank = {node: with_encoding(shape, features=["x"], classes=[], codes=[]) for node, shape in shapes.items()}
+    schema, mismatches = agree(schemas, earlier, keeps_scales=keeps_scales)
+    other_mismatches = _compare_shapes({node: blank[node] for node in blank if node not in mismatches}, None)
+
+    fitting = {node: schemas[node] for node in sorted(schemas) if node not in mismatches | other_mismatches}
+    if other_mismatches:
+        schema, further_mismatches = agree(fitting, earlier, keeps_scales=keeps_scales)
+        mismatches |= other_mismatches | further_mismatches
+    if schema is None:
+        return Outcome(None, None, mismatches)
+    if not schema.is_sendable:
+        return Outcome(None, None, mismatches | _compare_shapes({node: shapes[node] for node in fitting}, None))
+
+    # A party's own shape has the digests of undisclosed names too, which a later run may be compared with.
+    shape = next((shapes[node] for node, own_schema in fitting.items() if _is_unchanged(own_schema, schema)), None)
+    if shape is None:
+        signature = build_signature(schema)
+        shape = with_encoding(shapes[next(iter(fitting))], signature.features, signature.classes, signature.codes)
+
+    return Outcome(schema, shape, mismatches, any(site.names.is_withheld for site in fitting.values()))
+
+
+def _is_unchanged(site: RunSchema, schema: RunSchema) -> bool:
+    """Return whether a site already has the run's columns, levels and classes, in the run's order and spelling."""
+    if not _is_same(site.names, schema.names) or not _is_same(site.classes, schema.classes):
+        return False
+    return all(
+        _is_same(local.levels, column.levels) for local, column in zip(site.columns, schema.columns, strict=True)
+    )
+
+
+def _is_same(local: Vocabulary | None, agreed: Vocabulary | None) -> bool:
+    if local is None or agreed is None:
+        return local is agreed
+    if local.identity != agreed.identity or local.ranks != agreed.ranks:
+        return False
+    return all(name in ("", other) for name, other in zip(local.names, agreed.names, strict=True))
+
+
+def _compare_shapes(shapes: Mapping[str, DataShape], initial: DataShape | None) -> dict[str, str]:
+    """Return why each node's shape differs from the most common one, or from that of the run's initial model."""
+    all_shapes = list(shapes.values())
+    distinct = [shape for shape, _ in Counter(all_shapes).most_common()]  # the most common one comes first
+
+    errors: dict[DataShape, str] = {}
+    for shape in distinct:
+        try:
+            if initial is not None:
+                shape.require_same_names(initial)
+            shape.require_same(distinct[0])
+            shape.require_same_units(all_shapes)
+        except DataError as error:
+            errors[shape] = str(error)
+
+    return {node: errors[shape] for node, shape in shapes.items() if shape in errors}
+
+
+def list_notices(schema: RunSchema | None, shape: DataShape | None) -> list[events.ModelLimited]:
+    """Return what the submitter must know about the use of the model, before it is trained."""
+    if schema is None or shape is None:
+        return []
+
+    obstacle = explain_undisclosed(schema)
+    if not obstacle and shape.standardize != "none":
+        obstacle = f"{STATISTICS_STAY}; set each column's mean and std in the plan's codebook instead"
+    if obstacle:
+        return [events.ModelLimited(obstacle, can_predict=False)]
+    return [events.ModelLimited(limit, can_predict=True) for limit in list_limits(schema)]

@@ -1,0 +1,38 @@
+"""The names that an acceptance discloses, in words for the approval screen and the audit log."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from hansa.core.table.run_schema import RunSchema, Vocabulary
+from hansa.errors import join_names
+
+_MAX_LISTED: Final = 20
+
+
+def list_shared(schema: RunSchema) -> list[str]:
+    """Return one line for the columns, one for the classes, and one for each categorical column."""
+    lines = [f"column names: {_describe(schema.names, 'not shared')}"]
+    if schema.classes is not None:
+        subject = f"classes of {schema.target}" if schema.target else "classes"
+        lines.append(f"{subject}: {_describe_levels(schema.classes)}")
+
+    for number, (name, column) in enumerate(zip(schema.names.names, schema.columns, strict=True), start=1):
+        if column.levels is not None:
+            subject = name or f"feature column {number}"
+            lines.append(f"categories of {subject}: {_describe_levels(column.levels)}")
+    return lines
+
+
+def _describe_levels(levels: Vocabulary) -> str:
+    return _describe(levels, "not shared" if levels.is_withheld else "held by too few people to be shared")
+
+
+def _describe(vocabulary: Vocabulary, reason: str) -> str:
+    """List the disclosed names, and count the others with the ``reason`` for which they stay."""
+    parts = []
+    if vocabulary.disclosed:
+        parts.append(join_names(vocabulary.disclosed, _MAX_LISTED))
+    if not vocabulary.is_complete:
+        parts.append(f"{vocabulary.names.count(''):,} {reason}")
+    return "; ".join(parts)

@@ -1,0 +1,164 @@
+"""The same untidy files give the same model through ``hs.simulate`` and through nodes, and the fetched model is usable.
+
+Each case draws, from its own seed, how every site orders, spells and formats its export, and which categories and classes it
+lacks. The sites train on all their rows in one batch, so that the order of rows, which a node draws itself, has no effect.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import urlencode
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.deployment.worker.binding import Binding
+from hansa.export import export
+from tests.ci.seed import choose
+from tests.deployment.federation import drive
+from tests.deployment.table_sites import fetch_run, start_sites
+
+pytestmark = pytest.mark.slow
+
+SITES = ("east", "north", "south")
+WARDS = ("cardiology", "day care", "intensive", "surgery")
+OUTCOMES = ("died", "home", "transfer")
+COLUMNS = ("age", "dose", "seen", "ward", "smoker", "outcome")
+ROWS = 72
+SEEDS = range(48)
+CODEBOOK = {"seen": {"mean": 18400.0, "std": 100.0}}
+
+
+@dataclass(frozen=True)
+class Habits:
+    """How one site writes its export, and what its patients lack."""
+
+    columns: tuple[str, ...]
+    spell_name: str
+    spell_value: str
+    truth_values: tuple[str, str]
+    wards: tuple[str, ...]
+    outcomes: tuple[str, ...]
+    delimiter: str
+    date_format: str
+    unit: str
+
+
+def draw_habits(rng: random.Random) -> Habits:
+    return Habits(
+        columns=tuple(rng.sample([*COLUMNS, "note"], len(COLUMNS) + 1)),
+        spell_name=rng.choice(["lower", "upper", "title"]),
+        spell_value=rng.choice(["lower", "upper", "title"]),
+        truth_values=rng.choice([("no", "yes"), ("no", "Yes"), ("FALSE", "TRUE"), ("0", "1")]),
+        wards=tuple(rng.sample(WARDS, rng.randint(1, len(WARDS)))),
+        outcomes=tuple(rng.sample(OUTCOMES, rng.randint(1, len(OUTCOMES)))),
+        delimiter=rng.choice([",", ";", "\t"]),
+        date_format=rng.choice(["2020-{month:02}-{day:02}", "{day:02}.{month:02}.2020", "{month}/{day}/2020"]),
+        unit=rng.choice(["", " mg"]),
+    )
+
+
+def write_export(path: Path, habits: Habits, rng: random.Random) -> None:
+    """Write a site's file. Each of its categories is held by many people, and some days exceed 12, which settles the dates."""
+    spell_value = getattr(str, habits.spell_value)
+    decimal = "," if habits.delimiter == ";" else "."
+
+    lines = [[getattr(str, habits.spell_name)(name) for name in habits.columns]]
+    for row in range(ROWS):
+        cells = {
+            "age": f"{rng.gauss(0, 1):.2f}".replace(".", decimal),
+            "dose": f"{rng.uniform(0, 2):.1f}".replace(".", decimal) + habits.unit,
+            "seen": habits.date_format.format(month=rng.randint(1, 12), day=1 + row % 28),
+            "ward": spell_value(habits.wards[row % len(habits.wards)]),
+            "smoker": habits.truth_values[row // 5 % 2],
+            "outcome": spell_value(habits.outcomes[row // 7 % len(habits.outcomes)]),
+            "note": f"call {rng.randint(1000, 9999)}",
+        }
+        lines.append([cells[name] for name in habits.columns])
+
+    path.write_text("".join(habits.delimiter.join(line) + "\n" for line in lines))
+
+
+def draw_options(rng: random.Random) -> dict[str, str]:
+    options = {"target": "outcome", "drop": "note"}
+    options |= rng.choice([{}, {}, {"drop_first": "true"}, {"categories": "ordinal"}])
+    options |= rng.choice([{}, {}, {"standardize": "party"}])
+    return options
+
+
+def make_plan() -> hs.Plan:
+    # The weights of a hidden layer start at random values, so any other order of features or classes changes the model.
+    learner = hs.learners.MLP(hidden=(4,), batch_size=ROWS, optimizer=hs.SGD(0.3))
+    return hs.Plan(hs.FedAvg(rounds=3, cohort=len(SITES), quorum=1.0), learner, codebook=CODEBOOK, seed=5)
+
+
+def train_at_nodes(folder: Path, options: dict[str, str]) -> tuple[Path, list[str]]:
+    """Return the folder of the fetched run, and its events."""
+    bindings = {site: Binding(f"csv:{folder / 'sites' / site}.csv", test=0.0, options=options) for site in SITES}
+
+    async def scenario() -> tuple[Path, list[str]]:
+        async with start_sites(folder, bindings) as fed:
+            run = await fed.submit(make_plan().to_toml())
+            view = await fed.end(run)
+            assert view.status == "completed", view.cause
+            return await fetch_run(fed, run, folder / "fetched"), [event.text for event in await fed.events(run)]
+
+    return drive(scenario())
+
+
+def simulate(folder: Path, options: dict[str, str]) -> hs.Run:
+    dataset = hs.data.load(f"csv:{folder / 'sites'}/*.csv?{urlencode(options)}", codebook=CODEBOOK)
+    parties = dataset.partition(hs.data.ByColumn("file"), test=0.0)
+    return hs.simulate(make_plan(), parties, folder=folder / "simulated").raise_if_failed()
+
+
+def normalize(names: list[str]) -> list[str]:
+    """Return names in one spelling, since any of the sites' would do."""
+    return [name.lower().replace("=0", "=false").replace("=1", "=true") for name in names]
+
+
+@pytest.mark.parametrize("seed", choose(SEEDS, 16))  # CI runs an eighth of these
+def test_nodes_train_the_simulated_model_and_the_submitter_can_use_it(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    habits = {site: draw_habits(rng) for site in SITES}
+    while len({outcome for each in habits.values() for outcome in each.outcomes}) < 2:
+        habits["south"] = draw_habits(rng)
+
+    (tmp_path / "sites").mkdir()
+    for site in SITES:
+        write_export(tmp_path / "sites" / f"{site}.csv", habits[site], rng)
+    options = draw_options(rng)
+
+    simulate(tmp_path, options)
+    simulated = hs.read_run(tmp_path / "simulated")
+    folder, events = train_at_nodes(tmp_path, options)
+    fetched = hs.read_run(folder)
+
+    assert normalize(fetched.signature.features) == normalize(simulated.signature.features)
+    assert normalize(fetched.signature.classes) == normalize(simulated.signature.classes)
+    for name, tensor in simulated.params.tensors().items():
+        np.testing.assert_allclose(fetched.params.tensors()[name], tensor, atol=1e-4)
+
+    is_warned = any("will not predict" in text for text in events)
+    assert is_warned == ("standardize" in options)
+    if is_warned:
+        return
+
+    # A table to predict on may come from any of the sites.
+    raw_table = tmp_path / "sites" / f"{rng.choice(SITES)}.csv"
+    model = hs.read_model(folder / "model.safetensors")
+    probabilities = np.array(list(model.predict_proba(raw_table).values())).T
+    expected = np.array(list(simulated.predict_proba(raw_table).values())).T
+    np.testing.assert_allclose(probabilities, expected, atol=1e-4)
+
+    onnxruntime = pytest.importorskip("onnxruntime")
+    export(fetched, tmp_path / "model.onnx")
+    session = onnxruntime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
+    (graph_input,) = session.get_inputs()
+    dtype = np.float64 if graph_input.type == "tensor(double)" else np.float32
+    (logits,) = session.run(["output"], {graph_input.name: model.transform(raw_table, scale=False).astype(dtype)})
+    exponentials = np.exp(logits)
+    np.testing.assert_allclose(exponentials / exponentials.sum(axis=1, keepdims=True), expected, atol=1e-4)
