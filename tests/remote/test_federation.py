@@ -117,6 +117,7 @@ def test_query_gives_the_answer_of_a_simulation(tmp_path: Path) -> None:
             )
             assert type(answer) is type(expected) and (answer.rows, answer.names) == (expected.rows, expected.names)
             np.testing.assert_allclose(answer.values, expected.values)
+            assert answer.accounting and answer.accounting == expected.accounting
         with pytest.raises(PlanError, match="no column 'agee'; did you mean 'age'"):
             fed.ask(Statistics(columns=("agee",)), "hearts")
         with pytest.raises(ConfigError, match=r"data= must name the dataset.*'hearts', 'patients'"):

@@ -206,11 +206,11 @@ class Table:
         return declared or self._shard.classes
 
     def get_declared_order(self, name: str) -> tuple[str, ...]:
-        """Return a column's levels, lowest first, as the plan's codebook or else the source declares them; or nothing."""
+        """Return a column's levels, lowest first, as the plan's codebook and then the source declare them."""
         stored_name = self._resolve(name)
         in_codebook = tuple(label for column, label in self._study.categories if self._resolve(column) == stored_name)
         in_source = () if self._table is None else self._table.ordinal.get(stored_name, ())
-        return in_codebook or in_source or self.read_column(name).order
+        return tuple(dict.fromkeys((*in_codebook, *in_source, *self.read_column(name).order)))
 
     def make_keys(self, name: str, texts: Sequence[str]) -> list[str]:
         """Return the keys by which the parties compare these spellings of a column's categories."""

@@ -236,8 +236,8 @@ class Plan:
         weights = get_client_weights(list_requirements(self.protocol))
         self._set(aggregation=self.aggregation.adapt_to_weights(weights))
 
-        asks_queries = self.protocol.question is not None or self.protocol.list_analyses(self.aggregation)
-        if asks_queries:
+        may_ask_queries = self.protocol.question is not None or self.protocol.driver
+        if may_ask_queries:
             self._set(protocol=self.protocol.with_study(outline_study(self.study, self.codebook)))
 
     def _select_published(self) -> None:
