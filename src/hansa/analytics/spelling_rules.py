@@ -17,8 +17,8 @@ from typing import Final
 import numpy as np
 
 from hansa.core.table import Column
+from hansa.core.table.spelling import fold_category, parse_boolean
 from hansa.core.tensor import Array
-from hansa.data.readers.detection.categories import fold_category, parse_boolean
 
 
 class SpellingRule(IntEnum):

@@ -18,8 +18,8 @@ import numpy as np
 from hansa.analytics.query import Sums
 from hansa.analytics.table import Table
 from hansa.analytics.vectors import Shapes
+from hansa.core.table.spelling import BOOLEAN_WORDS, fold_category
 from hansa.core.tensor import Array
-from hansa.data.readers.detection.categories import BOOLEAN_WORDS, fold_category
 
 VOTES: Final = "spelling votes"
 IRREGULAR_BYTES: Final = "spelling bytes"

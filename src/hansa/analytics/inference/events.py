@@ -19,8 +19,8 @@ import numpy as np
 from hansa.analytics.inference.labels import Label, encode_levels, format_level, normalize_label, normalize_labels
 from hansa.analytics.table import Table
 from hansa.core.table import ColumnError
+from hansa.core.table.spelling import fold_category
 from hansa.core.tensor import Array
-from hansa.data.readers.detection.categories import fold_category
 from hansa.errors import ConfigError, DataError
 
 EventValue: TypeAlias = tuple[Label, ...] | Label | None
