@@ -350,3 +350,27 @@ def test_training_needs_a_cohort_of_enough_people(tmp_path):
             assert await settle(fed, run) == "completed"
 
     drive(scenario())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("epsilon", "is_protected"), [(3.0, True), (50.0, False)])
+def test_only_strong_noise_hides_the_size_of_a_training_cohort(tmp_path, epsilon, is_protected):
+    def make_plan(years):
+        return (
+            'protocol = { name = "fedavg", rounds = 1, cohort = 1 }\n'
+            'learner = { name = "softmax", batch_size = 8 }\n'
+            f'privacy = {{ unit = "example", epsilon = {epsilon}, delta = 1e-6 }}\n'
+            'codebook.ill.categories = ["0", "1"]\n'
+            f'cohort.oldest = "age >= {years}"\n'
+        )
+
+    async def scenario():
+        async with start_clinic(tmp_path, ANY) as fed:
+            return [await settle(fed, await fed.submit(make_plan(years), parties=[NODE])) for years in (50, 78, 80)]
+
+    large, small, empty = drive(scenario())
+    assert large == "completed"
+    if is_protected:
+        assert small == empty == "completed"
+    else:
+        assert "cannot be used with this plan" in small

@@ -51,7 +51,9 @@ def find_threshold(policy: Policy, plan: PlanSummary, claims: Sequence[DPClaim])
 
 
 def _protects_rows(policy: Policy, claim: DPClaim) -> bool:
-    is_strong = claim.epsilon is not None and claim.epsilon <= MAX_STRONG_EPSILON and claim.delta <= policy.max_delta
+    # The epsilon of DP-SGD depends on each party's number of examples, so only a budget bounds it in advance.
+    epsilon = claim.budget if claim.epsilon is None else claim.epsilon
+    is_strong = epsilon is not None and epsilon <= MAX_STRONG_EPSILON and claim.delta <= policy.max_delta
     return is_strong and claim.unit in ("example", "client")
 
 
