@@ -35,6 +35,7 @@ _SLOW_PREFIXES = (
     "simulation/cores",
     "vertical/",
     "scaling/",
+    "data/expressions",
     "crypto/norm_proof",
     "crypto/committed_sum",
     "incentives/gtg_shapley",

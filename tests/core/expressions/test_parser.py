@@ -166,6 +166,11 @@ def test_caret_stands_below_the_fault_in_a_long_expression() -> None:
     assert len(excerpt) < 140
 
 
+def test_long_literal_is_rejected() -> None:
+    with pytest.raises(ExpressionError, match="literal has more"):
+        parse_expression(f"d + INTERVAL '{'9' * (limits.MAX_TEXT_LENGTH + 1)}'")
+
+
 @pytest.mark.parametrize("text", ["", "  ", "-- nothing"])
 def test_empty_expression_is_rejected(text: str) -> None:
     with pytest.raises(ExpressionError, match="empty"):
@@ -183,7 +188,7 @@ GROWING: dict[str, tuple[Callable[[int], str], int]] = {
     "sum": (lambda count: "a" + " + a" * count, limits.MAX_HEIGHT),
     "alternatives": (lambda count: "a" + " OR a" * (count - 2), limits.MAX_OPERATIONS),
     "list": (lambda count: "a IN (" + ",".join(["1"] * count) + ")", limits.MAX_LITERALS),
-    "text": (lambda count: "'" + "a" * (count - 2) + "'", limits.MAX_LENGTH),
+    "spaces": ("a".ljust, limits.MAX_LENGTH),
 }
 
 

@@ -18,7 +18,7 @@ MAX_NESTING: Final = 20
 MAX_HEIGHT: Final = 100
 """The depth if each link of a chain such as ``a + b + c`` counts too."""
 MAX_TEXT_LENGTH: Final = 1_000
-"""The number of characters to which concatenation and replacement may lengthen a value."""
+"""The number of characters of a literal, and to which concatenation and replacement may lengthen a value."""
 
 SPLIT_REMEDY: Final = "split it into several variables"
 TOO_DEEP: Final = f"the expression is nested more than {MAX_NESTING} levels deep; {SPLIT_REMEDY}"
@@ -31,6 +31,12 @@ def check_length(text: str) -> None:
         raise ExpressionError(f"the expression has more than {MAX_LENGTH:,} characters; {SPLIT_REMEDY}", MAX_LENGTH)
 
 
+def check_literal(text: str, position: int) -> None:
+    """Raise an :class:`ExpressionError` if a literal is too long. sqlglot needs quadratic time for an interval's."""
+    if len(text) > MAX_TEXT_LENGTH:
+        raise ExpressionError(f"this literal has more than {MAX_TEXT_LENGTH:,} characters; shorten it", position)
+
+
 def check_size(root: Node) -> None:
     """Raise an :class:`ExpressionError` if a tree has too many nodes or is nested too deeply."""
     literals = 0
@@ -40,6 +46,7 @@ def check_size(root: Node) -> None:
         node, nesting = pending.pop()
         if isinstance(node, Constant):
             literals += 1
+            check_literal(str(node.value), node.position)
         else:
             operations += 1
 

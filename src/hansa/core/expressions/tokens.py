@@ -123,6 +123,8 @@ class _Screen:
         if token.token_type in (TokenType.STRING, TokenType.NUMBER, TokenType.IDENTIFIER):
             if not self._expects_operand:
                 raise self._explain_missing_operator(index)
+            if token.token_type != TokenType.IDENTIFIER:
+                limits.check_literal(token.text, token.start)
             if date := _UNQUOTED_DATE.match(self._text, token.start):
                 raise self._error(index, f"{date[0]} would be a subtraction; write a date as DATE '{date[0]}'")
             self._expects_operand = False
