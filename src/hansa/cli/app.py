@@ -81,10 +81,6 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         "reject": Entry("federation.approvals.reject", "Reject your node's participation in a pending run."),
         "release": Entry("federation.release.release", "Show a result that waits for you, and release it."),
         "withhold": Entry("federation.release.withhold", "Withhold a result that waits for you from its submitter."),
-        "definitions": Entry(
-            "federation.definitions.definitions",
-            "List the cohorts and variables that you have approved for later runs.",
-        ),
         "budget": Entry("federation.budget.budget", "Show what your node's datasets have spent, and which are frozen."),
     },
     "Federated runs": {
@@ -104,6 +100,9 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
     },
     "Auditing and maintenance": {
         "audit": Entry("audit.command.audit", "Inspect and verify audit logs."),
+        "definitions": Entry(
+            "federation.definitions.definitions", "List or revoke your approved cohorts and variables."
+        ),
         "privacy-audit": Entry(
             "privacy_audit.command.privacy_audit", "Audit a plan's privacy by attacking it in simulation."
         ),

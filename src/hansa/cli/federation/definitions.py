@@ -22,7 +22,7 @@ definitions = typer.Typer(name="definitions", add_completion=False, rich_markup_
 
 @definitions.callback(invoke_without_command=True)
 def list_definitions(context: typer.Context, home: Home = None, json: Json = False) -> None:
-    """List the cohorts and variables that you have approved for later runs."""
+    """List or revoke your approved cohorts and variables."""
     if context.invoked_subcommand is not None:
         if context.get_parameter_source("home").name == "COMMANDLINE" or json:  # type: ignore[union-attr]
             raise ConfigError("give the options after the subcommand: hansa definitions revoke DIGEST --home FOLDER")
