@@ -15,6 +15,7 @@ from hansa.core.message import decode, encode
 from hansa.core.patterns.progress import decode_progress
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.catalogue.codebook_draft import draft_codebook
+from hansa.deployment.machine.settings import load_node
 from hansa.deployment.node.review.sections import review_run
 from hansa.deployment.wire import api, events, translation
 from hansa.deployment.wire.catalogue import ListNodes, NodeList
@@ -57,6 +58,23 @@ async def complete(fed: Federation, run: str) -> str:
 
 async def get_last_metrics(fed: Federation, run: str) -> dict[str, float]:
     return dict(decode_progress((await fed.events(run, "round"))[-1].progress).metrics)
+
+
+@pytest.mark.parametrize(
+    ("edition", "share", "is_named"),
+    [("0.3", None, False), ("0.3", ("columns", "categories", "classes"), True), ("0.4", None, True)],
+)
+def test_upgraded_node_names_no_level_unasked(edition, share, is_named, tmp_path: Path) -> None:
+    (tmp_path / "node.toml").write_text(f'[policy]\ndefaults = "{edition}"\n', encoding="utf-8")
+    policy = replace(ANYTHING, edition=load_node(tmp_path / "node.toml").policy.edition)
+    bindings = {site: bind(tmp_path / f"{site}.csv", ("icu", "surgery"), share=share) for site in ("north", "south")}
+
+    async def scenario() -> None:
+        async with start_sites(tmp_path, bindings, policy=policy) as fed:
+            await fetch_run(fed, await complete(fed, await fed.submit(SHORT)), tmp_path / "fetched")
+
+    drive(scenario())
+    assert any(b"surgery" in file.read_bytes() for file in (tmp_path / "fetched").glob("*.*")) == is_named
 
 
 def test_the_test_set_follows_the_schema(tmp_path: Path) -> None:

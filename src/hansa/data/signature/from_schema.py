@@ -12,6 +12,7 @@ from hansa.core.table.run_schema import ColumnSchema, RunSchema
 from hansa.data.codebook import CodebookEntry
 from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.detection.record import get_formats
+from hansa.data.readers.earlier_recipes import TIME_UNITS
 from hansa.data.readers.encoding.columns import identify_encoding
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.value_format import ValueFormat
@@ -33,7 +34,7 @@ def build_signature(schema: RunSchema) -> Signature:
 
     columns = dict(zip(names, schema.columns, strict=True))
     options = _build_options(schema, columns)
-    recipe: dict[str, Any] = {"columns": names, "reading": settings.write(options)}
+    recipe: dict[str, Any] = {"columns": names, "reading": settings.write(options), **TIME_UNITS}
 
     declared_fills = [name for name, entry in options.codebook.items() if entry.fill is not None]
     if declared_fills:

@@ -513,10 +513,15 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
 
     _check_names(table, note)  # It must come first, because it removes misplaced settings from the policy's rules.
     policy = table.get("policy", {})
+    edition = ""
     if kind is NodeSettings and isinstance(policy, Mapping):
-        table["policy"] = fill_defaults(policy, read_defaults_edition(path.parent), note)
+        home_edition = read_defaults_edition(path.parent)
+        edition = str(policy.get("defaults", home_edition))
+        table["policy"] = fill_defaults(policy, home_edition, note)
 
     value = schema.build(kind, table, "", note)
+    if isinstance(value, NodeSettings):
+        value = replace(value, policy=replace(value.policy, edition=edition))
     if isinstance(value, NodeSettings | HubSettings):
         value = _resolve(value, path, lines, note)
 

@@ -36,6 +36,7 @@ from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.worker_messages import Described, Measured, RowCounts
 from hansa.deployment.worker import output_checks, signatures
 from hansa.deployment.worker.binding import COMPARISON, DECLARED_ONLY, PLAN, SCREEN
+from hansa.deployment.worker.schema_sharing import DECLARED_LEVELS_ONLY
 from hansa.errors import DataError, HansaError
 
 
@@ -168,6 +169,8 @@ class DataReviewer:
             binding |= {SCREEN: described.dp_unit, DECLARED_ONLY: has_budget}
         binding |= signatures.make_entries(self._home, offer.run, offer.inputs)
         binding |= output_checks.make_entries(policy.output_checker)
+        if settings.data[offer.data].share is None and not policy.shares_by_default:
+            binding[DECLARED_LEVELS_ONLY] = True
 
         # The columns keep the order of the first review, also if a release without data versions made that.
         columns = described.data_use.columns if described.data_use else ()

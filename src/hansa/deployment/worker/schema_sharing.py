@@ -18,6 +18,8 @@ from hansa.deployment.worker.confirmed_names import select_confirmed
 
 RUN_SCHEMA: Final = "@run_schema"
 """The entry of a serialized binding with the run's schema."""
+DECLARED_LEVELS_ONLY: Final = "@declared_levels_only"
+"""The entry that keeps a node from naming any level on the strength of its rows, because its owner has not agreed to that."""
 
 
 def make_entries(schema: RunSchema | None) -> dict[str, Any]:
@@ -62,13 +64,14 @@ def describe_shared(
     public = set(map(fold, codebook)) if has_plan_codebook and codebook else set()
 
     names = [name for name in (*data.recipe["columns"], get_target(data)) if name]
+    names_inferred_levels = not under_dp and not entries.get(DECLARED_LEVELS_ONLY)
     sharing = Sharing(
         columns=frozenset(_select_shared_names(binding, data, names, has_plan_codebook)),
         formats=binding.shares("columns"),
         categories=binding.shares("categories"),
         classes=binding.shares("classes"),
         public=[name for name in names if fold(name) in public],
-        min_people=None if under_dp else output_checks.read_min_rows(entries),
+        min_people=output_checks.read_min_rows(entries) if names_inferred_levels else None,
         declares_classes=bool(binding.classes),
         has_own_codebook=bool(codebook) and not has_plan_codebook,
     )

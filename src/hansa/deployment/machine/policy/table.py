@@ -99,6 +99,7 @@ class Policy:
         require_attestation: the attestation evidence that a hub must present before the node connects to it.
         require_witnesses: the witnesses that must cosign the hub's audit log checkpoint before the node does.
         lines: the table's line numbers in its file, for error messages.
+        edition: the edition of the defaults with which its file was read; empty if it has no file.
         min_key_level: the minimum security level of Paillier and Okamoto-Uchiyama keys.
         min_quorum: the minimum quorum, as a fraction of the cohort.
         min_batch_size: the minimum number of rows in a training batch, including an epoch's last one.
@@ -142,6 +143,7 @@ class Policy:
     epsilon_unit: Literal["auto", "client", "example"] = field(default="auto", kw_only=True)
     epsilon_adjacency: Literal["auto", "add/remove", "replace-one"] = field(default="auto", kw_only=True)
     lines: Lines = field(default=Lines("policy"), compare=False, repr=False, metadata={schema.ASIDE: True})
+    edition: str = field(default="", kw_only=True, compare=False, repr=False, metadata={schema.ASIDE: True})
     min_key_level: KeyLevel = field(default="112-bit", kw_only=True)
     min_quorum: float = field(default=0.0, kw_only=True)
     min_batch_size: int = field(default=1, kw_only=True)
@@ -279,6 +281,15 @@ class Policy:
     def allowlist(self) -> tuple[str, ...]:
         """Every import and model that a plan may refer to."""
         return (*self.allowed_imports, *self.allowed_models)
+
+    @property
+    def shares_by_default(self) -> bool:
+        """Whether the owner has agreed that a binding without ``share`` names the levels that its rows hold.
+
+        An owner who approves a run sees those names first, and the file of a new node explains the setting. Neither is true
+        of an older node that approves automatically.
+        """
+        return self.approval == "manual" or self.edition != "0.3"
 
     @property
     def output_checker(self) -> OutputChecker:

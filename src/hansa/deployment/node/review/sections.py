@@ -209,6 +209,8 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
         dataset += ": 1 row" if data.rows == 1 else f": {data.rows:,} rows"
     if data.people:
         dataset += " of 1 person" if data.people == 1 else f" of {data.people:,} people"
+    if data.rows is not None and statement.settings.get("cohort"):
+        dataset += " in the plan's cohort"
     return Section("data", title, f"{dataset}.", tuple(items))
 
 
