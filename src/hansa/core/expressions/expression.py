@@ -9,7 +9,7 @@ from typing import final
 from hansa.core.expressions import limits, signatures
 from hansa.core.expressions.errors import ExpressionError
 from hansa.core.expressions.rendering import quote_text, render
-from hansa.core.expressions.tree import Call, Name, Node, walk
+from hansa.core.expressions.tree import Call, Constant, Name, Node, walk
 
 
 @final
@@ -50,6 +50,12 @@ class Expression:
     def column(self) -> str | None:
         """The column's name if the expression is nothing but a column, and None otherwise."""
         return self.tree.name if isinstance(self.tree, Name) else None
+
+    @property
+    def texts(self) -> frozenset[str]:
+        """Its text literals."""
+        constants = [node.value for node in walk(self.tree) if isinstance(node, Constant)]
+        return frozenset(value for value in constants if isinstance(value, str))
 
     @property
     def is_condition(self) -> bool:

@@ -146,6 +146,13 @@ def test_party_gets_the_levels_and_classes_that_it_lacks():
     assert dataset.mappings["sex"] == ("male", "female")
 
 
+def test_levels_that_a_variable_inherits_do_not_count_as_declared():
+    grade = pd.Categorical(["low", "high", "low", "high"], ["low", "medium", "high"], ordered=True)
+    frame = pd.DataFrame({"grade": grade, "y": [0, 1, 0, 1]})
+    dataset = hs.data.load(frame, target="y", study={"variables": {"copy": "grade"}, "features": ["copy"]})
+    assert [name for name, _, _ in dataset.inferred_categories] == ["copy"]
+
+
 def test_predefined_test_set_has_the_same_cohort(exports, tmp_path):
     dataset = hs.data.load(tmp_path / "north.csv", test=str(tmp_path / "south.csv"), study=STUDY)
     expected = hs.data.load(prepare(exports["south"]), target="disease", codebook=CODEBOOK)

@@ -19,6 +19,7 @@ from hansa.config import schema
 from hansa.core.study import Study, add_variables, find_exclusions
 from hansa.core.study.selection import require_column
 from hansa.core.table import IN_COHORT, Table
+from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.dataset import Dataset
@@ -185,7 +186,11 @@ def _list_levels(study: Study, name: str, table: Table, *, is_target: bool) -> t
     assert variable is not None
     if is_target and variable.expression.is_condition:
         return ("0", "1")
-    return table[name].order
+
+    # Declared levels count as public. Those that a variable inherits from a column are the site's, and so are not declared.
+    labels = {fold(text) for definition in study.trace_variables([name]) for text in definition.expression.texts}
+    levels = table[name].order
+    return levels if labels.issuperset(map(fold, levels)) else ()
 
 
 def _add_missing_level(levels: tuple[str, ...]) -> tuple[str, ...]:
