@@ -17,7 +17,7 @@ def test_each_distinct_data_shape_is_checked_once(tmp_path, monkeypatch):
             run = add_run(fed, 1, hosts=hosts)
             for number, host in enumerate(hosts):
                 table.set_answer(run, host, "accepted", "", shape=USUAL if number % 50 else OTHER)
-            fed.hub.runs.joining._exclude_mismatched_shapes(table.get(run))
+            fed.hub.runs.joining._exclude_mismatched(table.get(run))
             assert [seat.host for seat in table.seats(run) if seat.answer == "refused"] == [*hosts[::50]]
 
     drive(scenario())

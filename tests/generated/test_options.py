@@ -37,12 +37,12 @@ APPLIED_BY_SOURCE = """
     categories drop_first codebook codebook_mismatch threshold task standardize header delimiter encoding skiprows event_value x y scale
     shape n_features zero_based sheet value_labels catalog query query_file table split config test_split size channels
     normalize mean std augment transform test_transform classes corrupt tokenizer max_length text label prompt response
-    messages format ids person
+    messages format ids person columns study
 """
 """Options that determine the examples before any component sees them. ``ids`` and ``person`` keep columns out of them."""
 CHECKED_AS = {"exposure": "weight", "x_test": "test", "y_test": "test"}
 APPLIED_BY_RUNTIME = {
-    hs.Plan: "protocol seed name data privacy files published_only code bundle",
+    hs.Plan: "protocol seed name data privacy files published_only code bundle cohort variables target features study",
     DataSpec: "source seed options roles folder sites",
     Simulation: "workers on gpus threads faults devices baselines on_failure checkpoint_every keep_checkpoints record"
     " digest attacks programs",

@@ -246,13 +246,18 @@ def select_study(data: FederatedData, study: Study, *, hides_auxiliary: bool = F
 
     Args:
         data: the data, in the form ``table``.
-        study: the study; an empty one stands for that with which the data was read, if any.
+        study: the study; an empty one selects all rows.
         hides_auxiliary: whether the columns that name the party, weight or split are hidden, as they are at a node.
 
     Raises:
-        DataError: the study is not empty, and the data has no tables.
+        DataError: only the data has a study, or the study is not empty and the data has no tables.
     """
-    study = study or data.origin.study
+    if data.origin.study and not study:
+        raise DataError(
+            "the data was loaded with a study, but the query's plan has none, so its answer could not account for the"
+            " rows; give the plan the same cohort and variables, or load the data without study="
+        )
+
     if isinstance(data, Tables):
         is_selected = data.study == study and data.hides_auxiliary == hides_auxiliary
         return data if is_selected else Tables(data.source, data.tables, study, hides_auxiliary=hides_auxiliary)

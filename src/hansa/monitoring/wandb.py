@@ -265,9 +265,9 @@ def _require_service(settings: Any, timeout: float) -> None:
         OSError: the service is unavailable.
     """
     has_own_proxy = any(getattr(settings, name, None) for name in ("http_proxy", "https_proxy", "x_proxies"))
-    if has_own_proxy or not _has_credentials(
-        settings
-    ):  # the library then asks for a key, or reports that it is missing
+
+    # Without credentials, the library asks for a key, or reports that it is missing.
+    if has_own_proxy or not _has_credentials(settings):
         return
 
     query = b'{"query": "query { __typename }"}'

@@ -224,6 +224,7 @@ PERMITTED = {
     "deployment/process/listeners.py": {"socket"},  # binds
     "client/nvflare_helpers.py": {"socket"},  # only binds, to find free ports
     "simulation/workers/ray.py": {"HTTPConnection"},
+    "monitoring/wandb.py": {"urlopen"},  # to the user's tracker, by the environment's proxy as its library does
     "deployment/gateway/api.py": {"aiohttp"},  # serves devices
     "deployment/gateway/cors.py": {"aiohttp"},  # serves devices
     "deployment/gateway/server.py": {"aiohttp"},  # serves devices
