@@ -77,12 +77,23 @@ def test_nodes_give_the_results_of_the_simulation(folder, monkeypatch):
         target="disease",
         features=["age10", "band", "sex"],
     )
+    private = replace(
+        training,
+        learner=hs.learners.Softmax(batch_size=32),
+        privacy=hs.privacy.PrivacyBudget(epsilon=3.0, unit="example"),
+        codebook={"sex": {"categories": ["female", "male"]}, "disease": {"categories": ["no", "yes"]}},
+    )
     results = {}
 
     def submit():
         consortium = hs.connect()
         results["query"] = consortium.submit(query, "hearts").result(progress=False)
         results["training"] = consortium.submit(training, "hearts").result(progress=False)
+
+        # Under DP, a cohort that nobody is in must end like any other.
+        for name, cohort in {"private": private.cohort, "empty": {"nobody": "age > 200"}}.items():
+            results[name] = consortium.submit(replace(private, cohort=cohort), "hearts").result(progress=False)
+
         with pytest.raises(ConfigError, match="'Geburt'"):
             consortium.submit(replace(query, cohort={"old": "YEAR(Geburt) < 1940"}), "hearts").result(progress=False)
 
@@ -103,6 +114,9 @@ def test_nodes_give_the_results_of_the_simulation(folder, monkeypatch):
     drive(scenario(), 600)
 
     assert str(results["query"].answer) == str(hs.simulate(query, progress=False).results["server"])
+
+    assert len(results["empty"].history) == len(results["private"].history)
+    assert np.isfinite(results["empty"].params.flat).all()
 
     simulated = hs.simulate(training, progress=False)
     np.testing.assert_allclose(results["training"].params.flat, simulated.params.flat, atol=1e-5)

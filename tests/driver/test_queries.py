@@ -97,6 +97,22 @@ def test_answers_and_model_equal_those_of_stand_alone_plans(tmp_path, rounds, op
         np.testing.assert_allclose(run.params.flat, alone.params.flat, atol=1e-6)
 
 
+@pytest.mark.slow
+def test_queries_and_training_share_the_plans_cohort(tmp_path):
+    data = DataSpec(write_table(tmp_path / "table.csv"), partition=hs.data.IID(), parties=3)
+    study = {"data": data, "cohort": {"dosed": "dose > 3"}, "variables": {"decades": "age / 10"}, "target": "sick"}
+    query = Statistics(("decades",))
+
+    run = hs.simulate(replace(make_plan({"ages": query}), **study, features=["dose", "city"])).raise_if_failed()
+
+    asked_alone = hs.simulate(hs.Plan(Analysis(query=query), aggregation=SECURE, **study)).results["server"]
+    assert str(run.states["server"].answers["ages"]) == str(asked_alone)
+    assert "dosed" in str(asked_alone)
+
+    trained_alone = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), Softmax(), **study, features=["dose", "city"]))
+    np.testing.assert_allclose(run.params.flat, trained_alone.params.flat, atol=1e-6)
+
+
 @pytest.mark.parametrize("rounds", [0, 1])
 def test_each_query_is_checked_before_the_run(tmp_path, rounds):
     data = hs.data.load(write_table(tmp_path / "table.csv"), target="sick", missing="mean")

@@ -12,9 +12,16 @@ from hansa.plan.plan import Plan
 def list_driver_queries(plan: Plan) -> list[Plan]:
     """Return a stand-alone plan for each query that the plan's driver may run, in the order of their declaration."""
     analyses = plan.protocol.list_analyses(plan.aggregation)
-    study = {"cohort": plan.cohort, "variables": plan.variables, "target": plan.target}
     return [
-        Plan(analysis, aggregation=aggregation, seed=plan.seed, codebook=plan.codebook, **study)
+        Plan(
+            analysis,
+            aggregation=aggregation,
+            seed=plan.seed,
+            codebook=plan.codebook,
+            cohort=plan.cohort,
+            variables=plan.variables,
+            target=plan.target,
+        )
         for analysis, aggregation in analyses
     ]
 

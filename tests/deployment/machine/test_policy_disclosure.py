@@ -115,7 +115,8 @@ def test_columns(query, unlisted):
 @pytest.mark.slow
 def test_every_built_in_query_names_all_its_columns():
     for query in ATTEMPTS.values():
-        summary = summary_of(make_plan(query))
+        shows_single_sites = getattr(query, "by_site", False)  # which a secure sum would hide
+        summary = summary_of(hs.Plan(Analysis(query=query)) if shows_single_sites else make_plan(query))
         assert summary.safeguards.outline.columns == summary.columns, query
 
 

@@ -52,6 +52,7 @@ def restrict_format(value_format: ValueFormat, file_columns: Collection[str]) ->
     A file's code for a missing value, such as 0, is an ordinary value in a column that was computed from it.
     """
     na_values = value_format.na_values
+    markers: dict[str, Sequence[str]]
     if isinstance(na_values, tuple):
         markers = dict.fromkeys(file_columns, na_values) if na_values else {}
     else:
