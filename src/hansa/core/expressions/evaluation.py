@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 import numpy as np
 
 from hansa.core.expressions.expression import Expression
-from hansa.core.expressions.operations import arithmetic, choices, comparisons, dates, texts, vectors
+from hansa.core.expressions.operations import arithmetic, choices, comparisons, dates, strings, vectors
 from hansa.core.expressions.operations.conversions import cast, convert
 from hansa.core.expressions.operations.vectors import Kind, Origin, Vector
 from hansa.core.expressions.signatures import SIGNATURES
@@ -29,7 +29,7 @@ _OPERATIONS: Final[dict[str, Callable[..., Vector]]] = {
     **arithmetic.OPERATIONS,
     **comparisons.OPERATIONS,
     **dates.OPERATIONS,
-    **texts.OPERATIONS,
+    **strings.OPERATIONS,
     "CAST": cast,
 }
 _KINDS: Final[dict[Type, Kind]] = {"boolean": "boolean", "number": "number", "text": "text", "date": "date"}
@@ -241,7 +241,7 @@ def _exclude(rows: Mask | None, decided: Mask) -> Mask | None:
 
 
 def _read(expression: Expression, read_column: ReadColumn, name: str) -> Column:
-    """Read a column. If there is none, the name may be a text that its author put in double quotes."""
+    """Read a column. If there is none, the name may be a string that its author put in double quotes."""
     try:
         return read_column(name)
     except ColumnError as error:

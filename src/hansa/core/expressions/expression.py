@@ -52,7 +52,7 @@ class Expression:
         return self.tree.name if isinstance(self.tree, Name) else None
 
     @property
-    def texts(self) -> frozenset[str]:
+    def strings(self) -> frozenset[str]:
         """Its text literals."""
         constants = [node.value for node in walk(self.tree) if isinstance(node, Constant)]
         return frozenset(value for value in constants if isinstance(value, str))

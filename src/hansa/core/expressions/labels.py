@@ -16,7 +16,7 @@ _RESPELLINGS: Final = ("LOWER", "UPPER", "TRIM")
 
 
 def list_labels(expression: Expression) -> list[tuple[str, str | float]]:
-    """Return each (column, label) that an expression tests for equality: texts, and the keys of a recoding.
+    """Return each (column, label) that an expression tests for equality: strings, and the keys of a recoding.
 
     Other numbers are left out. In ``chol <> 0`` the number is no category that every site should have.
 

@@ -62,7 +62,7 @@ def render(node: Node) -> str:
 
 
 def quote_text(text: str) -> str:
-    """Write a text as an SQL literal."""
+    """Write a string as an SQL literal."""
     return "'" + text.replace("'", "''") + "'"
 
 

@@ -184,7 +184,7 @@ def _fail(node: Node, reason: str) -> NoReturn:
 
 
 def _check_visible(text: str, position: int) -> None:
-    """Reject the characters with which a text could hide or reorder a part of the expression that an owner reads."""
+    """Reject the characters with which a string could hide or reorder a part of the expression that an owner reads."""
     for index, character in enumerate(text):
         # Persian and Indic scripts need joiners within words.
         is_joiner = character in _JOINERS and index > 0 and "\u0600" <= text[index - 1] <= "\u0dff"
@@ -216,7 +216,7 @@ def _require(node: Node, wanted: Type) -> None:
         if scalars.parse_flag(text) is None:
             _fail(node, "is text, but a condition is needed; compare a column with it, as in x IN ('a', 'b')")
     elif scalars.parse_number(text) is None:
-        _fail(node, "is text, but a number is needed; a column name takes no single quotes, and || joins texts")
+        _fail(node, "is text, but a number is needed; a column name takes no single quotes, and || joins strings")
 
 
 def _infer_type(operation: str, operands: tuple[Node, ...]) -> Type:
@@ -331,7 +331,7 @@ def _infer_sum(operation: str, left: Node, right: Node) -> Type:
 
 
 def _infer_term(node: Node) -> Type:
-    """Return the type of an operand of + or -, where a text literal stands for a date or a number."""
+    """Return the type of an operand of + or -, where a string literal stands for a date or a number."""
     text = get_text(node)
     if text is None:
         return node.type

@@ -68,7 +68,7 @@ def _scan(text: str) -> list[Token]:
     except TokenError:
         for match in _QUOTED.finditer(text):
             if match["unclosed"]:
-                reason = f"this {match[0]} is never closed; a quote within a text is written twice, as in 'Crohn''s'"
+                reason = f"this {match[0]} is never closed; a quote within a string is written twice, as in 'Crohn''s'"
                 raise ExpressionError(reason, match.start()) from None
         raise ExpressionError("the expression cannot be read as SQL; check its quotes and numbers") from None
 

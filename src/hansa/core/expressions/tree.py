@@ -42,7 +42,7 @@ class Call:
 
     - ``CASE``: condition, result, condition, result, ..., default.
     - ``CASE OF``: subject, key, result, key, result, ..., default.
-    - ``CAST`` and ``INTERVAL``: the value, and the name of the type or unit as a text constant.
+    - ``CAST`` and ``INTERVAL``: the value, and the name of the type or unit as a string constant.
     - ``LIKE``: the value, the pattern and optionally the escape character.
     """
 
@@ -66,7 +66,7 @@ def walk(root: Node) -> Iterator[Node]:
 
 
 def get_text(node: Node) -> str | None:
-    """Return the value of a text literal, and None for any other node."""
+    """Return the value of a string literal, and None for any other node."""
     if isinstance(node, Constant) and isinstance(node.value, str):
         return node.value
     return None

@@ -1,6 +1,6 @@
 """The merge of the sites' schemas into that of a run, and the reasons for which a site cannot share its model.
 
-The result is the encoding that a simulation derives from the same files: the columns stand in the order of the first site
+The result is the encoding that a simulation derives from the same files: the columns are in the order of the first site
 by name, and each has the levels of all sites.
 """
 

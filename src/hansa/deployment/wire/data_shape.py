@@ -196,7 +196,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             if code != other_code:
                 raise DataError(
                     f"feature column {column} of its table has different categories or a different scale than the "
-                    "other parties', or its columns stand in another order; add a codebook to the plan, or upgrade all "
+                    "other parties', or its columns are in another order; add a codebook to the plan, or upgrade all "
                     "nodes to Hansa 0.4.0, which agree on these by themselves"
                 )
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from hansa.core.expressions.operations.comparisons import rank_texts
+from hansa.core.expressions.operations.comparisons import rank_strings
 from hansa.core.expressions.operations.conversions import align_units, convert, to_flags
 from hansa.core.expressions.operations.problems import is_constant_text
 from hansa.core.expressions.operations.vectors import ALL, Kind, Vector, both, either, look_up, make_null
@@ -30,7 +30,7 @@ def choose(index: Array, alternatives: Sequence[Vector], declared: Type) -> Vect
 def find_extreme(alternatives: Sequence[Vector], declared: Type, *, greatest: bool) -> Vector:
     """Compute GREATEST or LEAST, which ignore NULL."""
     unified = _unify(alternatives, declared, ("date", "number", "text", "boolean"))
-    keys = rank_texts(unified) if unified[0].kind == "text" else unified
+    keys = rank_strings(unified) if unified[0].kind == "text" else unified
 
     best = keys[0].values
     has_best = keys[0].valid
@@ -102,7 +102,7 @@ def _select_arrays(index: Array, arrays: Sequence[Array]) -> Array:
 
 
 def _name_levels(result: Vector, alternatives: Sequence[Vector]) -> Vector:
-    """Give a text the order in which its literals are written, and their spelling where a cell equals one of them."""
+    """Give a string the order in which its literals are written, and their spelling where a cell equals one of them."""
     literals = [vector.categories[vector.values[0]] for vector in alternatives if is_constant_text(vector)]
     exact = set(literals)
     spellings = {fold_category(text): text for text in reversed(literals)}

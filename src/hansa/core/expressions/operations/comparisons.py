@@ -1,7 +1,7 @@
 """Comparisons, and SQL's three-valued logic.
 
 The readers merge spellings such as "Male" and "male" into one category, and which spelling a site keeps depends on its
-rows. Texts are therefore compared under the same folding of case, whitespace and a final period.
+rows. Strings are therefore compared under the same folding of case, whitespace and a final period.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def compare(operator: str, left: Vector, right: Vector) -> Vector:
     """Compare two vectors of any kinds."""
     if operator in ("=", "<>"):
         for subject, literal in ((left, right), (right, left)):
-            problems.report_absent_texts(subject, [literal])
+            problems.report_absent_strings(subject, [literal])
             if _is_foreign_text(literal, subject):
                 problems.report_never_equal(subject, literal)
                 return Vector("boolean", ALL if operator == "<>" else NONE, subject.valid)
@@ -102,7 +102,7 @@ def find_first_match(subject: Vector, keys: Sequence[Vector]) -> tuple[Array, Ma
     are_literals = all(key.is_constant and key.kind in ("text", "number") and not key.unit for key in keys)
     if are_literals and all(key.valid[0] for key in keys):
         if subject.kind == "text":
-            return _match_texts(subject, keys)
+            return _match_strings(subject, keys)
         if subject.kind == "number" and not subject.unit and len(keys) > _MAX_SCANNED_KEYS:
             return _match_numbers(subject, keys)
 
@@ -117,9 +117,9 @@ def find_first_match(subject: Vector, keys: Sequence[Vector]) -> tuple[Array, Ma
     return index, is_comparable
 
 
-def _match_texts(subject: Vector, keys: Sequence[Vector]) -> tuple[Array, Mask]:
-    """Look each category up among literal texts and numbers."""
-    problems.report_absent_texts(subject, keys)
+def _match_strings(subject: Vector, keys: Sequence[Vector]) -> tuple[Array, Mask]:
+    """Look each category up among literal strings and numbers."""
+    problems.report_absent_strings(subject, keys)
 
     by_text: dict[str, int] = {}
     by_number: dict[float, int] = {}
@@ -135,7 +135,7 @@ def _match_texts(subject: Vector, keys: Sequence[Vector]) -> tuple[Array, Mask]:
 
     is_comparable = subject.valid
     if by_number:
-        # A cell that a text key matches need not be a number.
+        # A cell that a string key matches need not be a number.
         numbers = convert(replace(subject, origin=None), "number")
         problems.report_rows(subject, both(index == unmatched, ~numbers.valid), "is not a number", "list it as text")
         index = np.minimum(index, _search(numbers, by_number, unmatched))
@@ -167,7 +167,7 @@ def _search(numbers: Vector, positions: dict[float, int], unmatched: int) -> Arr
 
 
 def _is_foreign_text(literal: Vector, subject: Vector) -> bool:
-    """Return whether a literal is a text that no number or date of ``subject`` can equal.
+    """Return whether a literal is a string that no number or date of ``subject`` can equal.
 
     A column of codes is numeric at a site whose codes all happen to be digits. There, ``code <> 'E11'`` must be true,
     as it is at the other sites, and not NULL.
@@ -178,7 +178,7 @@ def _is_foreign_text(literal: Vector, subject: Vector) -> bool:
 
 
 def _convert_text(text: Vector, other: Vector) -> Vector:
-    """Convert a text to the kind of the vector with which it is compared."""
+    """Convert a string to the kind of the vector with which it is compared."""
     if other.kind == "boolean":
         return to_flags(text)
     if other.unit:
@@ -196,7 +196,7 @@ def _make_comparable(left: Vector, right: Vector) -> Sequence[Vector]:
     if "null" in kinds:
         return [Vector("boolean", NONE, NONE)] * 2
     if kinds == {"text"}:
-        return rank_texts([left, right])
+        return rank_strings([left, right])
 
     if left.kind == "text":
         left = _convert_text(left, right)
@@ -214,13 +214,13 @@ def _make_comparable(left: Vector, right: Vector) -> Sequence[Vector]:
     return numbers
 
 
-def rank_texts(texts: Sequence[Vector]) -> list[Vector]:
-    """Replace texts by their ranks in the alphabetical order of all their folded categories."""
-    keys = [[fold_category(category) for category in text.categories] for text in texts]
+def rank_strings(strings: Sequence[Vector]) -> list[Vector]:
+    """Replace strings by their ranks in the alphabetical order of all their folded categories."""
+    keys = [[fold_category(category) for category in text.categories] for text in strings]
     ranks = {key: rank for rank, key in enumerate(sorted(set().union(*keys)))}
 
     ranked = []
-    for text, text_keys in zip(texts, keys, strict=True):
+    for text, text_keys in zip(strings, keys, strict=True):
         table = np.array([ranks[key] for key in text_keys], np.int32)
         ranked.append(Vector("number", look_up(table, text.values), text.valid))
     return ranked

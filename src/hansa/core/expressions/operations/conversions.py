@@ -32,7 +32,7 @@ def convert(vector: Vector, kind: Kind) -> Vector:
     if vector.kind == "null":
         return keep_source(make_null(kind), vector)
 
-    converters = {"number": _to_numbers, "boolean": _to_booleans, "text": _to_texts, "date": _to_dates}
+    converters = {"number": _to_numbers, "boolean": _to_booleans, "text": _to_strings, "date": _to_dates}
     return keep_source(converters[kind](vector), vector)
 
 
@@ -40,20 +40,22 @@ def to_flags(vector: Vector) -> Vector:
     """Convert a vector to numbers, where words such as yes and no are 1 and 0."""
     if vector.kind != "text":
         return convert(vector, "number")
-    values, valid = parse_texts(vector, scalars.parse_flag, "is not a truth value", "compare it with a text instead")
+    values, valid = parse_strings(
+        vector, scalars.parse_flag, "is not a truth value", "compare it with a string instead"
+    )
     return keep_source(make_numbers(values, valid), vector)
 
 
 def to_durations(vector: Vector) -> Vector:
-    """Convert a text such as 08:30 to hours."""
-    values, valid = parse_texts(vector, scalars.parse_time, "is not a time such as 08:30", "convert it first")
+    """Convert a string such as 08:30 to hours."""
+    values, valid = parse_strings(vector, scalars.parse_time, "is not a time such as 08:30", "convert it first")
     return keep_source(make_numbers(values / scalars.HOUR, valid, unit="hours"), vector)
 
 
-def parse_texts(
+def parse_strings(
     vector: Vector, parse: Callable[[str], float | None], fault: str, remedy: str, dtype: type = np.float64
 ) -> tuple[Array, Mask]:
-    """Parse each category of a text once, and return each row's number and whether it has one."""
+    """Parse each category of a string once, and return each row's number and whether it has one."""
     numbers = [parse(text) for text in vector.categories]
     is_parsed = look_up(np.array([number is not None for number in numbers], bool), vector.values)
     report_rows(vector, ~is_parsed, fault, remedy)
@@ -114,7 +116,7 @@ def _to_numbers(vector: Vector) -> Vector:
         return make_numbers(vector.values, vector.valid)
     if vector.kind == "text":
         return make_numbers(
-            *parse_texts(vector, scalars.parse_number, "is not a number", "handle such cells in a CASE")
+            *parse_strings(vector, scalars.parse_number, "is not a number", "handle such cells in a CASE")
         )
 
     report_rows(vector, ALL, "is a date but is used as a number", "write dates as DATE '2024-01-31', or use YEAR()")
@@ -126,7 +128,7 @@ def _to_booleans(vector: Vector) -> Vector:
     return Vector("boolean", numbers.values != 0, numbers.valid)
 
 
-def _to_texts(vector: Vector) -> Vector:
+def _to_strings(vector: Vector) -> Vector:
     if vector.kind == "boolean":
         return Vector("text", vector.values.astype(np.intp), vector.valid, ("false", "true"))
 
@@ -138,7 +140,7 @@ def _to_texts(vector: Vector) -> Vector:
 def _to_dates(vector: Vector) -> Vector:
     if vector.kind == "text":
         fault = "is not a date such as 2024-01-31"
-        return make_dates(*parse_texts(vector, scalars.parse_instant, fault, "use that form, or STRPTIME"))
+        return make_dates(*parse_strings(vector, scalars.parse_instant, fault, "use that form, or STRPTIME"))
 
     report_rows(vector, ALL, "is a number but is used as a date", "write DATE '2024-01-31', or use STRPTIME")
     return make_null("date")
@@ -148,7 +150,9 @@ def _to_integers(vector: Vector, bits: int) -> Vector:
     """Round half to even, and give NULL beyond the range of a signed integer of ``bits`` bits."""
     if vector.kind == "text":
         # Identifiers of more than 15 digits would not survive float64.
-        values, valid = parse_texts(vector, _parse_integer, "is not a number", "handle such cells in a CASE", np.int64)
+        values, valid = parse_strings(
+            vector, _parse_integer, "is not a number", "handle such cells in a CASE", np.int64
+        )
     else:
         numbers = convert(vector, "number")
         values = np.rint(numbers.values) if numbers.values.dtype.kind == "f" else numbers.values

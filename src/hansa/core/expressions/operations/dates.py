@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 
 from hansa.core.expressions import scalars
-from hansa.core.expressions.operations.conversions import convert, parse_texts
+from hansa.core.expressions.operations.conversions import convert, parse_strings
 from hansa.core.expressions.operations.problems import report_rows
 from hansa.core.expressions.operations.vectors import Vector, both, look_up, make_dates, make_numbers
 from hansa.core.expressions.scalars import DAY, HOUR, MINUTE, SECOND, UNIT_MILLISECONDS, UNIT_MONTHS
@@ -126,7 +126,7 @@ def parse_dates(value: Vector, date_format: Vector) -> Vector:
         except (ValueError, OverflowError):
             return None
 
-    return make_dates(*parse_texts(convert(value, "text"), parse, f"does not match '{pattern}'", "check the format"))
+    return make_dates(*parse_strings(convert(value, "text"), parse, f"does not match '{pattern}'", "check the format"))
 
 
 def _extract_calendar_part(find_part: Callable[[Array], Array], date: Vector) -> Vector:

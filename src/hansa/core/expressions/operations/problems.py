@@ -31,26 +31,26 @@ def report_rows(vector: Vector, rows: Mask, fault: str, remedy: str) -> None:
 
     examples = ""
     if vector.kind == "text":
-        examples = f" ({_quote(_list_texts(vector, affected))})"
+        examples = f" ({_quote(_list_strings(vector, affected))})"
     vector.origin.report(
         f"{fault} in {count:,} {'row' if count == 1 else 'rows'}{examples}, which gives NULL; {remedy}"
     )
 
 
-def report_absent_texts(subject: Vector, literals: Sequence[Vector]) -> None:
-    """Report the text literals that a text column never equals, and those that equal several of its categories."""
+def report_absent_strings(subject: Vector, literals: Sequence[Vector]) -> None:
+    """Report the text literals that a string column never equals, and those that equal several of its categories."""
     if subject.origin is None or subject.kind != "text" or subject.is_constant:
         return
 
-    texts = _list_texts(subject, subject.valid)
+    strings = _list_strings(subject, subject.valid)
     spellings: dict[str, list[str]] = {}
-    for text in texts:
+    for text in strings:
         spellings.setdefault(fold_category(text), []).append(text)
 
     wanted = [literal.categories[literal.values[0]] for literal in literals if is_constant_text(literal)]
     absent = [text for text in wanted if fold_category(text) not in spellings]
-    if absent and texts:
-        subject.origin.report(f"never equals {_quote(absent)}; its values are {_quote(texts)}")
+    if absent and strings:
+        subject.origin.report(f"never equals {_quote(absent)}; its values are {_quote(strings)}")
 
     for text in wanted:
         matches = spellings.get(fold_category(text), [])
@@ -59,14 +59,14 @@ def report_absent_texts(subject: Vector, literals: Sequence[Vector]) -> None:
 
 
 def report_never_equal(subject: Vector, literal: Vector) -> None:
-    """Report that a number or date is tested against a text literal that is neither."""
+    """Report that a number or date is tested against a string literal that is neither."""
     if subject.origin is not None:
         text = literal.categories[literal.values[0]]
         subject.origin.report(f"holds {subject.kind}s, so it never equals {_quote([text])}")
 
 
 def report_ignored_order(vector: Vector) -> None:
-    """Report that a text with declared levels is compared alphabetically, if that differs from their order."""
+    """Report that a string with declared levels is compared alphabetically, if that differs from their order."""
     keys = [fold_category(level) for level in vector.order]
     if vector.origin is not None and keys != sorted(keys):
         vector.origin.report("has ordered levels, but text is compared alphabetically; list the levels with IN")
@@ -77,13 +77,13 @@ def is_constant_text(vector: Vector) -> bool:
     return vector.kind == "text" and vector.is_constant and bool(vector.valid[0])
 
 
-def _list_texts(vector: Vector, rows: Mask) -> list[str]:
+def _list_strings(vector: Vector, rows: Mask) -> list[str]:
     codes, selected = np.broadcast_arrays(vector.values, rows)
     return sorted({vector.categories[code] for code in np.unique(codes[selected]).tolist()})
 
 
-def _quote(texts: Sequence[str]) -> str:
-    quoted = ", ".join(f"'{printable(text, 40)}'" for text in texts[:_MAX_EXAMPLES])
-    if len(texts) > _MAX_EXAMPLES:
-        quoted += f" and {len(texts) - _MAX_EXAMPLES:,} more"
+def _quote(strings: Sequence[str]) -> str:
+    quoted = ", ".join(f"'{printable(text, 40)}'" for text in strings[:_MAX_EXAMPLES])
+    if len(strings) > _MAX_EXAMPLES:
+        quoted += f" and {len(strings) - _MAX_EXAMPLES:,} more"
     return quoted

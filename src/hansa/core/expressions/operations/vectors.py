@@ -62,8 +62,8 @@ class Vector:
         values: bools; int64 or float64 numbers; float64 milliseconds since 1970; or indices into ``categories``.
             They are finite where ``valid`` is true, and arbitrary elsewhere.
         valid: false for NULL.
-        categories: the texts, in any order and possibly repeated.
-        order: the levels of a text from lowest to highest, if it has declared ones.
+        categories: the strings, in any order and possibly repeated.
+        order: the levels of a string from lowest to highest, if it has declared ones.
         unit: what a number measures.
         is_whole: whether the operations guarantee whole numbers, so that the result is an integer column.
         is_constant: whether the node reads no column.
@@ -191,7 +191,7 @@ def spread(array: Array, size: int) -> Array:
 
 
 def _to_string_column(vector: Vector, codes: Array, valid: Mask) -> Column:
-    """Return a text column with only the categories that occur, so that it does not list those that were replaced."""
+    """Return a string column with only the categories that occur, so that it does not list those that were replaced."""
     occurs = np.zeros(len(vector.categories), bool)
     for rows in (slice(_SAMPLE_ROWS), slice(None)):
         if not occurs.all():

@@ -188,7 +188,7 @@ def _list_levels(study: Study, name: str, table: Table, *, is_target: bool) -> t
         return ("0", "1")
 
     # Declared levels count as public. Those that a variable inherits from a column are the site's, and so are not declared.
-    labels = {fold(text) for definition in study.trace_variables([name]) for text in definition.expression.texts}
+    labels = {fold(text) for definition in study.trace_variables([name]) for text in definition.expression.strings}
     levels = table[name].order
     return levels if labels.issuperset(map(fold, levels)) else ()
 

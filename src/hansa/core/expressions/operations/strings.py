@@ -1,6 +1,6 @@
 """Functions of text. Each is computed once for each distinct combination of its arguments, not once for each row.
 
-Every search within a text ignores case, as comparisons do.
+Every search within a string ignores case, as comparisons do.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _MAX_DENSE_COMBINATIONS: Final = 1 << 20
 
 
 def _apply(function: Callable[..., Any], kind: Kind, *arguments: Vector) -> Vector:
-    """Apply a function of texts and integers that returns a value of ``kind``, or None for NULL."""
+    """Apply a function of strings and integers that returns a value of ``kind``, or None for NULL."""
     if any(argument.kind == "text" and not argument.categories for argument in arguments):
         return make_null(kind)
 
@@ -79,10 +79,10 @@ def _renumber(codes: Array, bound: int) -> tuple[list[int], Array]:
     return np.flatnonzero(occurs).tolist(), (np.cumsum(occurs) - 1)[codes]
 
 
-def _concatenate(*texts: Vector) -> Vector:
+def _concatenate(*strings: Vector) -> Vector:
     """Compute CONCAT, which skips NULL."""
     filled = []
-    for text in texts:
+    for text in strings:
         codes = np.where(text.valid, text.values, len(text.categories))
         filled.append(Vector("text", codes, ALL, [*text.categories, ""]))
     return reduce(partial(_apply, _join, "text"), filled)
@@ -139,14 +139,14 @@ def _trim(strip: Callable[[str, str | None], str], text: str, characters: str | 
 
 
 def _fold_part(part: str) -> str:
-    """Fold a part of a text. A space at either end separates it from the rest, so that space stays."""
+    """Fold a part of a string. A space at either end separates it from the rest, so that space stays."""
     return fold(f"|{part}|")[1:-1]
 
 
 @lru_cache(maxsize=256)
 def _compile_pattern(pattern: str, escape: str) -> list[tuple[re.Pattern[str], int]] | None:
     """Return the pieces between a LIKE pattern's percent signs, each with its length; None if it ends in an escape."""
-    pieces: list[list[str]] = [[""]]  # each piece is the texts between its underscores
+    pieces: list[list[str]] = [[""]]  # each piece is the strings between its underscores
     characters = iter(pattern.strip())
     for character in characters:
         if character == escape:
@@ -163,8 +163,8 @@ def _compile_pattern(pattern: str, escape: str) -> list[tuple[re.Pattern[str], i
 
     compiled = []
     for piece in pieces:
-        texts = [_fold_part(text) for text in piece]
-        compiled.append((re.compile(".".join(map(re.escape, texts)), re.DOTALL), len("_".join(texts))))
+        strings = [_fold_part(text) for text in piece]
+        compiled.append((re.compile(".".join(map(re.escape, strings)), re.DOTALL), len("_".join(strings))))
     return compiled
 
 
