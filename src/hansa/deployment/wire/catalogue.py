@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Final, Literal, final
 
 import msgspec
+from msgspec import field
 
 from hansa.core.message import Message
 
@@ -25,7 +26,7 @@ Private = Literal["columns", "categories", "classes", "statistics"]
 
 
 @final
-class ColumnEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ColumnEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A column of a published table.
 
     Args:
@@ -45,7 +46,7 @@ class ColumnEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @final
-class DatasetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class DatasetEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A published dataset.
 
     Args:
@@ -60,11 +61,16 @@ class DatasetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     name: Label
-    description: Annotated[str, msgspec.Meta(max_length=MAX_DESCRIPTION_CHARS)] = ""
-    columns: Annotated[tuple[ColumnEntry, ...], msgspec.Meta(max_length=MAX_COLUMNS)] = ()
-    classes: Annotated[tuple[Label, ...], msgspec.Meta(max_length=MAX_CLASSES)] = ()
-    hides_columns: bool = False
-    has_codebook: bool = False
+
+    # Release 0.3.0 always writes these fields. A default that comes from a factory is never omitted, so they stay.
+    description: Annotated[str, msgspec.Meta(max_length=MAX_DESCRIPTION_CHARS)] = field(default_factory=lambda: "")
+    columns: Annotated[tuple[ColumnEntry, ...], msgspec.Meta(max_length=MAX_COLUMNS)] = field(
+        default_factory=lambda: ()
+    )
+    classes: Annotated[tuple[Label, ...], msgspec.Meta(max_length=MAX_CLASSES)] = field(default_factory=lambda: ())
+    hides_columns: bool = field(default_factory=lambda: False)
+    has_codebook: bool = field(default_factory=lambda: False)
+
     private: Annotated[tuple[Private, ...], msgspec.Meta(max_length=4)] | msgspec.UnsetType = msgspec.UNSET
 
     def without_sharing(self) -> DatasetEntry:
