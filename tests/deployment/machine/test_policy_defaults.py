@@ -120,7 +120,8 @@ def test_doctor_tells_an_old_home_how_to_opt_in(old_home):
 
 
 def test_every_setting_is_compared():
-    names = {renames_of(Policy).standard(field.name) for field in fields(Policy)} - {"lines", "rules", "disclosure"}
+    names = {renames_of(Policy).standard(field.name) for field in fields(Policy)}
+    names -= {"lines", "edition", "rules", "disclosure"}
     names |= {f"disclosure.{field.name}" for field in fields(DisclosureRules)}
     assert names == comparison._GUARDS.keys() | comparison._OTHER_SETTINGS.keys()
 

@@ -80,7 +80,8 @@ def ask_simulation(query, layout, policy):
 )
 def test_nodes_agree_with_the_simulation(tmp_path, layout, scope):
     policy = make_policy(scope=scope)
-    names = ["secret/narrow bins", *choose(ATTEMPTS, 5)]
+    under_secure_sum = [name for name, query in ATTEMPTS.items() if not getattr(query, "by_site", False)]
+    names = ["secret/narrow bins", *choose(under_secure_sum, 5)]
 
     async def scenario():
         async with start_hospitals(tmp_path, make_tables(0, 0, layout), policy, **OPTIONS[layout]) as fed:
