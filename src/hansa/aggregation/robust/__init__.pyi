@@ -15,6 +15,7 @@ from hansa.aggregation.robust.preaggregation.worker_momentum import worker_momen
 from hansa.aggregation.robust.round_context import RuleContext as RuleContext
 from hansa.aggregation.robust.rule import Combined as Combined
 from hansa.aggregation.robust.rule import Rule as Rule
+from hansa.aggregation.robust.rule import Tolerant as Tolerant
 from hansa.aggregation.robust.rules.bulyan import Bulyan as Bulyan
 from hansa.aggregation.robust.rules.bulyan import bulyan as bulyan
 from hansa.aggregation.robust.rules.caf import CAF as CAF

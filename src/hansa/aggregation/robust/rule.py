@@ -20,6 +20,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from numbers import Real
 from statistics import median
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
@@ -126,8 +127,15 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         """Aggregate one round's updates. Must be a pure function."""
 
     def count_byzantine(self, contributions: int) -> int:
-        """Return f for a round with ``contributions`` updates, or 0 if the rule has no ``byzantine`` setting."""
-        return 0
+        """Return f for a round with ``contributions`` updates, or 0 if the rule has no ``byzantine`` setting.
+
+        A setting below 1 is a fraction of the updates. :class:`Tolerant` also validates the setting and the quorum.
+        """
+        byzantine = getattr(self, "byzantine", 0)
+        if isinstance(byzantine, Real):
+            value = float(byzantine)
+            return share_of(contributions, value) if 0 < value < 1 else int(value)
+        return resolve_byzantine(AUTO, contributions) if byzantine == AUTO else 0
 
     def count_min_updates(self, n_byzantine: int) -> int:
         """Return the minimum number of vectors that the rule needs to tolerate ``n_byzantine`` Byzantine ones."""
@@ -356,17 +364,18 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             vectors = vectors.mix(stage.coefficients(vectors, context.key.child("mixing", number)))
 
         combined = self.combine(vectors, context)
+        _check_output(type(self).__name__, combined, vectors)
 
         # The running statistics follow the trainable coordinates, and always get the coordinate-wise median.
         if vectors.trained < vectors.size:
-            statistics = np.median([array[vectors.trained :] for array in vectors.arrays], axis=0)
+            statistics = np.median([array[vectors.trained :] for array in vectors.origin.arrays], axis=0)
             delta = np.concatenate([combined.delta[: vectors.trained], statistics.astype(combined.delta.dtype)])
             combined = replace(combined, delta=delta)
 
         # The rule's weights refer to the mixed vectors, and `on_origin` maps them back to the clients' updates.
         weights = combined.weights
         if weights is None:
-            used = np.ones(len(vectors.arrays), bool)
+            used = np.ones(vectors.origin.count, bool)
         else:
             used = vectors.on_origin(weights) != 0
 
@@ -385,12 +394,19 @@ class Tolerant(Rule[U]):
     """Base class of rules parameterized by f, the number of Byzantine clients. By default they need n >= 2 f + 1.
 
     Attributes:
-        called: the rule's name in a plan.
+        byzantine: f as a count, as a fraction of a round's updates (rounded up), or ``"auto"`` for a fifth.
+            :meth:`~Rule.combine` finds the count in ``context.n_byzantine``.
+        called: the rule's name in errors; by default that of its class.
     """
 
     byzantine: Byzantine
 
     called: ClassVar[str]
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if not hasattr(cls, "called"):
+            cls.called = cls.__name__
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -402,6 +418,27 @@ class Tolerant(Rule[U]):
     def count_min_updates(self, n_byzantine: int) -> int:
         """Return the minimum number of updates that the rule needs."""
         return 2 * n_byzantine + 1
+
+
+def _check_output(rule_name: str, combined: object, vectors: Vectors) -> None:
+    """Check what a rule's ``combine`` has returned, because NumPy would broadcast a wrong shape or fail far from its cause."""
+    method = f"{rule_name}.combine"
+    if not isinstance(combined, Combined):
+        raise ConfigError(f"{method} must return Combined(aggregate), not a value of type {type(combined).__name__}")
+
+    # A rule may leave out the running statistics, which it does not aggregate.
+    shape = np.shape(combined.delta)
+    if shape not in ((vectors.size,), (vectors.trained,)):
+        raise ConfigError(
+            f"{method} must return an aggregate of shape ({vectors.size},), like each update, not {shape};"
+            " reduce the stacked updates along axis 0"
+        )
+
+    if combined.weights is not None and np.shape(combined.weights) != (vectors.count,):
+        raise ConfigError(
+            f"{method} must return one weight for each of the {vectors.count} updates, not weights of shape"
+            f" {np.shape(combined.weights)}; give an excluded update the weight 0"
+        )
 
 
 def _check_filter_positions(before: Sequence[Any]) -> None:

@@ -44,7 +44,7 @@ class Vectors:
     """
 
     def __init__(self, arrays: Sequence[Array], trained: int | None = None) -> None:
-        self.arrays = arrays
+        self._origin_arrays = arrays
         self.count = len(arrays)
         self.size = arrays[0].size
         self.trained = self.size if trained is None else trained
@@ -54,13 +54,20 @@ class Vectors:
         self.origin = self
         self.mixing: Floats | None = None
 
+    @cached_property
+    def arrays(self) -> Sequence[Array]:
+        """The ``count`` vectors, each of shape (size,). After mixing, they are computed here, which copies the updates."""
+        if self.mixing is None:
+            return self._origin_arrays
+        return list(self.mixing.astype(self.dtype) @ np.stack(self._origin_arrays))
+
     def mix(self, mixing: Floats) -> Vectors:
         """Return ``mixing @ self`` without materializing it.
 
         Args:
             mixing: the mixing matrix, shape (n_outputs, count).
         """
-        result = Vectors(self.arrays, self.trained)
+        result = Vectors(self._origin_arrays, self.trained)
         result.origin = self.origin
         result.count = len(mixing)
         result.mixing = mixing if self.mixing is None else mixing @ self.mixing
@@ -69,19 +76,19 @@ class Vectors:
     def select(self, places: Sequence[int]) -> Vectors:
         """Return the vectors at the indices ``places``."""
         if self.mixing is None:
-            return Vectors([self.arrays[index] for index in places], self.trained)
+            return Vectors([self._origin_arrays[index] for index in places], self.trained)
         return self.mix(np.eye(self.count)[places])
 
     def products(self, point: Array) -> Floats:
         """Return the inner product of each vector and ``point``, shape (count,)."""
-        products = np.zeros(len(self.arrays))
-        for start, block in _iter_blocks(self.arrays, self.trained, self.dtype):
+        products = np.zeros(len(self._origin_arrays))
+        for start, block in _iter_blocks(self._origin_arrays, self.trained, self.dtype):
             products += block @ point[start : start + block.shape[1]]
         return products if self.mixing is None else self.mixing @ products
 
     def coordinates(self, places: npt.NDArray[np.int64]) -> Array:
         """Return the coordinates ``places`` of every vector, shape (count, len(places))."""
-        columns = np.stack([array[places] for array in self.arrays])
+        columns = np.stack([array[places] for array in self._origin_arrays])
         return columns if self.mixing is None else self.mixing @ columns
 
     @property
@@ -94,7 +101,7 @@ class Vectors:
         """The L2 norm of each vector, shape (count,)."""
         if self.mixing is not None or self.compared:
             return np.sqrt(np.maximum(self.gram.diagonal(), 0))
-        return np.array([Tensor(array).norm(self.trained) for array in self.arrays])
+        return np.array([Tensor(array).norm(self.trained) for array in self._origin_arrays])
 
     @cached_property
     def gram(self) -> Floats:
@@ -102,13 +109,15 @@ class Vectors:
         if self.mixing is not None:
             return self.mixing @ self.origin.gram @ self.mixing.T
 
-        gram = _compute_gram(self.arrays, self.trained, self.dtype)
+        gram = _compute_gram(self._origin_arrays, self.trained, self.dtype)
         if self.dtype == np.float64:
             return gram
 
         imprecise = _find_imprecise(gram)
         if len(imprecise):
-            exact = _compute_gram([self.arrays[index] for index in imprecise], self.trained, np.dtype(np.float64))
+            exact = _compute_gram(
+                [self._origin_arrays[index] for index in imprecise], self.trained, np.dtype(np.float64)
+            )
             gram[np.ix_(imprecise, imprecise)] = exact
 
         return gram
@@ -135,16 +144,16 @@ class Vectors:
         used = np.flatnonzero(coefficients).tolist()
         total = np.zeros(self.size, self.dtype)
         nonzero = coefficients[used].astype(self.dtype)
-        for start, block in _iter_blocks([self.arrays[index] for index in used], self.size, self.dtype):
+        for start, block in _iter_blocks([self._origin_arrays[index] for index in used], self.size, self.dtype):
             np.matmul(nonzero, block, out=total[start : start + BLOCK])
 
         return total
 
     def distances_to(self, point: Array) -> Floats:
-        """Return the distance of each vector of the origin to ``point``, shape (len(arrays),)."""
-        squares = np.zeros(len(self.arrays))
+        """Return the distance of each vector of the origin to ``point``, shape (origin.count,)."""
+        squares = np.zeros(len(self._origin_arrays))
         with np.errstate(over="ignore"):
-            for start, block in _iter_blocks(self.arrays, self.trained, self.dtype):
+            for start, block in _iter_blocks(self._origin_arrays, self.trained, self.dtype):
                 block -= point[start : start + block.shape[1]]
                 squares += np.einsum("ij,ij->i", block, block)
 
@@ -160,7 +169,7 @@ class Vectors:
     def blocks(self) -> Iterator[tuple[int, Array]]:
         """Yield (offset, block), with blocks of shape (count, at most :data:`BLOCK`). The buffer is reused."""
         mixing = None if self.mixing is None else self.mixing.astype(self.dtype)
-        for start, block in _iter_blocks(self.arrays, self.size, self.dtype):
+        for start, block in _iter_blocks(self._origin_arrays, self.size, self.dtype):
             mixed_block = block if mixing is None else mixing @ block
             yield start, mixed_block
 

@@ -40,7 +40,7 @@ class ARC(Mixing[M]):
     def coefficients(self, vectors: Vectors, key: Key) -> Floats:
         count = vectors.count
         norms = vectors.norms
-        byzantine = min(resolve_byzantine(self.byzantine, len(vectors.arrays)), count - 1)
+        byzantine = min(resolve_byzantine(self.byzantine, vectors.origin.count), count - 1)
         n_clipped = int(2 * byzantine * (count - byzantine) / count)
         bound = np.sort(norms)[count - n_clipped - 1]
 

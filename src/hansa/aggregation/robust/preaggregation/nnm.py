@@ -38,7 +38,7 @@ class NNM(Mixing[M]):
         check_byzantine("nnm", self.byzantine)
 
     def coefficients(self, vectors: Vectors, key: Key) -> Floats:
-        n_neighbours = max(1, vectors.count - resolve_byzantine(self.byzantine, len(vectors.arrays)))
+        n_neighbours = max(1, vectors.count - resolve_byzantine(self.byzantine, vectors.origin.count))
         coefficients = np.zeros((vectors.count, vectors.count))
         nearest = np.argsort(vectors.squared_distances, axis=1, kind="stable")[:, :n_neighbours]
         np.put_along_axis(coefficients, nearest, 1 / n_neighbours, axis=1)
