@@ -140,7 +140,7 @@ def test_figure_is_saved_as_svg_without_css_variables(tmp_path: Path) -> None:
     assert (tmp_path / "study.svg").read_text(encoding="utf-8") == figure._repr_svg_()
     assert "var(" not in figure.svg
 
-    with pytest.raises(ConfigError, match="svg"):
+    with pytest.raises(ConfigError, match=r"must end in \.svg.*rsvg-convert"):
         figure.save(tmp_path / "study.png")
     with pytest.raises(ConfigError, match="nothing to plot"):
         answers.TABLE_ONE.plot()

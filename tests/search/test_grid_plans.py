@@ -109,3 +109,17 @@ def test_noise_is_calibrated_anew(build, budget):
 def test_invalid_change_names_the_setting(build, changes, named):
     with pytest.raises(ConfigError, match=named):
         build(hs.Plan(**PARTS), changes)
+
+
+@pytest.mark.parametrize(
+    ("part", "method"),
+    [("aggregation", hs.median()), ("aggregation", hs.nnm(1) | hs.median()), ("learner", Softmax(batch_size=3))],
+)
+def test_method_replaces_the_part_of_its_own_kind(build, part, method):
+    variant, _ = build(hs.Plan(**PARTS), method)
+    assert variant == hs.Plan(**PARTS | {part: method})
+
+
+def test_keyword_of_simulate_is_pointed_to_the_name_of_the_table():
+    with pytest.raises(ConfigError, match="write 'attack' for 'attacks'"):
+        list_configurations({}, {"attacks": [[SignFlip()]]})

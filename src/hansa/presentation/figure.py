@@ -36,7 +36,10 @@ class Figure:
             ConfigError: the name does not end in ``.svg``, or the file cannot be written.
         """
         if Path(path).suffix.lower() != ".svg":
-            raise ConfigError(f"a figure is saved as SVG, so its name must end in .svg, unlike {path}")
+            raise ConfigError(
+                f"a figure is saved as SVG, so its name must end in .svg, unlike {path}; for another format, convert"
+                " that file, as with 'rsvg-convert -f pdf -o figure.pdf figure.svg'"
+            )
         return write_file(path, self.svg.encode())
 
     def _repr_svg_(self) -> str:

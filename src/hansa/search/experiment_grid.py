@@ -84,7 +84,7 @@ def grid(
             values, or what a plan file would have. To label them yourself, map each label to its value. Paths may also
             start with ``simulation`` or ``attack``, and select a stage as in ``aggregation[0].clip_norm``.
         methods: maps each method's name to the settings that it changes together, by dotted path. A method may also be a
-            protocol, a protocol's name or a whole plan, and those may be in a list.
+            protocol, a protocol's name, an aggregation, a learner or a whole plan, and those may be in a list.
         seeds: the number of seeds, which are then 0, 1, 2 and so on, or a list of seeds; by default 3.
         data: replaces the plan's ``[data]``. A value, as for :func:`hansa.simulate`, is the same in all runs. A function is
             called with the partition's seed, and with each varied setting below ``data`` as a keyword argument named like

@@ -15,7 +15,9 @@ import numpy as np
 
 from hansa.config import schema
 from hansa.config.settings import shown
-from hansa.core.pipeline import stages
+from hansa.core.learner import Learner
+from hansa.core.pipeline import Stage, stages
+from hansa.core.protocol import Aggregation
 from hansa.data import Dataset, FederatedData
 from hansa.errors import ConfigError
 from hansa.plan import Plan
@@ -84,13 +86,17 @@ def list_configurations(methods: Mapping[str, Any] | Sequence[Any], vary: Mappin
 
 
 def _read_methods(methods: Mapping[str, Any] | Sequence[Any]) -> list[_Level]:
-    """Return the methods as levels. A method is a table of changes, a whole plan, or else a protocol."""
+    """Return the methods as levels. A method is a table of changes, a whole plan, an aggregation, a learner or a protocol."""
     levels = []
     for label, method in _label_values("methods", methods):
         if isinstance(method, Plan):
             changes = {WHOLE_PLAN: method}
         elif isinstance(method, Mapping) and "name" not in method:
             changes = _split_table("", method)
+        elif isinstance(method, Aggregation | Stage):
+            changes = {"aggregation": method}
+        elif isinstance(method, Learner):
+            changes = {"learner": method}
         else:
             changes = _split_change("protocol", method)
         levels.append(_Level(label, changes))
@@ -198,6 +204,8 @@ def _merge_changes(levels: Sequence[_Level]) -> dict[str, Any]:
         for path, value in level.changes.items():
             if path == "seed":
                 raise ConfigError("the grid sets each run's seed; pass the seeds as seeds, such as seeds = [7, 11]")
+            if path == "attacks":
+                raise ConfigError("a grid names its settings as a plan file does, so write 'attack' for 'attacks'")
             if path in changes:
                 raise ConfigError(f"{path} is set twice, by a method or by varied settings; set it in one place")
             changes[path] = value
