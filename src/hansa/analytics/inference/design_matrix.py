@@ -541,7 +541,7 @@ class RegressionQuery(Groupable, FactorQuery):
             estimates.names,
             estimates.tabulate(),
             notes,
-            remarks=remarks,
+            remarks=[*remarks, *estimates.describe_perfect_fit()],
             kind=kind,
             tables=estimates.list_tables(self.contrasts),
             fit=self._record_fit(design, estimates.names, estimates.values),

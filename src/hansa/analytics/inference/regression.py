@@ -33,7 +33,7 @@ import numpy as np
 
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference import events, families, firth, newton
-from hansa.analytics.inference.coefficients import Estimates, describe_ridge
+from hansa.analytics.inference.coefficients import Estimates, describe_ridge, estimate_residual_rounding
 from hansa.analytics.inference.design_matrix import RegressionQuery, describe_errors, flag_weights
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design
@@ -66,6 +66,10 @@ _MAX_SUM: Final = 2.0**39
 """A larger sum over standardized rows comes from a step that overshot. It is within the default range of a secure sum."""
 _ROWS_PER_COEFFICIENT: Final = 10
 """With p coefficients each round reveals about p^2 / 2 sums, and most fits converge within 10 rounds."""
+_SMALLEST_RESIDUAL: Final = 1e-10
+"""Standardized residuals below this size count as rounding errors. A secure sum of their squares has few digits left."""
+_SANDWICH_PRECISION: Final = 1e-13
+"""A robust variance below this fraction of the usual one is what rounding leaves of a difference of larger terms."""
 
 _BLOCK_ROWS: Final = 8192
 """The rows of a step are summed in blocks of this size, whose intermediate arrays stay in the processor's cache."""
@@ -457,7 +461,14 @@ class Regression(RegressionQuery):
         names = [newton.INTERCEPT, *self._name_coefficients(design)][free]
         remarks = [*design.remarks, *describe_ridge(self.ridge)]
 
+        rounding_variance = self._estimate_rounding_variance(state, total, fit)
+        mean_deviance = -2 * total["likelihood"].item() * float(state["unit"] / state["weight"])
+        if self.family == "linear" and mean_deviance <= rounding_variance:
+            # Without residuals, the likelihood is unbounded, which also leaves the AIC and its tests undefined.
+            total = {**total, "likelihood": np.array(0.0), "meat": np.zeros_like(fit.covariance)}
+
         dof = math.inf
+        rounding = None
         covariance = fit.covariance / self._get_multiplier(state)
         if self.firth:
             inverse = self._invert_information(total)
@@ -466,6 +477,11 @@ class Regression(RegressionQuery):
             remarks.append(firth.REMARK)
         elif self.robust:
             covariance = newton.compute_sandwich(fit.covariance, total["meat"])
+
+            # A robust variance depends on the residuals of only some rows, such as those of one group.
+            negligible_variance = rounding_variance + _SANDWICH_PRECISION * abs(mean_deviance)
+            _, rounding = self._undo_standardization(fit.coefficients, negligible_variance * fit.covariance, state)
+            rounding = rounding[free, free]
         elif self.family == "linear":
             dof = float(state["weight"]) - len(names)
             if dof <= 0:
@@ -475,9 +491,21 @@ class Regression(RegressionQuery):
             covariance = fit.covariance * residual_variance
 
         beta, covariance = self._undo_standardization(fit.coefficients, covariance, state)
-        estimates = Estimates(names, beta[free], covariance[free, free], dof, families.RATIOS[self.family])
+        estimates = Estimates(names, beta[free], covariance[free, free], dof, families.RATIOS[self.family], rounding)
         notes = self._list_notes(state, total, len(names)) | {"rounds": float(fit.steps)}
         return self._build_answer(design, estimates, "regression", notes, remarks)
+
+    def _estimate_rounding_variance(self, state: State, total: Sums, fit: newton.Maximum) -> float:
+        """Return the variance that the standardized residuals of a perfect fit can have."""
+        # The sums are from before the last Newton step, so their residuals include what that step removes.
+        decrement = float(total["gradient"] @ fit.covariance @ total["gradient"]) if not self.ridge else 0.0
+        variance = _SMALLEST_RESIDUAL**2 + decrement
+        if self.family != "linear":
+            return variance
+
+        beta, _ = self._undo_standardization(fit.coefficients, fit.covariance, state)
+        residual = estimate_residual_rounding(beta[1:], state["centre"][:_OFFSET], state["scale"][:_OFFSET])
+        return variance + float(residual / state["scale"][_RESPONSE]) ** 2
 
     def _list_notes(self, state: State, total: Sums, n_coefficients: int) -> dict[str, float]:
         """Return the number of rows and events, and the measures of fit, none of which includes a penalty."""

@@ -121,7 +121,7 @@ def advance(state: State, total: Sums, sample: Sample, names: Sequence[str], *, 
     target = t - deviance.slope / curvature if curvature > 0 else math.nan
     if abs(target - t) < _TOLERANCE or high - low < _TOLERANCE:
         if t > _LARGEST - 1:
-            raise _build_constant_outcome_error()
+            raise build_constant_outcome_error()
         return _build_fit(t, matrices[0], _Curve(*log_residual), deviance, degrees, sample)
 
     steps = int(state["steps"]) + 1
@@ -144,7 +144,7 @@ def _require_identified(total: Sums, sample: Sample, names: Sequence[str]) -> No
     negligible = _NEGLIGIBLE * sample.weight
     rank_within = np.linalg.matrix_rank(within[:-1, :-1], tol=negligible, hermitian=True)
     if np.linalg.matrix_rank(within, tol=negligible, hermitian=True) == rank_within:
-        raise _build_constant_outcome_error()
+        raise build_constant_outcome_error()
 
     constant_within_sites = len(names) - rank_within
     if constant_within_sites >= sample.sites:
@@ -155,7 +155,8 @@ def _require_identified(total: Sums, sample: Sample, names: Sequence[str]) -> No
         )
 
 
-def _build_constant_outcome_error() -> RunError:
+def build_constant_outcome_error() -> RunError:
+    """Return the error for a model whose residuals are zero, or only rounding errors."""
     return RunError(
         "the residual variance is zero: within each site, the covariates determine the outcome",
         remedy="check that the outcome varies within the sites",

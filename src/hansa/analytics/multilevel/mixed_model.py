@@ -22,7 +22,7 @@ import numpy as np
 from msgspec import structs
 
 from hansa.analytics.inference import events, newton
-from hansa.analytics.inference.coefficients import Estimates
+from hansa.analytics.inference.coefficients import Estimates, estimate_residual_rounding
 from hansa.analytics.inference.design_matrix import flag_weights
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design
@@ -313,6 +313,13 @@ class MixedModel(RandomInterceptModel):
         )
 
     def _report(self, design: Design, state: State, total: Sums, fit: MixedFit) -> Answer:
+        if self.family == "linear":
+            rounding = estimate_residual_rounding(
+                fit.coefficients[1:], state["centre"][:_OFFSET], state["scale"][:_OFFSET]
+            )
+            if fit.residual_variance <= rounding**2:
+                raise linear.build_constant_outcome_error()
+
         names = [newton.INTERCEPT, *self._name_coefficients(design)]
         ratio = "odds_ratio" if self.family == "logistic" else ""
         estimates = Estimates(names, fit.coefficients, fit.covariance, ratio=ratio)
