@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -12,7 +13,9 @@ from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.core import fitted_steps
 from hansa.core.examples import Examples, Shard, require_independent_rows
+from hansa.core.study.definitions import fold_name
 from hansa.core.table import Reading
+from hansa.core.table.reading import classify_numeric_columns
 from hansa.data import ByColumn, Columns, Dataset, FederatedData, from_parties, load
 from hansa.data.codebook import add_plan_codebook
 from hansa.data.folds import hold_out
@@ -36,9 +39,9 @@ from hansa.data.neighbours import (
     require_independent_clients,
     split_for_unit,
 )
-from hansa.data.raw import allow_unlabelled
+from hansa.data.raw import SeparateTables, allow_unlabelled
 from hansa.data.readers import parquet_streaming
-from hansa.data.readers.detection.record import require_common_units
+from hansa.data.readers.detection.record import get_formats, require_common_units
 from hansa.data.sources import load_one, load_party
 from hansa.errors import ConfigError, DataError
 from hansa.plan import DataSpec, Plan
@@ -182,6 +185,7 @@ def select_form(plan: Plan, data: FederatedData) -> FederatedData:
         return _convert_for_queries(plan, data)
 
     data = prepare_for(data, plan.study)
+    _require_common_dates(plan, data, data.features)
     if form == "float64":  # a DP split hashes the float32 features, as it does at a node
         data = split_for_plan(plan, data)
     return convert_form(data, form)
@@ -207,6 +211,7 @@ def check_query_data(plan: Plan, data: FederatedData) -> None:
     """
     readings = [reading for _, reading in list_readings(plan, data)]
     require_common_units(data.recipe, sorted({*Reading.merge(readings).columns, *plan.study.columns}))
+    _require_common_dates(plan, data, Reading.merge(readings).columns)
 
     for party, reading in enumerate(readings):
         first = readings[0]
@@ -225,6 +230,35 @@ def check_query_data(plan: Plan, data: FederatedData) -> None:
                     f"the {where} number the categories of '{name}' differently; list them in one codebook, or query"
                     f" '{name}=CATEGORY'"
                 )
+
+
+def _require_common_dates(plan: Plan, data: FederatedData, names: Iterable[str]) -> None:
+    """Check that none of the named columns holds dates at one party and numbers at another.
+
+    Raises:
+        DataError: one does.
+    """
+    tables = data.origin.tables
+    if not isinstance(tables, SeparateTables):  # the reader has compared the files of a single source
+        return
+
+    dates = {fold_name(name) for name, column in get_formats(data.recipe).items() if column.dates}
+    suspects = sorted(name for name in names if fold_name(name) in dates and plan.study.find_variable(name) is None)
+    if not suspects:
+        return
+
+    parties_by_kind = defaultdict[str, dict[str, str]](dict)
+    for party in range(min(len(data), _MAX_CHECKED_PARTIES)):
+        for name, kind in classify_numeric_columns(tables(party), suspects).items():
+            parties_by_kind[name].setdefault(kind, data.names[party])
+
+    for name, parties in parties_by_kind.items():
+        if len(parties) > 1:
+            raise DataError(
+                f"column '{name}' holds dates at party '{parties['dates']}', but numbers at party '{parties['numbers']}';"
+                " export it as dates, or convert it in that party's column mapping. Excel's serial numbers become dates"
+                f" with DATE '1899-12-30' + {name}"
+            )
 
 
 def list_readings(plan: Plan, data: FederatedData) -> Iterator[tuple[Shard, Reading]]:

@@ -185,6 +185,10 @@ def test_unknown_column_may_be_a_text_in_double_quotes() -> None:
         ("x <> 'male'", [1, 2], "never equals 'male'"),
         ("x = 'aa'", ["AA", "Aa"], "case is ignored"),
         ("x > 2019", [DAY], "used as a date"),
+        ("YEAR(x)", [45123], "DATE '1899-12-30' + COLUMN"),
+        ("x >= '2023-05-01'", [45123], "DATE '1899-12-30' + COLUMN"),
+        ("x + INTERVAL 1 DAY", [45123], "DATE '1899-12-30' + COLUMN"),
+        ("DATE '2024-01-01' - x", [45123], "serial numbers"),
         ("x > '01/02/2020'", [DAY], "not a date"),
         ("x > INTERVAL 3 DAY", [5], "no unit"),
         ("1 / x", [0, 1], "zero in 1 row"),
@@ -207,6 +211,10 @@ def test_problem_is_reported(text: str, cells: Any, words: str) -> None:
         ("x <> '<5' AND x > 3", ["12", "<5"]),
         ("IF(x > 0, LN(x), 0) + 1 / NULLIF(x, 0)", [0, 1, None]),
         ("NULLIF(x, 'unknown')", ["a"]),
+        ("DATE '2024-01-01' - x", [30, 365]),
+        ("DATE '2024-01-01' - INTERVAL (x) DAY", [25000]),
+        ("DATE '2024-01-01' - (DATE '1899-12-30' + x)", [45123]),
+        ("x - 1000", [45123]),
     ],
 )
 def test_handled_value_is_no_problem(text: str, cells: list[Any]) -> None:

@@ -20,6 +20,7 @@ from hansa.analytics.inference import events
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.inference.factors import Design
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
+from hansa.core.table import ColumnError
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -119,9 +120,19 @@ class FollowUpColumns:
         entry = np.full(len(table), _NO_ENTRY)
         if self.entry is not None:
             entry = self._read_times(table, self.entry)
+            self._require_common_origin(table, self.entry, time, entry)
             entry[entry >= time] = np.nan
 
         return np.column_stack([time, died, entry, self._number_local_strata(table)])
+
+    def _require_common_origin(self, table: Table, entry_name: str, time: Array, entry: Array) -> None:
+        """Raise ``ColumnError`` if only one of the times and the entry times are dates, which count from 1970."""
+        is_time_date, is_entry_date = table.find_dates([self.time, entry_name])
+        if is_time_date != is_entry_date and not np.isnan(time).all() and not np.isnan(entry).all():
+            raise ColumnError(
+                f"only one of the columns {self.time!r} and {entry_name!r} holds dates",
+                "give both as dates or both as numbers; DATE '1899-12-30' + COLUMN converts Excel's serial numbers",
+            )
 
     def _read_times(self, table: Table, name: str) -> Array:
         """Read a column of times. One that equals a landmark in the column's precision becomes exactly that landmark."""

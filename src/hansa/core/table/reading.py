@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import final
+
+from hansa.core.table.table import Table
 
 
 @final
@@ -30,3 +32,20 @@ class Reading:
             orders={column: order for reading in readings for column, order in reading.orders.items()},
             weighted=any(reading.weighted for reading in readings),
         )
+
+
+def classify_numeric_columns(table: Table, names: Iterable[str]) -> dict[str, str]:
+    """Return ``"dates"`` or ``"numbers"`` for each of the named columns that holds either.
+
+    A date is read as the days since 1970, so it can be pooled with numbers without any error. The parties must agree on
+    this, because a site that exports Excel's serial numbers would be off by 70 years. An empty column fits both.
+    """
+    kinds = {}
+    for name in names:
+        if name not in table:
+            continue
+
+        column = table[name]
+        if column.kind != "string" and column.valid.any():
+            kinds[name] = "dates" if column.kind == "date" else "numbers"
+    return kinds

@@ -59,7 +59,8 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             plain numbers.
         folded: a digest of ``names`` and ``codes`` with a table's names in lower case; omitted if they are already, and
             under protocol 1.
-        units: digests of the name and the unit of each table column that states a unit; omitted under protocol 1.
+        units: digests of the name and the unit of each table column that states a unit; omitted under protocol 1. For a
+            query, further pairs say which of its columns hold dates and which hold numbers.
         reading: a digest of how the party reads the columns of a driver's queries; omitted unless the driver both trains
             and queries.
     """
@@ -238,7 +239,9 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
 
         if any(usual_units.get(column, unit) != unit for column, unit in self.units):
             raise DataError(
-                "a column of its table has another unit than at the other parties; convert it to their unit"
+                "a column of its table has another unit than at the other parties, or holds numbers where they have dates,"
+                " or the reverse; convert it in the node's column mapping. Excel's serial numbers become dates with"
+                " DATE '1899-12-30' + COLUMN"
             )
 
 
@@ -246,6 +249,15 @@ def add_units(shape: DataShape, units: Mapping[str, str]) -> DataShape:
     """Return a shape with the units of its table's columns."""
     pairs = sorted((_digest_shortly(column.casefold()), _digest_shortly(unit)) for column, unit in units.items())
     return msgspec.structs.replace(shape, units=tuple(pairs[:MAX_CODES]))
+
+
+def add_kinds(shape: DataShape, kinds: Mapping[str, str]) -> DataShape:
+    """Return a shape that also says which columns hold dates and which numbers, for the hub to compare like units."""
+    pairs = [
+        (_digest_shortly(json.dumps(["kind", column.casefold()])), _digest_shortly(kind))
+        for column, kind in kinds.items()
+    ]
+    return msgspec.structs.replace(shape, units=(*shape.units, *sorted(pairs))[:MAX_CODES])
 
 
 def add_reading(shape: DataShape, query_shape: DataShape) -> DataShape:

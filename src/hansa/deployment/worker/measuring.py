@@ -13,12 +13,13 @@ from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.examples import LocalData, Shard
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Reading
+from hansa.core.table.reading import classify_numeric_columns
 from hansa.data import FederatedData
 from hansa.data.folds import hold_out
 from hansa.data.forms import Form, Tables, convert_form, require_form
 from hansa.data.neighbours import find_dependence, format_declarations
 from hansa.data.readers.detection.record import get_units
-from hansa.deployment.wire.data_shape import add_reading, add_units, shape_of, shape_of_reading
+from hansa.deployment.wire.data_shape import add_kinds, add_reading, add_units, shape_of, shape_of_reading
 from hansa.deployment.wire.definitions import Comparison, DefinitionFindings
 from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
 from hansa.deployment.worker import schema_sharing, signatures
@@ -189,6 +190,12 @@ def _measure_for_queries(binding: Binding, data: FederatedData, check: _Check, d
     columns_read = set(map(fold_name, [*reading.columns, *binding.study.columns]))
     units = {name: unit for name, unit in get_units(data.recipe).items() if fold_name(name) in columns_read}
     shape = add_units(shape_of_reading(reading), units)
+
+    # Whether a column is empty must not depend on the plan's definitions, which could single out a row, or leave under DP.
+    if data.origin.tables is not None and not declared_only:
+        source_columns = [name for name in reading.columns if binding.study.find_variable(name) is None]
+        source = data.origin.tables(get_party_index(binding, data))
+        shape = add_kinds(shape, classify_numeric_columns(source, source_columns))
 
     if shard.table is None:
         rows = len(shard.train)

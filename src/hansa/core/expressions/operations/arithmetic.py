@@ -15,7 +15,7 @@ import numpy as np
 
 from hansa.core.expressions.operations import dates
 from hansa.core.expressions.operations.conversions import align_units, convert
-from hansa.core.expressions.operations.problems import is_constant_text, report_rows
+from hansa.core.expressions.operations.problems import is_constant_text, report_rows, report_serial_dates
 from hansa.core.expressions.operations.vectors import Unit, Vector, both, look_up, make_null, make_numbers
 from hansa.core.expressions.scalars import DAY, MAX_EXACT_INTEGER, parse_instant
 from hansa.core.tensor import Array
@@ -44,6 +44,7 @@ def subtract(left: Vector, right: Vector) -> Vector:
         start = convert(right, "date")
         return Vector("number", (end.values - start.values) / DAY, both(end.valid, start.valid), unit="days")
     if _is_date(left, right):
+        report_serial_dates(right)
         return dates.shift(convert(left, "date"), convert(right, "number"), -1)
     return _combine(np.subtract, left, right)
 

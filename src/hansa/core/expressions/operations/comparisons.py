@@ -177,6 +177,14 @@ def _is_foreign_text(literal: Vector, subject: Vector) -> bool:
     return not _convert_text(replace(literal, origin=None), subject).valid[0]
 
 
+def _is_date_literal(vector: Vector) -> bool:
+    """Return whether a vector is a string literal that can only mean a date."""
+    if not problems.is_constant_text(vector):
+        return False
+    text = vector.categories[vector.values[0]]
+    return scalars.parse_instant(text) is not None and scalars.parse_number(text) is None
+
+
 def _convert_text(text: Vector, other: Vector) -> Vector:
     """Convert a string to the kind of the vector with which it is compared."""
     if other.kind == "boolean":
@@ -197,6 +205,10 @@ def _make_comparable(left: Vector, right: Vector) -> Sequence[Vector]:
         return [Vector("boolean", NONE, NONE)] * 2
     if kinds == {"text"}:
         return rank_strings([left, right])
+
+    # The result is NULL either way, but the fault lies with the numbers, and not with the literal.
+    if kinds == {"text", "number"} and (_is_date_literal(left) or _is_date_literal(right)):
+        return [convert(left, "date"), convert(right, "date")]
 
     if left.kind == "text":
         left = _convert_text(left, right)

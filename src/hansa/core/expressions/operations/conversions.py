@@ -78,7 +78,8 @@ def align_units(numbers: Sequence[Vector]) -> list[Vector]:
             hours = make_numbers(np.rint(vector.floats * scalars.DAY) / scalars.HOUR, vector.valid)
             vector = keep_source(hours, vector)
         elif vector.unit == "" and "interval" in units:
-            report_rows(vector, ALL, "has no unit but meets an INTERVAL", "write both sides as plain numbers")
+            remedy = "write both sides as plain numbers, or turn Excel's serial numbers into dates with DATE '1899-12-30' + COLUMN"
+            report_rows(vector, ALL, "has no unit but meets an INTERVAL", remedy)
             vector = keep_source(make_null("number"), vector)
         aligned.append(replace(vector, unit="hours" if "hours" in units else "interval"))
     return aligned
@@ -142,7 +143,10 @@ def _to_dates(vector: Vector) -> Vector:
         fault = "is not a date such as 2024-01-31"
         return make_dates(*parse_strings(vector, scalars.parse_instant, fault, "use that form, or STRPTIME"))
 
-    report_rows(vector, ALL, "is a number but is used as a date", "write DATE '2024-01-31', or use STRPTIME")
+    remedy = "write DATE '2024-01-31'"
+    if not vector.is_constant:
+        remedy = "read digits such as 20240131 with STRPTIME, or Excel's serial numbers with DATE '1899-12-30' + COLUMN"
+    report_rows(vector, ALL, "is a number but is used as a date", remedy)
     return make_null("date")
 
 

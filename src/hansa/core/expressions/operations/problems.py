@@ -13,6 +13,8 @@ from hansa.core.table.column import Mask
 from hansa.core.table.spelling import fold_category
 
 _MAX_EXAMPLES: Final = 5
+_MIN_SERIAL_DATE: Final = 10_000
+"""Excel's serial number of a day in 1927. Few columns of days reach it."""
 
 
 def report_rows(vector: Vector, rows: Mask, fault: str, remedy: str) -> None:
@@ -70,6 +72,18 @@ def report_ignored_order(vector: Vector) -> None:
     keys = [fold_category(level) for level in vector.order]
     if vector.origin is not None and keys != sorted(keys):
         vector.origin.report("has ordered levels, but text is compared alphabetically; list the levels with IN")
+
+
+def report_serial_dates(days: Vector) -> None:
+    """Report that the numbers which are subtracted from a date look like dates themselves, so a difference was meant."""
+    if days.origin is None or days.kind != "number" or days.unit or days.is_constant:
+        return
+
+    if both(both(days.values >= _MIN_SERIAL_DATE, days.valid), days.origin.rows).any():
+        days.origin.report(
+            "looks like Excel's serial numbers of dates, but is subtracted as a number of days, which gives a date;"
+            " convert it with DATE '1899-12-30' + COLUMN, or write INTERVAL (COLUMN) DAY if days are meant"
+        )
 
 
 def is_constant_text(vector: Vector) -> bool:
