@@ -29,6 +29,8 @@ LOG_FOLDER: Final = "logs"
 """The folder beside it that holds the output of the parties' scripts."""
 EXCHANGE_FOLDER: Final = "exchange"
 """The folder in a node's home through which running scripts exchange models with it."""
+LAUNCH_PREFIX: Final = "hansa-"
+"""The start of the name of one launch's exchange folder. By default, a simulation puts it in the party's folder."""
 
 # In a party's folder: the prefixes of a round's state and of one that is still being written, and the file that names
 # the state which a simulation's last checkpoint needs.
@@ -124,6 +126,18 @@ class Site:
     def find_last_round(self, before: int | None = None) -> int:
         """Return the round of the state that :meth:`find_state` returns; 0 if there is none."""
         return max((round for round in self._list_rounds() if before is None or round < before), default=0)
+
+    def copy_states(self, other: Site) -> None:
+        """Give a site that has no folder yet the states of this one.
+
+        The exchange folders stay behind, because a running script creates and deletes files in them at any time.
+        """
+
+        def list_exchange_folders(parent: str, names: list[str]) -> list[str]:
+            return [name for name in names if Path(parent) == self.folder and name.startswith(LAUNCH_PREFIX)]
+
+        if self.folder.exists():
+            shutil.copytree(self.folder, other.folder, ignore=list_exchange_folders)
 
     def list_damage(self) -> list[str]:
         """Verify every committed state, and return what is wrong with each damaged one."""

@@ -33,7 +33,7 @@ from hansa.client.tensor_file import TensorFile
 from hansa.config.programs import Program
 from hansa.core.learner.script_reports import Ending
 from hansa.core.platforms import require_posix
-from hansa.core.site import Site
+from hansa.core.site import LAUNCH_PREFIX, Site
 from hansa.core.tensor import Array
 from hansa.core.untrusted_folder import SizeLimitError, UnsafeEntryError, UntrustedFolder
 from hansa.errors import ConfigError, ProgramFailed
@@ -270,7 +270,7 @@ class ScriptProcess:
     def _launch(self) -> None:
         """Create a new exchange folder, and start the script in it under a guardian."""
         program = self._program
-        job = f"hansa-{secrets.token_hex(6)}"
+        job = f"{LAUNCH_PREFIX}{secrets.token_hex(6)}"
         path = Path(program.exchange or self._site.run.exchange or self._site.folder).resolve() / job
         self._number = 0
         self._oldest_kept = 1
@@ -430,7 +430,7 @@ class ScriptProcess:
 
         self._folder.remove(self._get_name("answer"))
 
-        # Both sides have opened the pipes by now. A folder that still held them could not be copied.
+        # Both sides have opened the pipes by now, so their names are no longer needed.
         if self._number == 1:
             self._folder.remove(exchange.TASK_BELL)
             self._folder.remove(exchange.ANSWER_BELL)

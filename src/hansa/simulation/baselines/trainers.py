@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import typing
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -311,11 +310,9 @@ class LearnerBaselines:
         evaluations = []
         for evaluator in range(len(parties)):
             test = parties.shard(evaluator).test
-            if shard.train.site and test.site:
-                # The model includes its local tensors, which are in the trainer's site folder.
-                trainer_folder = shard.train.site.folder
-                if test.site.folder != trainer_folder and trainer_folder.exists():
-                    shutil.copytree(trainer_folder, test.site.folder)
+            if shard.train.site and test.site and test.site.folder != shard.train.site.folder:
+                # The model includes its local tensors, which are in the trainer's state.
+                shard.train.site.copy_states(test.site)
             if len(test):
                 evaluations.append(split_count(learner.evaluate(model, test.after_round(rounds)), test))
 
