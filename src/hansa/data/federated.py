@@ -133,6 +133,16 @@ class FederatedData(ABC):
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {len(self):,} parties with {self.sizes.sum():,} training examples>"
 
+    def _copy_description(self, data: FederatedData) -> None:
+        """Take the parties' names and the meaning of the features and targets from data of which this is a view."""
+        self.names = data.names
+        self.classes = data.classes
+        self.features = data.features
+        self.codes = data.codes
+        self.recipe = data.recipe
+        self.standardize = data.standardize
+        self.mixed_by = data.mixed_by
+
     @property
     def source_examples(self) -> int:
         """The total number of training examples before :func:`hansa.data.split_for_unit`."""

@@ -36,13 +36,7 @@ class TransformedData(FederatedData):
         self.data = data
         self.transform = transform
         self.resized = resized
-        self.names = data.names
-        self.classes = data.classes
-        self.features = data.features
-        self.codes = data.codes
-        self.recipe = data.recipe
-        self.standardize = data.standardize
-        self.mixed_by = data.mixed_by
+        self._copy_description(data)
         self.origin = Origin(study=data.origin.study)
 
     def shard(self, party: int) -> Shard:

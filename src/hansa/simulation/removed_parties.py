@@ -48,13 +48,7 @@ class WithoutParty(FederatedData):
 
         self.data = data
         self.index = data.names.index(party)
-        self.names = data.names
-        self.classes = data.classes
-        self.features = data.features
-        self.codes = data.codes
-        self.recipe = data.recipe
-        self.standardize = data.standardize
-        self.mixed_by = data.mixed_by
+        self._copy_description(data)
 
         self.origin = Origin(study=data.origin.study)
         if data.origin.read_again is not None:
