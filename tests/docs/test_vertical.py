@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from sklearn.linear_model import LogisticRegression
 
 import hansa as hs
 from docs.tools.replay.steps import File, read_steps
@@ -31,7 +32,7 @@ def test_documented_plans_train_and_predict(tmp_path: Path, monkeypatch: pytest.
     for page in PAGES:
         for name, text in read_files(page).items():
             (tmp_path / name).write_text(text, encoding="utf-8")
-    defaults = runpy.run_path("tables.py")["people"]["default"].to_numpy()[600:]
+    people = runpy.run_path("tables.py")["people"]
 
     # The service's plan names nodes, so it borrows the simulated roles of the batch prediction.
     batch_plan = (tmp_path / "applicants.toml").read_text()
@@ -39,12 +40,21 @@ def test_documented_plans_train_and_predict(tmp_path: Path, monkeypatch: pytest.
         service.write(batch_plan[batch_plan.index("[data.roles]") :])
     (tmp_path / "counter.toml").write_text(batch_plan.replace("joint_prediction", "online_prediction"))
 
+    runs = {}
     for name in ("credit", "strangers", "applicants", "counter", "service"):
-        hs.simulate(tmp_path / f"{name}.toml", folder=tmp_path / "runs" / name, progress=False).raise_if_failed()
+        run = hs.simulate(tmp_path / f"{name}.toml", folder=tmp_path / "runs" / name, progress=False)
+        runs[name] = run.raise_if_failed()
+
+    # The bank's table begins with the first person, so its row numbers are those of the joined table.
+    alignment = runs["credit"].results["guest"].alignment
+    training = people.iloc[alignment.sort_training_first()[: alignment.count_training_rows(0.2)]]
+    features = ["income", "debt", "bill", "reminders", "calls"]
+    pooled = LogisticRegression(C=np.inf, tol=1e-10).fit(training[features], training["default"])
+    expected = pooled.predict_proba(people[features][600:])[:, 1]
 
     batch, online = (_predictions(tmp_path / "runs" / name / "result-guest.csv") for name in ("applicants", "counter"))
     assert len(batch) == 100
-    assert np.mean([(batch[row] > 0.5) == defaults[row] for row in range(100)]) > 0.75
+    assert [batch[row] for row in range(100)] == pytest.approx(expected, abs=1e-3)
     assert online == pytest.approx(batch)
 
 
