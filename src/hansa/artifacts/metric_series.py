@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
+from typing import Final
 
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.strict_json import finite
 from hansa.learners.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Better, direction
+
+RESULT_COUNTS: Final = {"common": "rows in common", "predicted": "rows predicted", "columns": "columns"}
+"""The metrics with which the protocols that train no model report their result, and their labels."""
+_OTHER_COUNTS: Final = ("contributors", "parties", "queries", "neighbours", "expired", "at_work", "staleness_max")
 
 
 def is_quality_metric(metric: str, *, directions: Mapping[str, Better] | None = None) -> bool:
@@ -42,6 +47,30 @@ def is_counter(metric: str) -> bool:
     (True, False)
     """
     return metric in ("check_ins", "tasks") or metric.startswith("reports_")
+
+
+def format_value(metric: str, value: float) -> str:
+    """Format a metric's value with four decimals, or a count without any. A mean of counts keeps its decimals.
+
+    >>> format_value("test_accuracy", 1.0), format_value("common", 4000.0), format_value("train_steps", 3.5)
+    ('1.0000', '4,000', '3.5000')
+    """
+    is_count = metric in RESULT_COUNTS or metric in _OTHER_COUNTS or metric.endswith(("_steps", "_count"))
+    if is_count and float(value).is_integer():
+        return f"{value:,.0f}"
+    return f"{value:.4f}"
+
+
+def describe_status(status: str, records: Sequence[RoundRecord]) -> str:
+    """Return a run's status with its number of rounds, if it had any. A PSI or a prediction has none.
+
+    >>> describe_status("completed", [])
+    'completed'
+    """
+    rounds = max((record.round for record in records), default=0)
+    if not rounds:
+        return status
+    return f"{status} after {rounds} {'round' if rounds == 1 else 'rounds'}"
 
 
 def list_metric_names(records: Sequence[RoundRecord]) -> list[str]:

@@ -23,6 +23,7 @@ from hansa._compat import run_folder
 from hansa.artifacts import formats, manifest_file, model_file, part_file, personal_models, pretrained_folder
 from hansa.artifacts.gains import Gains, read_gains
 from hansa.artifacts.manifest import Manifest
+from hansa.artifacts.metric_series import describe_status
 from hansa.artifacts.metrics_log import read_lines
 from hansa.artifacts.model_artifact import ModelArtifact, require_example_inputs
 from hansa.artifacts.prediction import Prediction, read_schema
@@ -85,8 +86,8 @@ class SavedRun:
     trust_code: bool = field(default=False, kw_only=True)
 
     def __repr__(self) -> str:
-        rounds = max((record.round for record in self.records), default=0)
-        return f"<SavedRun {self.folder}: {self.status.get('status', 'unknown')} after {rounds} rounds>"
+        status = describe_status(self.status.get("status", "unknown"), self.records)
+        return f"<SavedRun {self.folder}: {status}>"
 
     @property
     def metrics(self) -> dict[str, float]:

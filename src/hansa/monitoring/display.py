@@ -42,10 +42,9 @@ def render_summary(run: SavedRun) -> str:
 
 def _render_status(run: SavedRun) -> str:
     """Render how a run ended, followed by a line each for its cause and its privacy guarantees."""
-    status = str(run.status.get("status", ""))
+    status = metric_series.describe_status(str(run.status.get("status", "")), run.records)
     seconds = run.number("seconds")
-    rounds = max((record.round for record in run.records), default=0)
-    head = f"<strong>{text(run.name)}</strong>: {text(status)} after {rounds} rounds"
+    head = f"<strong>{text(run.name)}</strong>: {text(status)}"
     if seconds is not None:
         head += f" in {seconds:,.1f} s"
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 import msgspec
 
 from hansa.analytics.query import Answer
-from hansa.artifacts import model_file, personal_models, result_table
+from hansa.artifacts import metric_series, model_file, personal_models, result_table
 from hansa.artifacts.model_artifact import ModelArtifact
 from hansa.artifacts.prediction import Prediction
 from hansa.artifacts.saved_run import SavedRun
@@ -317,11 +317,15 @@ class RemoteRun(Run):
 
     def summary(self) -> str:
         """Return a short summary of the run's status, metrics, answer and guarantee. It imports none of the plan's code."""
-        rounds = max((record.round for record in self.history), default=0)
+        status = metric_series.describe_status(self.status, self.history)
         sent = total(self.traffic.values())
 
         lines = [f"cause: {self.cause}"] if self.cause else []
-        lines += [f"{name:<24} {value:.4f}" for name, value in self.saved.metrics.items() if _is_headline(name)]
+        for name, value in self.saved.metrics.items():
+            if _is_headline(name) or name in metric_series.RESULT_COUNTS:
+                label = metric_series.RESULT_COUNTS.get(name, name)
+                lines.append(f"{label:<24} {metric_series.format_value(name, value)}")
+
         lines += result_table.get_answer(self.saved.status, "text").splitlines()
         if self.saved.statement:
             lines += self.saved.statement.summarize()
@@ -329,7 +333,7 @@ class RemoteRun(Run):
         if self.folder is not None:
             lines.append(f"report: {self.folder / 'report.html'}")
 
-        head = f"{printable(self._view.name)} ({self.id}): {self.status} after {rounds} rounds in {self.seconds:.1f} s"
+        head = f"{printable(self._view.name)} ({self.id}): {status} in {self.seconds:.1f} s"
         return printable_lines("\n  ".join([head, *lines]))
 
     def _repr_html_(self) -> str:

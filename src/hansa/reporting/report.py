@@ -58,8 +58,6 @@ _ETA_WINDOW: Final = 20
 """The number of recent rounds used to estimate the remaining time."""
 _NO_METRIC: Final = "the run reported no evaluation metric"
 _NO_END_RECORDED: Final = "no final status: the run is in progress, or its process was killed and it can be resumed"
-_COUNTERS: Final = {"common": "rows in common", "predicted": "rows predicted", "columns": "columns"}
-"""The metrics with which the protocols that train no model report their result."""
 _MIN_SAVING_RATIO: Final = 0.99
 """An update counts as compressed only if it is smaller than this fraction of the model."""
 _OVERHEAD_RATIO: Final = 1.2
@@ -290,7 +288,9 @@ def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None) -> str:
         baselines = {}
 
     counters = figures(
-        (label, number(run.metrics[name]), "") for name, label in _COUNTERS.items() if name in run.metrics
+        (label, number(run.metrics[name]), "")
+        for name, label in metric_series.RESULT_COUNTS.items()
+        if name in run.metrics
     )
     device_metrics = fleet.render_device_metrics(run)
     if not metric and gains:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from hansa.artifacts.metric_series import is_counter
+from hansa.artifacts.metric_series import format_value, is_counter
 from hansa.artifacts.strict_json import dumps
 from hansa.cli.federation.runs import Run, fetch, show_next_steps
 from hansa.cli.home import Home, date, hint, home_of, same_home
@@ -197,7 +197,7 @@ def _format_round(event: Event, progress: Progress) -> str:
 
     # Epsilon is omitted, because the hub states it with its scope when the run completes.
     metrics = [
-        f"{printable(name)} {value:,.0f}" if name == "contributors" else f"{printable(name)} {value:.4f}"
+        f"{printable(name)} {format_value(name, value)}"
         for name, value in reported.items()
         if not name.startswith("epsilon") and not is_counter(name) and name != "round_seconds"
     ]

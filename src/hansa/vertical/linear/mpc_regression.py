@@ -13,6 +13,8 @@ the paper's piecewise-linear activation, and by default BFGS (:mod:`hansa.vertic
 A dealer who reads a party's incoming messages could unmask all features, so channels between parties must be encrypted,
 as they are in a deployment, and no machine may run both the dealer and a party.
 
+Hansa implements the secret sharing itself, because SecretFlow's SPU would add 75 MB, and needs JAX and NumPy below 2.
+
 The guest and the hosts run the same program, :func:`_train`. It goes over the training rows in *passes*, one for each
 epoch and one-vs-rest model (see :mod:`hansa.vertical.linear.mpc_passes`), and has these steps:
 
