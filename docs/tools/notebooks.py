@@ -1,7 +1,7 @@
-"""Generates a Jupyter notebook from each Python tutorial, so that the page is the only source of both.
+"""Generates a Jupyter notebook from each tutorial, so that the page is the only source of both.
 
-A file becomes a ``%%writefile`` cell, a command a ``!`` cell, and the output that the page shows becomes the cell's output. A
-tutorial with several machines or with a server needs several terminals, and therefore has no notebook.
+A file becomes a ``%%writefile`` cell, a command a ``%%bash`` cell, and the output that the page shows becomes the
+cell's output. A tutorial with a hub and nodes needs several terminals, and therefore has no notebook.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import json
 import mimetypes
 import posixpath
 import re
+import shlex
 import sys
 from pathlib import Path
 from typing import Any, Final
@@ -20,39 +21,65 @@ DOCS: Final = Path(__file__).resolve().parents[1]
 # MkDocs loads a hook as a single file, and not as part of this package.
 sys.path.append(str(DOCS.parent))
 
-from docs.tools.replay.steps import Cell, Command, File, Session, Step, read_steps  # noqa: E402
+from docs.tools.replay.steps import Cell, Command, File, Options, Session, Step, read_steps  # noqa: E402
 
 _IMAGE: Final = re.compile(r"!\[([^\]]*)\]\(([^):]+)\)")
 _RELATIVE_LINK: Final = re.compile(r"(?<!!)\[([^\]]*)\]\([^):]+\)")
 _COMMENT: Final = re.compile(r"^<!-- .* -->$", re.MULTILINE)
 
+_USE_KERNEL_ENVIRONMENT: Final = """\
+# Jupyter may be installed in another environment than Hansa, so commands must look in the kernel's first.
+import os
+import sys
+
+os.environ["PATH"] = os.path.dirname(sys.executable) + os.pathsep + os.environ["PATH"]
+"""
+_START_SERVER: Final = """\
+# The server keeps running while the next cells call it. The last cell stops it.
+import subprocess
+
+server = subprocess.Popen({arguments}, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+for line in server.stdout:
+    print(line, end="")
+    if {ready_text} in line:
+        break
+"""
+_STOP_SERVER: Final = "server.terminate()"
+
 
 def has_notebook(page: str) -> bool:
-    """Return whether a tutorial has Python code, and runs in one terminal."""
+    """Return whether a tutorial has code or files of its own, and runs on one machine with at most one server."""
     steps = read_steps(page)
-    has_python = any(isinstance(step, Cell) or (isinstance(step, File) and step.name.endswith(".py")) for step in steps)
-    return has_python and not any(_needs_another_terminal(step) for step in steps)
+    commands = [command for step in steps if isinstance(step, Session) for command in step.commands]
+
+    has_code = any(isinstance(step, Cell | File) for step in steps)
+    has_federation = any(
+        command.machine or command.text.startswith(("hansa hub", "hansa node")) for command in commands
+    )
+    return has_code and not has_federation and _count_servers(steps) <= 1
 
 
-def _needs_another_terminal(step: Step) -> bool:
-    if not isinstance(step, Session):
-        return False
-
-    has_other_machine = any(command.machine for command in step.commands)
-    starts_daemon = any(command.text.startswith(("hansa hub", "hansa node")) for command in step.commands)
-    return has_other_machine or starts_daemon or bool(step.options.ready_text)
+def _count_servers(steps: list[Step]) -> int:
+    return sum(len(step.commands) for step in steps if isinstance(step, Session) and step.options.ready_text)
 
 
 def make_notebook(page: str, folder: Path) -> dict[str, Any]:
     """Return the notebook of a page, in version 4 of the format. The page's images are relative to ``folder``."""
+    steps = read_steps(page)
     cells = []
     position = 0
-    for step in read_steps(page):
+    for step in steps:
         start, end = step.span
         cells += _make_text_cells(page[position:start], folder)
         cells += _make_code_cells(step)
         position = end
     cells += _make_text_cells(page[position:], folder)
+
+    if any(isinstance(step, Session) for step in steps):
+        after_introduction = 1
+        cells.insert(after_introduction, _make_code_cell(_USE_KERNEL_ENVIRONMENT, []))
+    if _count_servers(steps):
+        cells.append(_make_code_cell(_STOP_SERVER, []))
 
     kernel = {"name": "python3", "display_name": "Python 3", "language": "python"}
     return {"nbformat": 4, "nbformat_minor": 4, "metadata": {"kernelspec": kernel}, "cells": cells}
@@ -80,22 +107,31 @@ def _make_code_cells(step: Step) -> list[dict[str, Any]]:
     if isinstance(step, Cell):
         return [_make_code_cell(step.code, step.shown)]
     if isinstance(step, Session):
-        return [_make_code_cell(_to_magic(command), command.shown) for command in step.commands]
+        return [_make_code_cell(_translate(command, step.options), command.shown) for command in step.commands]
 
     cells = []
     if folder := posixpath.dirname(step.name):
-        cells.append(_make_code_cell(f"!mkdir -p {folder}", []))
+        cells.append(_make_code_cell(f"%mkdir -p {folder}", []))
     flag = "--append " if step.appends else ""
     return [*cells, _make_code_cell(f"%%writefile {flag}{step.name}\n{step.text}", [])]
 
 
-def _to_magic(command: Command) -> str:
-    """Return a shell command in IPython's syntax. Each ``!`` starts a new shell, which would forget a ``cd``."""
+def _translate(command: Command, options: Options) -> str:
+    """Return the source of a cell that runs a shell command."""
+    if options.ready_text:
+        arguments = json.dumps(shlex.split(command.text))
+        return _START_SERVER.format(arguments=arguments, ready_text=json.dumps(options.ready_text))
+
+    # Each `%%bash` cell starts a new shell, which would forget these.
     if command.text.startswith("cd "):
         return f"%{command.text}"
     if command.text.startswith("export "):
         return command.text.replace("export", "%env", 1)
-    return f"!{command.text}"
+
+    # IPython's `!` would ignore a failure, take braces for Python expressions, and imitate a terminal whose cursor
+    # movements Jupyter cannot show.
+    magic = "%%bash --no-raise-error" if options.fails else "%%bash"
+    return f"{magic}\n{command.text}"
 
 
 def _make_code_cell(source: str, shown: list[str]) -> dict[str, Any]:

@@ -1,8 +1,20 @@
-"""A tutorial's notebook has the page's prose, files, commands and output."""
+"""A tutorial's notebook has the page's prose, files, commands and output, and runs in Jupyter."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
 
 import pytest
 
 from docs.tools.notebooks import DOCS, has_notebook, make_notebook
+from docs.tools.replay.comparison import matches
+from docs.tools.replay.machines import Machines
+from docs.tools.replay.steps import Cell, read_steps
+from tests.docs.test_language_model_tutorial import skip_without_base_model
+
+TUTORIALS = {path.stem: path.read_text(encoding="utf-8") for path in sorted((DOCS / "tutorials").glob("*.md"))}
 
 PAGE = """\
 # Title
@@ -36,12 +48,16 @@ def test_blocks_become_cells_in_order(tmp_path):
     (tmp_path / "dot.svg").write_text("<svg/>")
     cells = make_notebook(PAGE, tmp_path)["cells"]
 
-    assert [cell["source"] for cell in cells] == [
-        "# Title\n\nSee *another page* and [a paper](https://example.org/paper). ![A dot](attachment:dot.svg)",
-        "!mkdir -p app",
+    introduction, environment, *sources = (cell["source"] for cell in cells)
+    assert introduction == (
+        "# Title\n\nSee *another page* and [a paper](https://example.org/paper). ![A dot](attachment:dot.svg)"
+    )
+    assert "sys.executable" in environment
+    assert sources == [
+        "%mkdir -p app",
         "%%writefile app/train.py\nprint(1)\n",
         "%cd app",
-        "!python train.py",
+        "%%bash\npython train.py",
         "print(2)\n",
         "The end.",
     ]
@@ -49,14 +65,67 @@ def test_blocks_become_cells_in_order(tmp_path):
     assert [output["text"] for cell in cells for output in cell.get("outputs", ())] == ["1\n", "2\n"]
 
 
-@pytest.mark.parametrize(
-    "block", ["```console\nhub$ ls\n```\n", "<!-- keeps running until: ready -->\n```console\n$ serve\n```\n"]
-)
-def test_tutorial_with_several_terminals_has_no_notebook(block):
-    assert has_notebook(PAGE)
+SERVER = "<!-- keeps running until: ready -->\n```console\n$ serve\n```\n"
+
+
+@pytest.mark.parametrize("block", ["```console\nhub$ ls\n```\n", SERVER + SERVER])
+def test_tutorial_with_several_machines_or_servers_has_no_notebook(block):
+    assert has_notebook(PAGE + SERVER)
     assert not has_notebook(PAGE + block)
 
 
-@pytest.mark.parametrize("name", ["first-simulation", "federate-a-pytorch-script", "implement-an-algorithm"])
-def test_python_tutorial_has_a_notebook(name):
-    assert has_notebook((DOCS / "tutorials" / f"{name}.md").read_text(encoding="utf-8"))
+def test_only_tutorials_with_a_federation_have_no_notebook():
+    assert {name for name, page in TUTORIALS.items() if not has_notebook(page)} == {
+        "federate-a-web-app",
+        "from-simulation-to-two-machines",
+        "join-a-federation",
+        "review-a-run",
+        "set-up-a-federation",
+    }
+
+
+def run_in_jupyter(notebook, folder, settings_folder):
+    """Run all cells in a kernel, and return them with their new outputs. A cell that fails ends the test."""
+    file = folder / "tutorial.ipynb"
+    file.write_text(json.dumps(notebook), encoding="utf-8")
+
+    jupyter = [sys.executable, "-c", "from nbclient.cli import main; main()"]
+    environment = os.environ | {"JUPYTER_RUNTIME_DIR": str(settings_folder), "IPYTHONDIR": str(settings_folder)}
+    result = subprocess.run(
+        [*jupyter, "--inplace", "--startup_timeout=600", file],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=1800,
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
+
+    return json.loads(file.read_text(encoding="utf-8"))["cells"]
+
+
+def read_printed_lines(cell):
+    texts = ["".join(output["text"]) for output in cell["outputs"] if output.get("name") == "stdout"]
+    return "".join(texts).rstrip().splitlines()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="the commands need a POSIX shell")
+@pytest.mark.parametrize("name", [name for name, page in TUTORIALS.items() if has_notebook(page)])
+def test_notebook_runs_in_jupyter(name, tmp_path, real_data):
+    machines = Machines(tmp_path, [])
+    folder = machines.homes[""]
+    if name == "multi-centre-study":
+        shutil.copytree(real_data("heart-disease-4-hospitals"), folder / "data", copy_function=shutil.copyfile)
+    if name == "fine-tune-a-language-model":
+        skip_without_base_model()
+
+    page = machines.localize(TUTORIALS[name])
+    cells = run_in_jupyter(make_notebook(page, DOCS / "tutorials"), folder, tmp_path / "jupyter")
+
+    code_cells = {"".join(cell["source"]): cell for cell in cells if cell["cell_type"] == "code"}
+    assert all(cell["execution_count"] for cell in code_cells.values())
+    for step in read_steps(page):
+        if isinstance(step, Cell):
+            printed = read_printed_lines(code_cells[step.code])
+            assert matches(step.shown, printed, step.options.tolerance), printed

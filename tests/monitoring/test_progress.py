@@ -94,6 +94,17 @@ def test_terminal_bar_shows_latest_metrics() -> None:
     assert "[red]markup[/red]" in text, "a party's note must not be parsed as markup"
 
 
+def test_narrow_terminal_cuts_nothing_off() -> None:
+    out = io.StringIO()
+    metrics = {"test_accuracy": 0.84, "test_loss": 0.4035, "train_loss": 0.4133}
+    follow(Live(Console(file=out, force_terminal=True, width=80)), RoundRecord(13, metrics, {}, "", 0.0, 0.1))
+
+    text = out.getvalue()
+    assert "13/50" in text
+    assert "0.4133" in text
+    assert "…" not in text
+
+
 def test_tracker_depends_on_stream() -> None:
     assert isinstance(progress(stream=io.StringIO()), Lines)
     assert isinstance(progress(as_json=True), JsonLines)

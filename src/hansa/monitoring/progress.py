@@ -12,6 +12,7 @@ from typing import Any, TextIO, final
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, TaskID, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 from rich.progress import Progress as Bar
+from rich.table import Column
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, Tracker, plain
 from hansa.artifacts.strict_json import dumps
@@ -160,13 +161,15 @@ class Live:
 
 def make_bar(console: Console) -> Bar:
     """Return a terminal progress bar. Its tasks need the field ``metrics``, the text to the right of the bar."""
+    # Rich narrows the columns that may wrap before it cuts any other. On a narrow terminal, the bar therefore shrinks
+    # and the metrics wrap, while the count and the times stay whole.
     return Bar(
         TextColumn("{task.description}", style="bold", markup=False),  # a name could hold markup, links too
         BarColumn(bar_width=28),
-        MofNCompleteColumn(),
-        TimeElapsedColumn(),
-        TimeRemainingColumn(),
-        TextColumn("{task.fields[metrics]}", markup=False),
+        MofNCompleteColumn(table_column=Column(no_wrap=True)),
+        TimeElapsedColumn(table_column=Column(no_wrap=True)),
+        TimeRemainingColumn(table_column=Column(no_wrap=True)),
+        TextColumn("{task.fields[metrics]}", markup=False, table_column=Column(no_wrap=False)),
         console=console,
     )
 
