@@ -7,7 +7,9 @@ use_directory_urls: false  # pages open from the disk as well as from a server
 theme:
   name: material
   font: false  # would be fetched when a page is read
-  features: [content.code.copy, navigation.prune, navigation.tabs, navigation.top, search.highlight]
+  features: [content.code.copy, navigation.footer, navigation.prune, navigation.tabs, navigation.top, search.highlight, toc.integrate]
+
+extra_css: [manual.css]
 
 exclude_docs: |
   /tools/
@@ -20,6 +22,7 @@ hooks:
   - docs/tools/cli_reference.py
   - docs/tools/maturity.py
   - docs/tools/formulas.py
+  - docs/tools/console_blocks.py
   - docs/tools/notebooks.py
   - docs/tools/redirects.py
   - docs/tools/learner_table.py
