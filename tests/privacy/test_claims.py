@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
+import re
 
 import numpy as np
+import pandas as pd
 import pytest
 from scipy.optimize import brentq
 from scipy.stats import norm
 
 import hansa as hs
+from hansa.analytics import Analysis, RecordLevelDP, Statistics
 from hansa.artifacts.saved_run import read_run
 from hansa.core.privacy.events import DPSGDEvent, GaussianEvent, PoissonSampled, SelfComposed
 from hansa.core.rng import Key
@@ -109,6 +112,35 @@ def test_summary_card_and_report_print_the_scope(unit, tmp_path):
     for text in (run.summary(), model_card(read_run(tmp_path / "run")), report(tmp_path / "run")):
         assert f"at delta 1e-06, {unit}-level, add/remove adjacency" in text
         assert ("for one record of a known member" in text) == (unit == "client")
+
+
+@pytest.mark.parametrize("unit", ["client", "example"])
+def test_summary_prints_epsilon_without_a_budget(unit):
+    data = hs.data.arrays(np.eye(4)[[0, 1, 2, 3] * 20], [0, 1] * 40).partition(hs.data.IID(), parties=4)
+    if unit == "client":
+        plan = make_plan(CLIP | UNIFORM | hs.gaussian(5.0), 2, 4)
+    else:
+        learner = hs.learners.Softmax(batch_size=100, dp_sgd=hs.learners.DPSGDConfig(5.0))
+        plan = hs.Plan(hs.FedAvg(rounds=2, cohort=4), learner)
+
+    summary = hs.simulate(plan, data).raise_if_failed().summary()
+
+    # Both plans are two Gaussian mechanisms without sampling, whose delta has a closed form (Balle and Wang 2018).
+    mu = math.sqrt(2) / 5.0
+    expected = brentq(lambda e: norm.cdf(mu / 2 - e / mu) - math.exp(e) * norm.cdf(-mu / 2 - e / mu) - 1e-5, 0, 10)
+    printed = re.search(rf"epsilon +([\d.]+) for the whole plan, at delta 1e-05, {unit}-level", summary)
+    assert float(printed[1]) == pytest.approx(expected, rel=0.01)
+
+
+def test_summary_prints_the_epsilon_of_a_protocols_own_noise():
+    data = hs.data.load({site: pd.DataFrame({"age": np.arange(20.0, 80.0)}) for site in ("north", "south", "west")})
+    analysis = Analysis(
+        query=Statistics(columns=("age",), low=(0.0,), high=(100.0,)), record_level_dp=RecordLevelDP(epsilon=1.5)
+    )
+
+    summary = hs.simulate(hs.Plan(analysis), data).raise_if_failed().summary()
+
+    assert re.search(r"epsilon +1\.5000 for the whole plan", summary)
 
 
 @pytest.mark.parametrize("sampling", [Poisson(), Uniform()])
