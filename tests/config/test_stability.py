@@ -1,6 +1,8 @@
 """The evidence in ``stability.toml`` is complete, and agrees with the tests and with the declared constructions."""
 
+import ast
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -27,18 +29,39 @@ def test_every_registered_name_has_one_entry(group):
     assert sorted(name for name, _ in list_entries(group)) == sorted(registered)
 
 
+def find_test(test):
+    """Return the syntax tree of the function that ``file::function`` names, or None."""
+    file, name = test.split("::")
+    if not (TESTS / file).exists():
+        return None
+
+    functions = parse_module(file).body
+    return next((node for node in functions if isinstance(node, ast.FunctionDef) and node.name == name), None)
+
+
+@cache
+def parse_module(file):
+    return ast.parse((TESTS / file).read_text(encoding="utf-8"))
+
+
+def list_all_evidence():
+    return [evidence for entries in load_evidence().values() for evidence in entries]
+
+
 def test_cited_tests_exist():
-    cited = set()
-    for entries in load_evidence().values():
-        for evidence in entries:
-            cited |= {evidence.test, evidence.network} - {"", LOCAL, WITH_CRASHES}
+    cited = {test for evidence in list_all_evidence() for test in (evidence.test, evidence.network)}
+    assert [test for test in sorted(cited - {"", LOCAL, WITH_CRASHES}) if find_test(test) is None] == []
 
-    def exists(test):
-        file, function = test.split("::")
-        path = TESTS / file
-        return path.exists() and re.search(rf"^def {function}\(", path.read_text(encoding="utf-8"), re.MULTILINE)
 
-    assert [test for test in sorted(cited) if not exists(test)] == []
+def test_no_stable_mark_rests_on_a_comparison_that_ci_seldom_runs():
+    def is_seldom_run(test):
+        function = find_test(test)
+        is_extended = "pytest.mark.extended" in map(ast.unparse, function.decorator_list)
+        needs_data_set = any(parameter.arg == "real_data" for parameter in function.args.args)
+        return is_extended or needs_data_set
+
+    comparisons = {evidence.test for evidence in list_all_evidence() if evidence.maturity == "stable"}
+    assert sorted(filter(is_seldom_run, comparisons)) == []
 
 
 def test_differential_suite_has_an_oracle_for_what_cites_it():
@@ -71,7 +94,8 @@ def test_entries_with_crashes_are_those_of_the_network_suite():
 def test_entries_that_cite_the_suite_of_components_are_those_that_it_runs():
     from tests.generated.protocols import test_components_over_network as suite
 
-    for group, names in (("learners", suite.LEARNERS), ("stages", suite.STAGES), ("queries", suite.QUERIES)):
+    learners = [*suite.LEARNERS, *suite.FRAMEWORK_LEARNERS]
+    for group, names in (("learners", learners), ("stages", suite.STAGES), ("queries", suite.QUERIES)):
         citing = {name for name, evidence in list_entries(group) if "test_components_over" in evidence.network}
         assert citing == set(names)
 

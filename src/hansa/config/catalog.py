@@ -225,7 +225,7 @@ _SOURCES: Final[Families] = {
         "sas": "SAS data sets or transport files",
         "spss": "SPSS files",
         "stata": "Stata files",
-        "sql": "A query on SQLite or PostgreSQL",
+        "sql": "A table or query in SQLite, PostgreSQL or another SQL database",
         "npz": "A NumPy .npz archive",
         "partition": "A folder written by hansa partition",
     },

@@ -25,6 +25,13 @@ WITH_CRASHES: Final = "crashes"
 LOCAL: Final = "local"
 """The value of ``network`` for what does all its work on one machine."""
 
+_ORACLE_SENTENCES: Final = {
+    "outside": "Its results are tested against an outside oracle",
+    "definition": "It is tested against a known result",
+    "own": "Its results are tested only against a second implementation in Hansa",
+    "properties": "It has no oracle, and its tests check only properties, such as this one",
+}
+
 
 @final
 class Evidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -33,8 +40,8 @@ class Evidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Args:
         names: their standard names in the registry, or the title of a feature.
         oracle: the source of the expected results. It is ``"outside"`` for another project's code or published values,
-            ``"definition"`` for a result that is known in advance, ``"own"`` for a second implementation in this
-            project, and ``"properties"`` if the tests check only properties of the result.
+            ``"definition"`` for a result that is known in advance or that a stable component gives, ``"own"`` for a
+            second implementation in this project, and ``"properties"`` if the tests check only properties of the result.
         compared_with: what exactly the results were compared with.
         test: the test that compares them, as ``file::function`` below ``tests/``.
         network: the test that runs them over a network, :data:`WITH_CRASHES` or :data:`LOCAL`; empty if there is none.
@@ -65,6 +72,21 @@ class Evidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if self.maturity == "stable" and self.needs_published_variant:
             return "stable with published_constructions_only"
         return self.maturity
+
+    def explain(self) -> str:
+        """Return the reasons for the maturity, in sentences."""
+        sentences = [self.reservation] if self.reservation else []
+        if self.needs_published_variant:
+            sentences.append("Without that setting, it can use a construction that no cryptographer has reviewed.")
+
+        sentences.append(f"{_ORACLE_SENTENCES[self.oracle]}: {self.compared_with}.")
+
+        if not self.network:
+            sentences.append("No test requires it to run over a network.")
+        elif self.network != LOCAL:
+            sentences.append("A test runs it over a network.")
+
+        return " ".join(sentences)
 
 
 @cache

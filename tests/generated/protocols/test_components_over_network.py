@@ -12,7 +12,7 @@ from hansa.config.maturity import select_published
 from hansa.privacy.dp_sgd import DPSGDConfig
 from hansa.testing import laws, loopback
 from tests.deployment.federation import drive, iris
-from tests.generated import pairwise_components, test_pairwise
+from tests.generated import pairwise_components, small_learners, test_pairwise
 from tests.generated.disclosure.hospitals import SITES, make_plan, simulate_at_nodes
 from tests.generated.disclosure.test_real_nodes import ask_nodes, make_policy, start_hospitals
 from tests.generated.protocols import recipes
@@ -21,9 +21,11 @@ pytestmark = pytest.mark.slow
 
 LEARNERS = {"sklearn": "fedavg", "xgboost": "boosting", "lightgbm": "boosting"}
 """Each learner, with the protocol that trains it."""
-STAGES = ("trimmed_mean", "geometric_median", "krum", "multi_krum")
+FRAMEWORK_LEARNERS = ("jax", "keras", "lightning", "hugging_face")
+STAGES = ("trimmed_mean", "geometric_median", "krum", "multi_krum", "meamed", "mda", "centered_clip", "nnm", "arc")
 
 _MODEL = analytics.Regression(("age",), "died", "logistic")
+_RANGES = {"low": (30.0, 10.0), "high": (90.0, 40.0)}
 QUERIES = {
     "histogram": analytics.Histogram("age", (55.0, 65.0)),
     "quantiles": analytics.Quantiles(("age",), (0.5,)),
@@ -36,6 +38,16 @@ QUERIES = {
     "meta_analysis": analytics.MetaAnalysis(_MODEL),
     "validation": analytics.Validation(_MODEL, by="site"),
     "study": analytics.Study({"ages": analytics.Statistics(("age",)), "model": _MODEL}),
+    "per_site": analytics.PerSite(_MODEL),
+    "quality": analytics.DataQuality(("age", "bmi")),
+    "drift": analytics.Drift("bmi", (26.0,)),
+    "performance": analytics.Performance("bmi", "age", family="linear"),
+    "principal_components": analytics.PrincipalComponents(("age", "bmi")),
+    "kmeans": analytics.KMeans(("age", "bmi"), 2, rounds=2, **_RANGES),
+    "gaussian_mixture": analytics.GaussianMixture(("age", "bmi"), 1, rounds=2, **_RANGES),
+    "quantile_sketch": analytics.QuantileSketch(("age",), (0.5,), 0.1, min_value=1.0, max_value=100.0),
+    "frequency_sketch": analytics.FrequencySketch("arm", 10, width=64),
+    "distinct_values": analytics.DistinctValues(("days",), size=1024),
 }
 
 
@@ -50,10 +62,16 @@ def test_learner_runs_over_a_network(name, parties):
     laws.runs_over_a_network(test_pairwise.make_plan(LEARNERS[name], name, "mean", "float32", rounds=2), parties)
 
 
+@pytest.mark.parametrize("name", FRAMEWORK_LEARNERS)
+def test_framework_learner_runs_over_a_network(name):
+    plan = hs.Plan(hs.FedAvg(rounds=2, cohort=2), small_learners.build_learner(name))
+    laws.runs_over_a_network(plan, small_learners.make_data(2, small_learners.get_task(name)), atol=1e-5)
+
+
 @pytest.mark.parametrize("name", STAGES)
 def test_stage_runs_over_a_network(name):
     protocol = hs.FedAvg(rounds=1, cohort=5, quorum=1.0)
-    plan = hs.Plan(protocol, hs.learners.Softmax(), pairwise_components.build("stages", name))
+    plan = hs.Plan(protocol, hs.learners.Softmax(), pairwise_components.build_pipeline(name))
     laws.runs_over_a_network(plan, iris(5), atol=1e-5)
 
 

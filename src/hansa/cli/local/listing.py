@@ -52,7 +52,7 @@ def list_entries(
         _print_all_kinds(json)
 
     if not json:
-        hint("\nto see the settings of one: hansa list NAME")
+        hint("\nto see the settings of one, and why it is stable or experimental: hansa list NAME")
 
 
 def _print_kind(kind: str, json: bool) -> None:
@@ -205,7 +205,7 @@ def _format_settings(component: Component) -> str:
         lines += _wrap(paragraph, 2)
     lines += _wrap(component.details.knowledge, 2)
     if component.evidence:
-        lines += _wrap(f"Maturity: {component.evidence.label}. {component.evidence.reservation}", 2)
+        lines += _wrap(f"Maturity: {component.evidence.label}. {component.evidence.explain()}", 2)
 
     rows = [(_format_setting(setting), setting["about"]) for setting in component.details.settings]
     if rows:
