@@ -16,11 +16,7 @@ exclude_docs: |
   /redirects.toml
 
 hooks:
-  - docs/tools/protocols.py
-  - docs/tools/reference.py
-  - docs/tools/plan_reference.py
-  - docs/tools/cli_reference.py
-  - docs/tools/maturity.py
+  - docs/tools/generated_pages.py
   - docs/tools/formulas.py
   - docs/tools/console_blocks.py
   - docs/tools/notebooks.py
@@ -62,7 +58,7 @@ validation:
   links: { absolute_links: warn, anchors: warn, not_found: warn, unrecognized_links: warn }
   nav: { not_found: warn, omitted_files: warn }
 
-# The hooks add the generated pages to "Reference".
+# docs/tools/generated_pages.py adds the generated pages to "Reference".
 nav:
   - Start:
       - Overview: index.md

@@ -84,16 +84,11 @@ def render_page() -> str:
     return "\n".join(lines)
 
 
-def on_config(config: Any) -> Any:
-    """Add the page to the navigation."""
-    reference = next(section["Reference"] for section in config["nav"] if "Reference" in section)
-    reference.insert(0, {"Command line": PAGE})
-    return config
+def pages() -> dict[str, str]:
+    """Return the Markdown of each page by its address."""
+    return {PAGE: render_page()}
 
 
-def on_files(files: Any, config: Any) -> Any:
-    """Add the generated page to the site."""
-    from mkdocs.structure.files import File
-
-    files.append(File.generated(config, PAGE, content=render_page()))
-    return files
+def navigation() -> list[dict[str, Any]]:
+    """Return the entries of the reference section."""
+    return [{"Command line": PAGE}]

@@ -30,12 +30,6 @@ _ORACLES: Final = {
     "own": "Own implementation",
     "properties": "Properties only",
 }
-_ORACLE_SENTENCES: Final = {
-    "outside": "Its results are tested against an outside oracle",
-    "definition": "It is tested against a known result",
-    "own": "Its results are tested only against Hansa's own code",
-    "properties": "It has no oracle, and its tests check only properties, such as this one",
-}
 
 INTRODUCTION: Final = """\
 # Maturity
@@ -61,7 +55,8 @@ Most studies need only a few stable components:
 A component is stable if it meets all four of these criteria:
 
 1. **Something independent confirms its results.** That is an *outside oracle*, such as another project's library or
-   published test vectors, or a *known result*, such as the plain sum that a secure sum must equal. An *own
+   published test vectors, or a *known result*. A result is known if it follows from the test's input, or if the
+   component must by definition give what a stable one gives, as a secure sum must give the plain sum. An *own
    implementation*, such as a paper's formula written again in NumPy for a test, does not count, because it can repeat a
    misreading of the paper. Neither do tests of *properties only*.
 2. **A test runs it over a network**, between a real hub and real nodes. This does not apply to a component that works
@@ -83,10 +78,15 @@ components of other packages have no mark, because Hansa's tests do not cover th
 The column "Tested against" names one test below the folder `tests/`, which is the strongest comparison and seldom the
 only one. A comparison covers the settings of that test, and not every setting.
 
-In the column "Network", *yes* means that a test connects hub and nodes by TLS, all on one machine. *With crashes* means
-that they also are separate processes, that each role's process is killed in mid-run, and that the run must still
-deliver its result. `make protocols` runs those tests. *No* means that no test requires a run over a network, although
-the component can be used there.
+In the column "Network", *yes* means that a test connects a hub and nodes by mutual TLS. They run on one machine, and in
+most tests within one process. *With crashes* means that they are separate processes, that each role's process is killed
+in mid-run, and that the run must still deliver its result. In both cases the result is usually compared with a
+simulation's, unless it is random. *No* means that no test requires a run over a network, although the component can be
+used there.
+
+CI installs the libraries and servers that the comparisons need, and no stable mark depends on a data set that may be
+absent. However, each run of CI takes only a sample of the slow and the generated tests. `make slow` and
+`make generated` run them all, and `make protocols` runs those with crashes.
 """
 
 
@@ -95,16 +95,7 @@ def describe_maturity(group: str, name: str) -> str:
     evidence = find_evidence(group, name)
     assert evidence is not None, f"stability.toml has no entry for {name}"
 
-    sentences = [
-        f"**[Maturity](../maturity.md): {_format_label(evidence)}.**",
-        f"{_ORACLE_SENTENCES[evidence.oracle]}: {evidence.compared_with}.",
-    ]
-    if evidence.network == "":
-        sentences.append("No test requires it to run over a network.")
-    elif evidence.network != LOCAL:
-        sentences.append("A test runs it over a network.")
-
-    return " ".join([*sentences, evidence.reservation]).strip()
+    return f"**[Maturity](../maturity.md): {_format_label(evidence)}.** {evidence.explain()}"
 
 
 def _format_label(evidence: Evidence) -> str:
@@ -156,16 +147,11 @@ def render() -> str:
     return "\n".join([INTRODUCTION, *sections])
 
 
-def on_config(config: Any) -> Any:
-    """Put the page at the top of the reference section."""
-    reference = next(section["Reference"] for section in config["nav"] if "Reference" in section)
-    reference.insert(0, {"Maturity": ADDRESS})
-    return config
+def pages() -> dict[str, str]:
+    """Return the Markdown of each page by its address."""
+    return {ADDRESS: render()}
 
 
-def on_files(files: Any, config: Any) -> Any:
-    """Add the page to the site."""
-    from mkdocs.structure.files import File
-
-    files.append(File.generated(config, ADDRESS, content=render()))
-    return files
+def navigation() -> list[dict[str, Any]]:
+    """Return the entries of the reference section."""
+    return [{"Maturity": ADDRESS}]

@@ -149,24 +149,20 @@ def _name_table(table: str) -> str:
     return table if " " in table else f"`{table}`"
 
 
-def on_config(config: Any) -> Any:
-    """Add the pages to the reference section."""
+def pages() -> dict[str, str]:
+    """Return the Markdown of each page by its address."""
+    return {
+        "reference/plan-file.md": render_plan_file(),
+        "reference/former-spellings.md": render_former_spellings(),
+        **{f"reference/components/{group}.md": render_group(group) for group in GROUPS},
+    }
+
+
+def navigation() -> list[dict[str, Any]]:
+    """Return the entries of the reference section."""
     components = [{title: f"reference/components/{group}.md"} for group, (title, _) in GROUPS.items()]
-    reference = next(section["Reference"] for section in config["nav"] if "Reference" in section)
-    reference[:0] = [
+    return [
         {"Plan file": "reference/plan-file.md"},
         {"Components": components},
         {"Former spellings": "reference/former-spellings.md"},
     ]
-    return config
-
-
-def on_files(files: Any, config: Any) -> Any:
-    """Add the generated pages to the site."""
-    from mkdocs.structure.files import File
-
-    files.append(File.generated(config, "reference/plan-file.md", content=render_plan_file()))
-    files.append(File.generated(config, "reference/former-spellings.md", content=render_former_spellings()))
-    for group in GROUPS:
-        files.append(File.generated(config, f"reference/components/{group}.md", content=render_group(group)))
-    return files

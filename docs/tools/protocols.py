@@ -3,7 +3,7 @@
 Roles, messages, disclosures and the threat model are the same as in ``hansa explain``. The sequence diagram comes from
 the message log of two rounds with four parties; a vertical protocol has a guest and two hosts. The docs are built
 without Flower, so the page of ``flower`` has no run.
-``python docs/tools/protocols.py`` writes the diagrams' text to ``tests/docs/golden``, where a test compares them, so that a
+``python -m docs.tools.protocols`` writes the diagrams' text to ``tests/docs/golden``, where a test compares them, so that a
 new message or disclosure shows up in review.
 """
 
@@ -23,6 +23,7 @@ import numpy as np
 from markdown.extensions.toc import slugify
 
 import hansa as hs
+from docs.tools.maturity import describe_maturity
 from hansa.cli.plan_summary import Explanation, explanation
 from hansa.config import registry, schema, spellings
 from hansa.config.stability import find_evidence
@@ -32,11 +33,6 @@ from hansa.privacy.statement import Disclosure
 from hansa.privacy.threat_models import THREAT_MODEL, threat_model
 from hansa.simulation.engine.message_log import Entry
 from hansa.vertical import PredictionRequest
-
-# MkDocs loads a hook by its path, so the repository is not on the module path.
-sys.path.append(str(Path(__file__).resolve().parents[2]))
-
-from docs.tools.maturity import describe_maturity
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 GOLDEN: Final = ROOT / "tests" / "docs" / "golden"
@@ -585,25 +581,14 @@ def pages() -> dict[str, str]:
     return overview | {f"reference/protocols/{shown.name}.md": page(shown) for shown in all_shown}
 
 
-def on_config(config: Any) -> Any:
-    """Put the pages into the navigation."""
+def navigation() -> list[dict[str, Any]]:
+    """Return the entries of the reference section."""
     entries: list[Any] = [
         {"All": "reference/protocols/index.md"},
         {"Secure aggregation": "reference/protocols/sums.md"},
     ]
     entries += [{name: f"reference/protocols/{name}.md"} for name in names()]
-    reference = next(section["Reference"] for section in config["nav"] if "Reference" in section)
-    reference.insert(0, {"Protocols": entries})
-    return config
-
-
-def on_files(files: Any, config: Any) -> Any:
-    """Add the generated pages to the site."""
-    from mkdocs.structure.files import File
-
-    for name, text in pages().items():
-        files.append(File.generated(config, name, content=text))
-    return files
+    return [{"Protocols": entries}]
 
 
 def write() -> None:

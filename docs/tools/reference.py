@@ -127,21 +127,10 @@ def pages() -> dict[str, str]:
     return {"reference/api/hansa.md": render_index(documented), **rendered}
 
 
-def on_config(config: Any) -> Any:
-    """Add the reference to the navigation."""
+def navigation() -> list[dict[str, Any]]:
+    """Return the entries of the reference section."""
     sections = [
         {title: [{f"hansa.{module}": f"reference/api/{module}.md"} for module in modules]}
         for title, modules in SECTIONS.items()
     ]
-    reference = next(section["Reference"] for section in config["nav"] if "Reference" in section)
-    reference.insert(0, {"Python API": [{"import hansa": "reference/api/hansa.md"}, *sections]})
-    return config
-
-
-def on_files(files: Any, config: Any) -> Any:
-    """Add the generated pages to the site."""
-    from mkdocs.structure.files import File
-
-    for name, text in pages().items():
-        files.append(File.generated(config, name, content=text))
-    return files
+    return [{"Python API": [{"import hansa": "reference/api/hansa.md"}, *sections]}]

@@ -14,7 +14,7 @@ from hansa.core.protocol import OBSERVER
 from hansa.privacy.statement import disclosed
 from hansa.privacy.threat_models import threat_model
 
-REMEDY = "if the change is intended, run `python docs/tools/protocols.py` and review the diff"
+REMEDY = "if the change is intended, run `python -m docs.tools.protocols` and review the diff"
 
 
 @pytest.fixture(scope="module")
