@@ -121,6 +121,24 @@ def test_unknown_extension_and_missing_shape_are_rejected(tmp_path: Path) -> Non
         export(run, tmp_path / "model.onnx")
 
 
+def test_result_of_a_simulation_exports_as_its_folder_does(tmp_path: Path) -> None:
+    data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=2)
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax())
+    saved = hs.simulate(plan, data, folder=tmp_path / "run")
+    unsaved = hs.simulate(plan, data)
+
+    export(hs.read_run(tmp_path / "run"), tmp_path / "folder.onnx")
+    export(unsaved, tmp_path / "memory.onnx")
+    x = data.central_test.x
+    expected = run_onnx((tmp_path / "folder.onnx").read_bytes(), x)
+    np.testing.assert_array_equal(run_onnx((tmp_path / "memory.onnx").read_bytes(), x), expected)
+
+    export(saved, tmp_path / "card.md")
+    assert "fedavg" in (tmp_path / "card.md").read_text(encoding="utf-8").lower()
+    with pytest.raises(ConfigError, match="pass folder="):
+        export(unsaved, tmp_path / "card.md")
+
+
 def test_model_with_local_heads_is_rejected(tmp_path: Path) -> None:
     """With FedPer the heads stay local, so the global model's head is untrained."""
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=2)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from safetensors import SafetensorError
 
 from hansa.artifacts import model_file
 from hansa.artifacts.model_artifact import ModelArtifact
-from hansa.artifacts.saved_run import SavedRun
+from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.data.signature.affine import Affine
 from hansa.errors import ConfigError, nearest
 from hansa.export.model_card import model_card
@@ -18,13 +19,16 @@ from hansa.export.onnx_model import to_onnx
 from hansa.export.skops_model import to_skops
 from hansa.export.tree_models import to_lightgbm, to_xgboost
 
+if TYPE_CHECKING:
+    from hansa.simulation.run import Run
+
 EXTENSIONS = (".onnx", ".skops", ".json", ".txt", ".md", ".safetensors")
 """Supported extensions: ONNX, skops, XGBoost JSON, LightGBM text, a Markdown model card and safetensors."""
 
 
 def export(
-    run: SavedRun | ModelArtifact,
-    file: Path,
+    run: Run | SavedRun | ModelArtifact,
+    file: str | Path,
     shape: Sequence[int] = (),
     license: str = "",
     party: str = "",
@@ -39,7 +43,7 @@ def export(
     ``scale=False`` does so. An ONNX file also stores the column names, class names and plan digest as metadata.
 
     Args:
-        run: a run that has a model, or one of its models.
+        run: a simulated, fetched or saved run that has a model, or one of its models. A model card needs a run folder.
         file: the output path; its extension must be one of :data:`EXTENSIONS`.
         shape: the feature shape of one example, if the run folder does not record it.
         license: the license for the model card.
@@ -54,11 +58,12 @@ def export(
     check_extension(file)
 
     try:
-        if not isinstance(run, SavedRun):
+        if isinstance(run, ModelArtifact):
             _write(run, file, shape)
         elif file.suffix == ".md":
-            file.write_bytes(model_card(run, license).encode())
-        elif file.suffix == ".safetensors" and not (party or best):  # the run's own model file is copied as it is
+            file.write_bytes(model_card(_read_folder(run), license).encode())
+        elif isinstance(run, SavedRun) and file.suffix == ".safetensors" and not (party or best):
+            # The run's own model file is copied as it is.
             run.params  # noqa: B018 - raises where there is no model
             file.write_bytes((run.folder / model_file.FILE).read_bytes())
         else:
@@ -72,6 +77,15 @@ def check_extension(file: Path) -> None:
     """Raise :class:`~hansa.errors.ConfigError` unless a file's extension names a format."""
     if file.suffix not in EXTENSIONS:
         raise ConfigError(f"{file} must end in {', '.join(EXTENSIONS)}; {nearest(file.suffix, EXTENSIONS)}")
+
+
+def _read_folder(run: Run | SavedRun) -> SavedRun:
+    """Return a run's files, from which its model card is made."""
+    if isinstance(run, SavedRun):
+        return run
+    if run.folder is None:
+        raise ConfigError("a model card is made from the run folder; pass folder= to hs.simulate or job.result")
+    return read_run(run.folder)
 
 
 def _write(artifact: ModelArtifact, file: Path, shape: Sequence[int]) -> None:
