@@ -45,6 +45,11 @@ def test_reordered_subset_uses_training_codes(options: str, tmp_path: Path) -> N
     assert run.predict(pyarrow.table({"dose": [1.5], "site": ["north"], "age": [40]})) == ["ill"]
 
 
+def test_list_of_records_is_rejected_with_a_remedy(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"pandas.DataFrame\(records\)"):
+        train(tmp_path, "&drop=age").predict([{"site": "north", "dose": 1.5}])
+
+
 def test_inference_features_match_training(tmp_path: Path) -> None:
     run = train(tmp_path, "&standardize=global")
     data = hs.data.load(SOURCE.replace("train.csv", str(tmp_path / "train.csv")), standardize="global")
@@ -178,5 +183,7 @@ def test_predict_command_appends_column(tmp_path: Path, capsys: pytest.CaptureFi
     with pytest.raises(SystemExit) as exit_info:
         main(["predict", str(tmp_path / "run"), str(tmp_path / "new.csv")])
     assert not exit_info.value.code
-    rows = list(csv.DictReader(io.StringIO(capsys.readouterr().out)))
+    output = capsys.readouterr()
+    assert "no prediction for 1 of 2 rows" in output.err
+    rows = list(csv.DictReader(io.StringIO(output.out)))
     assert [row["prediction"] for row in rows] == ["well", ""] and rows[0]["remark"] == "a, b"

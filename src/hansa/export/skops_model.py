@@ -49,7 +49,10 @@ def to_skops(learner: Learner, params: Params, recipe: Mapping[str, Any] | None 
             f"skops export needs a scikit-learn estimator, but {type(learner).__name__} has none; use .onnx or .safetensors"
         )
 
-    content: bytes = io.dumps(_prepend_preprocessing(estimator, Affine.of(recipe or {})))
+    # The imputer replaces every NaN, so it would invent a zero for a column that has no fill. Without it, NaN is an error.
+    affine = Affine.of({**(recipe or {}), "imputes_partly": False})
+
+    content: bytes = io.dumps(_prepend_preprocessing(estimator, affine))
     untrusted = io.get_untrusted_types(data=content)
     if untrusted:
         raise ConfigError(f"the estimator contains types that skops does not trust, such as {untrusted[0]}; use .onnx")

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from hansa.artifacts.model_artifact import ModelArtifact
 from hansa.core.table.run_schema import RunSchema
 from hansa.data.signature.agreement import agree
 from hansa.data.signature.from_schema import build_signature, explain_undisclosed, list_limits
@@ -20,6 +21,7 @@ from hansa.deployment.worker.loading import load
 from hansa.deployment.worker.measuring import measure
 from hansa.deployment.worker.output_checks import OUTPUT_CHECKER
 from hansa.errors import ConfigError
+from hansa.export import export
 
 FLOOR = {OUTPUT_CHECKER: {"min_rows": 5}}
 
@@ -159,6 +161,42 @@ def test_a_model_skips_incomplete_rows_instead_of_imputing_from_new_ones(tmp_pat
     assert "fill" not in str(build_signature(schema).recipe) and "'age'" in list_limits(schema)[0]
     with pytest.raises(hs.errors.DataError, match="missing values"):
         hs.data.Preprocessor(build_signature(schema).recipe).transform(tmp_path / "new.csv")
+
+
+@pytest.mark.parametrize("learner_name", ["softmax", "sklearn"])
+def test_a_declared_fill_applies_although_another_column_has_none(tmp_path: Path, learner_name: str) -> None:
+    onnxruntime = pytest.importorskip("onnxruntime")
+    options = {"missing": "mean", "codebook": {"dose": {"fill": 2.0}}}
+    north = bind(tmp_path / "north.csv", ("day", "icu", ""), header="age,dose,ward,sick", options=options)
+    schema = merge(north=north)
+    signature = build_signature(schema)
+    assert signature.features == ["age", "dose", "ward=day", "ward=icu", "ward=missing"]
+
+    learner = hs.learners.Softmax()
+    if learner_name == "sklearn":
+        learner = hs.learners.Sklearn(pytest.importorskip("sklearn.linear_model").LogisticRegression())
+    data = hs.data.arrays(*encode(north, schema)).partition(hs.data.IID(), parties=1)
+    params = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=1), learner), data).raise_if_failed().params
+    model = ModelArtifact(learner, params, signature, tmp_path)
+
+    new = tmp_path / "new.csv"
+    new.write_text("age,dose,ward\n1,,icu\n,5,icu\n3,5,\n")
+    assert model.transform(new).tolist() == [[1, 2, 0, 1, 0], [3, 5, 0, 0, 1]]
+    assert [prediction is None for prediction in model.predict(new)] == [False, True, False]
+
+    # An export must not invent a value for the column that has no fill.
+    rows = np.array([[1, 2, 0, 1, 0], [1, np.nan, 0, 1, 0], [np.nan, 5, 0, 1, 0]], np.float32)
+    if learner_name == "sklearn":
+        export(model, tmp_path / "model.skops")
+        with pytest.raises(ValueError, match="NaN"):
+            pytest.importorskip("skops.io").load(tmp_path / "model.skops").predict(rows[2:])
+    else:
+        export(model, tmp_path / "model.onnx")
+        stated, filled, unfilled = onnxruntime.InferenceSession(tmp_path / "model.onnx").run(None, {"features": rows})[
+            0
+        ]
+        np.testing.assert_allclose(filled, stated)
+        assert np.isnan(unfilled).all()
 
 
 @pytest.mark.parametrize(

@@ -91,6 +91,13 @@ def _predict_table(artifact: ModelArtifact, table: Path, *, probabilities: bool,
     for label, column in result.probabilities.items():
         added_columns[f"probability_{label}"] = column
 
+    skipped = result.values.count(None)
+    if skipped:
+        hint(
+            f"warning: no prediction for {skipped:,} of {len(result.values):,} rows, because the model cannot replace their"
+            " missing values; fill them in, or train with missing=mean and a fill for each numeric column in the codebook"
+        )
+
     if json:
         emit(added_columns if probabilities else result.values)
         return

@@ -7,6 +7,7 @@ A dataset's *recipe* describes this preprocessing. It is plain data, so that it 
 ``reading``         the parsing options, with a code for each column
 ``variables``       the plan's variables among them, as SQL; see :mod:`~hansa.data.readers.derived.variables`
 ``declared_fills``  the columns whose ``fill`` comes from a codebook, not from the rows
+``imputes_partly``  true if the sites imputed with their own means, so that only some columns have a ``fill``
 ``durations``       ``hours``; see :mod:`~hansa.data.readers.earlier_recipes` for a recipe without it
 ``layout``          the CSV dialect
 ``formats``         the reader options of another table format, by scheme
@@ -111,6 +112,8 @@ def read(
         DataError: the table is unreadable, lacks a column, or holds a value that the recipe cannot encode.
     """
     options = recall_formats(parse_options(recipe), recipe)
+    if recipe.get("imputes_partly") and options.missing == "drop":
+        options = replace(options, missing="mean")
 
     file_options = options
     if "variables" in recipe:  # a reader recognizes the header by the columns that the file must have
@@ -140,6 +143,9 @@ def read(
 
 def _read_table(source: Any, recipe: Mapping[str, Any], options: TableOptions) -> tuple[RawTable, str]:
     """Read the raw table of a data frame, a file or a query, and return it with its name for error messages."""
+    if isinstance(source, list | tuple):
+        raise DataError("a table is a file or a data frame; convert a list of records with pandas.DataFrame(records)")
+
     if not isinstance(source, Path):
         name = "the data frame"
         return read_frame(source, (), name), name

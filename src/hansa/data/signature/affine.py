@@ -84,7 +84,7 @@ class Affine:
     @staticmethod
     def of(recipe: Mapping[str, Any]) -> Affine:
         """Return the map of a recipe that is not per party; see :mod:`hansa.data.readers.inference_rows`."""
-        imputes = recipe.get("reading", {}).get("missing") == "mean"
+        imputes = recipe.get("reading", {}).get("missing") == "mean" or recipe.get("imputes_partly", False)
         maps: list[_FeatureMap] = []
         for column in list_columns(recipe):
             feature_map = _FeatureMap() if column.categories else _read_code(column.code, imputes)

@@ -39,6 +39,8 @@ def build_signature(schema: RunSchema) -> Signature:
     declared_fills = [name for name, entry in options.codebook.items() if entry.fill is not None]
     if declared_fills:
         recipe["declared_fills"] = declared_fills
+    if _list_unfilled(schema):
+        recipe["imputes_partly"] = True
 
     if schema.variables is not None:
         definitions = [list(definition) for definition in schema.variables.definitions]
@@ -108,6 +110,7 @@ def _build_options(schema: RunSchema, columns: dict[str, ColumnSchema]) -> Table
     )
 
     # The sites' means stay with them, and the mean of the new rows would make one prediction depend on the others.
+    # Earlier releases would use that mean under missing=mean, so they read missing=drop, and ignore ``imputes_partly``.
     missing = "drop" if _list_unfilled(schema) else schema.missing
     is_partial = any(column.levels is not None and column.levels.is_partial for column in schema.columns)
     return TableOptions(
@@ -196,8 +199,8 @@ def list_limits(schema: RunSchema) -> list[str]:
     unfilled = _list_unfilled(schema)
     if unfilled:
         limits.append(
-            "the parties' means stay with them, so the fetched model skips rows with missing values; set a fill for"
-            f" {_list(unfilled)} in the plan's codebook"
+            f"the parties' means stay with them, so the fetched model skips rows that lack {_list(unfilled)}; set a fill"
+            " for each in the plan's codebook"
         )
     return limits
 

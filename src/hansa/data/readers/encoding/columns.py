@@ -201,7 +201,7 @@ def check_categories(
         if text not in known:
             raise DataError(
                 f"column '{name}' holds '{strings[row][:60]}' ({origins[row]}), "
-                "which is not among the codebook's categories; correct the cell or the codebook"
+                "which is not among the codebook's categories; correct the cell, or train with a codebook that lists it"
             )
 
     return normalized

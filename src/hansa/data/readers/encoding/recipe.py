@@ -100,12 +100,19 @@ class ParsedRows:
     name: str
 
     def find_usable_rows(self) -> Rows:
-        """Return the rows that ``missing=drop`` leaves. Unlike in training, none needs to remain."""
+        """Return the rows that are not skipped for a missing value. Unlike in training, none needs to remain."""
         incomplete = np.zeros(len(self.provenance.origins), bool)
-        if self.options.missing == "drop":
-            for column in self.columns:
+        for column in self.columns:
+            if self._skips_missing(column):
                 incomplete |= column.absent
         return np.flatnonzero(~incomplete)
+
+    def _skips_missing(self, column: Column) -> bool:
+        """Return whether a row that lacks this column is skipped."""
+        # The mean of the new rows cannot stand in for a fill, since it would make one prediction depend on the others.
+        entry = self.options.codebook[column.name]
+        lacks_fill = not entry.categories and entry.fill is None
+        return self.options.missing == "drop" or (self.options.missing == "mean" and lacks_fill)
 
     def encode(self, rows: Rows, *, standardized: bool = False) -> Array:
         """Return the float64 features of usable rows, given by their sorted indices.
