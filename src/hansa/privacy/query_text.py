@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from hansa.config.respell import to_standard
+from hansa.config.sequences import format_sequence
 from hansa.config.toml import inline
+
+_LISTS_OF_TIMES: Final = ("grid", "report_at")
 
 
 def format_query(query: Mapping[str, Any]) -> str:
     """Return an analytics query as ``name: key = value, ...``, in the standard spelling."""
-    query = _drop_unset(to_standard({"query": query})["query"])
+    query = _abbreviate_times(_drop_unset(to_standard({"query": query})["query"]))
     settings = ", ".join(f"{key} = {inline(value)}" for key, value in query.items() if key != "name")
     return f"{query.get('name', '')}: {settings}".removesuffix(": ")
 
@@ -34,6 +37,17 @@ def _drop_unset(settings: Mapping[str, Any]) -> dict[str, Any]:
         for key, value in settings.items()
         if value not in (None, [], {})
     }
+
+
+def _abbreviate_times(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a query's settings with each evenly spaced list of times as a sequence, since a daily grid would fill pages."""
+    abbreviated = dict(settings)
+    for key, value in settings.items():
+        if isinstance(value, Mapping):
+            abbreviated[key] = _abbreviate_times(value)
+        elif key in _LISTS_OF_TIMES and isinstance(value, list | tuple):
+            abbreviated[key] = format_sequence(value) or value
+    return abbreviated
 
 
 def format_driver_queries(settings: Mapping[str, Any]) -> dict[str, str]:

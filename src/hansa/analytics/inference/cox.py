@@ -71,6 +71,7 @@ from hansa.analytics.query import (
 )
 from hansa.analytics.table import TARGET, Table
 from hansa.config import validation
+from hansa.config.sequences import Times
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -125,7 +126,8 @@ class Cox(RegressionQuery):
     Args:
         columns: the covariates. A column of strings is a factor.
         time: the column with the time to the event or to censoring.
-        grid: strictly increasing times. Each time is rounded up to the grid; rows beyond the last are censored. Empty
+        grid: strictly increasing times, which a plan file may write as ``"0 to 720 by 30"``.
+            Each time is rounded up to the grid; rows beyond the last are censored. Empty
             for the exact times. Unless the strata include the site, these can reveal single rows to the server and need
             ``min_rows = 1`` in a node's policy, and nodes merge a grid's times until each has ``min_rows`` events.
         event: the column that tells an event from censoring.
@@ -148,7 +150,7 @@ class Cox(RegressionQuery):
 
     columns: tuple[str, ...] = ()
     time: str = ""
-    grid: tuple[float, ...] = ()
+    grid: Times = ()
     event: str = TARGET
     _: KW_ONLY
     formula: str = ""

@@ -36,6 +36,7 @@ from hansa.analytics.inference.survival_answer import CurveReport, arrange_colum
 from hansa.analytics.query import Answer, State, Sums, get_suppressed, require_finite
 from hansa.analytics.table import TARGET, Table
 from hansa.config import validation
+from hansa.config.sequences import Times
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Steps, Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -78,6 +79,7 @@ class Survival(FactorQuery):
         time: the column with the time to the event or to censoring.
         grid: the strictly increasing times at which to count the rows. Empty for the exact event times, which need
             ``min_rows = 1`` in a node's policy. A grid as fine as the recorded times gives the exact curve too.
+            A plan file may write evenly spaced times as ``"0 to 730 by 1"``, here and in ``report_at``.
         event: the column that tells an event from censoring.
         by: the grouping column; None for a single group.
         groups: the values of ``by`` to include. By default, all with at least ``min_rows`` rows.
@@ -94,14 +96,14 @@ class Survival(FactorQuery):
     """
 
     time: str
-    grid: tuple[float, ...] = ()
+    grid: Times = ()
     event: str = TARGET
     by: str | None = None
     groups: tuple[Label, ...] = ()
     _: KW_ONLY
     event_value: EventValue = None
     interval: Literal["linear", "log-log"] = "linear"
-    report_at: tuple[float, ...] = ()
+    report_at: Times = ()
     horizon: float | None = None
     entry: str | None = None
     strata: tuple[str, ...] | str = ()
