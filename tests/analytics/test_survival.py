@@ -1,9 +1,11 @@
 """Kaplan-Meier curves, their summaries and the log-rank tests equal lifelines and statsmodels."""
 
+import warnings
+
 import numpy as np
 import pytest
 
-from hansa.analytics import Survival
+from hansa.analytics import Cox, Study, Survival
 from hansa.errors import ConfigError
 from tests.analytics.cohorts import (
     COHORT,
@@ -213,3 +215,21 @@ def test_time_of_the_plan_matches_a_column_of_float32():
 def test_settings_are_validated(settings, message):
     with pytest.raises(ConfigError, match=message):
         make_query(**settings)
+
+
+def test_simulation_warns_of_the_analyses_that_nodes_refuse():
+    analyses = {
+        "exact curve": make_query(),
+        "daily curve": make_query(DAILY),
+        "one baseline": Cox(("age",), "days", event="died"),
+        "by site": Cox(("age",), "days", event="died", strata="site"),
+    }
+    with pytest.warns(UserWarning, match="nodes refuse .* 'exact curve' and 'one baseline' would reveal .* a grid"):
+        ask(Study(analyses), secure=True, min_rows=5)
+
+
+@pytest.mark.parametrize(("grid", "min_rows"), [(DAILY, 5), ((), 1)])
+def test_simulation_is_silent_with_a_grid_or_without_suppression(grid, min_rows):
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", message="nodes refuse")
+        assert ask(make_query(grid), secure=True, min_rows=min_rows).kind == "survival"

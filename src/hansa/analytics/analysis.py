@@ -220,6 +220,22 @@ class Analysis(Protocol):
             "The query reveals values of single rows, such as event times, despite min_rows and secure aggregation.",
         )
 
+    def list_refusal_warnings(self) -> list[str]:
+        """Return why nodes would refuse a query that a simulation answers; nothing if ``min_rows = 1`` asks for single rows."""
+        if self.min_rows == 1 or not self._query.exposes_rows:
+            return []
+
+        subject = "the query"
+        if isinstance(self.query, Study):
+            names = [repr(name) for name, query in self.query.analyses.items() if query.resolve().exposes_rows]
+            subject = f"the study's {' and '.join(names)}"
+
+        warning = (
+            f"nodes refuse this plan unless their policy has min_rows = 1, because {subject} would reveal values of single"
+            ' rows; give a survival query a grid, and a Cox query either strata = "site" or a grid without robust'
+        )
+        return [warning]
+
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
         return () if self.record_level_dp is None else (self.record_level_dp.claim,)

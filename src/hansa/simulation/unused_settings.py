@@ -55,6 +55,7 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     texts += list_size_warnings(plan, size)
     for data in role_data.values():
         texts += _list_scale_warnings(plan, data)
+    texts += _list_refusal_warnings(plan.protocol)
     texts += _check_role_settings(plan)
     texts += _list_codebook_warnings(plan, role_data)
     for data in role_data.values():
@@ -69,6 +70,12 @@ def check_loaders(plan: Plan, data: object) -> None:
     for part in data.values() if isinstance(data, Mapping) else [data]:
         for text in list_loader_warnings(plan, part):
             warnings.warn(text, stacklevel=3)
+
+
+def _list_refusal_warnings(protocol: Protocol) -> list[str]:
+    """Return the warnings of a protocol whose optional ``list_refusal_warnings`` foresees that nodes will refuse it."""
+    list_warnings = getattr(protocol, "list_refusal_warnings", None)
+    return [] if list_warnings is None else list(list_warnings())
 
 
 def list_size_warnings(plan: Plan, size: int) -> list[str]:

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 import hansa as hs
-from hansa.analytics import Analysis, Histogram, RecordLevelDP
+from hansa.analytics import Analysis, Histogram, RecordLevelDP, Survival
 from hansa.core.disclosure import DisclosureRules
 from hansa.deployment.machine.policy import Policy, RunRequest, check
 from hansa.deployment.wire.plan_summary import summary_of
@@ -44,6 +44,13 @@ def test_weak_record_level_noise_is_refused_with_a_remedy(policy, epsilon, delta
     refusal = find_refusal(policy, make_query(record_level_dp=RecordLevelDP(epsilon, delta)))
     assert cause in refusal
     assert "set record_level_dp with an epsilon of at most 10 and a delta of at most 1e-05" in refusal
+
+
+def test_refusal_of_exact_event_times_first_asks_for_a_grid():
+    protocol = Analysis(query=Survival("days"), min_rows=10)
+    plan = hs.Plan(protocol, aggregation=hs.clip(1.0) | hs.secure_sum())
+    assert "computed from single rows; give a survival query a grid" in find_refusal(NEW, plan)
+    assert "survival" not in find_refusal(replace(NEW, min_rows=20), make_query())
 
 
 def test_owner_may_accept_a_larger_delta_or_single_rows():

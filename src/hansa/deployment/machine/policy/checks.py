@@ -314,14 +314,20 @@ def _check_row_counts(policy: Policy, plan: PlanSummary, claims: Sequence[DPClai
             remedy = f"set the learner's min_samples_leaf to at least {policy.min_rows}"
             refuse(policy, "min_rows", f"= {policy.min_rows} does not allow leaves of {rows_per_value} rows; {remedy}")
     elif rows_per_value is not None and rows_per_value < policy.min_rows:
-        refuse(
-            policy,
-            "min_rows",
-            f"= {policy.min_rows} does not allow statistics computed from {rows_per_value} rows; raise the "
-            "protocol's min_rows, or set record_level_dp with an epsilon of at most 10 and a delta of at most "
-            f"{policy.max_delta:g}. A survival query also needs a grid, and a Cox query either strata by site or a grid "
-            "and no robust errors",
+        remedy = (
+            "raise the protocol's min_rows, or set record_level_dp with an epsilon of at most 10 and a delta of at most "
+            f"{policy.max_delta:g}"
         )
+        if rows_per_value > 1:
+            cause = f"statistics computed from {rows_per_value} rows"
+        else:
+            # Exact event times count as single rows whatever the protocol's min_rows, so their remedy comes first.
+            cause = "statistics computed from single rows"
+            remedy = (
+                'give a survival query a grid, and a Cox query either strata = "site" or a grid without robust. '
+                f"Otherwise {remedy}"
+            )
+        refuse(policy, "min_rows", f"= {policy.min_rows} does not allow {cause}; {remedy}")
 
     intersection = plan.terms.common
     if intersection is not None and intersection < policy.min_intersection:
