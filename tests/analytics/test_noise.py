@@ -54,7 +54,7 @@ def get_uncertainty(answer: Answer) -> pd.DataFrame:
 
 
 def describe(columns: tuple[str, ...]) -> dict[str, float]:
-    summaries = {"count": pd.Series.count, "mean": pd.Series.mean, "deviation": pd.Series.std}
+    summaries = {"count": pd.Series.count, "mean": pd.Series.mean, "std": pd.Series.std}
     return {f"{name} {label}": summary(ROWS[name]) for name in columns for label, summary in summaries.items()}
 
 
@@ -274,3 +274,14 @@ def test_attrition_adds_up_the_noise_of_its_steps() -> None:
     assert errors[["all records site0", "first ward site0", "all records total"]].tolist() == pytest.approx(
         [np.sqrt(3), 1, 3]
     )
+
+
+def test_uncertainty_is_shown_under_the_standard_names() -> None:
+    noise = RecordLevelDP(10.0)
+    moments = simulate(analytics.Statistics(PAIR, **RANGES), record_level_dp=noise).tables[UNCERTAINTY]
+    counts = simulate(analytics.Histogram("age", (50.0, 70.0)), record_level_dp=noise)
+
+    assert moments.rows[:3] == ["age count", "age mean", "age std"]
+    for table in (moments, counts):
+        assert list(table.to_pandas())[1:] == ["standard_error", "ci_lower", "ci_upper"]
+        assert table["ci_lower"] == table["low"]

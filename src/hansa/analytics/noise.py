@@ -20,6 +20,7 @@ import numpy as np
 from msgspec import structs
 
 from hansa.analytics.query import NOISE_STD, RECORD_LEVEL_NOISE, Answer, Sums
+from hansa.core.renames.columns import to_standard_columns
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 
@@ -186,7 +187,8 @@ def add_uncertainty(answer: Answer, estimates: Mapping[str, Estimates]) -> Answe
         columns |= spread
         remarks = ["The standard errors and 95 % intervals describe the noise, and not sampling error."]
     else:
-        labels = [f"{row} {name}" for row in answer.rows for name in estimates]
+        printed_names = dict(zip(columns, to_standard_columns(list(columns)), strict=True))
+        labels = [f"{row} {printed_names[name]}" for row in answer.rows for name in estimates]
         values = np.column_stack([column.shown for column in estimates.values()]).ravel().tolist()
         tables[UNCERTAINTY] = Answer.of(labels, {"estimate": values, **spread})
         remarks = [f"The table '{UNCERTAINTY}' has standard errors and 95 % intervals for the noise, not for sampling."]
