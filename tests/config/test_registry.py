@@ -94,3 +94,8 @@ def test_broken_entry_point_is_reported_without_a_traceback(source, cause, tmp_p
         main(["list", "samplings", "--json"])
     listed = capsys.readouterr().out
     assert "uniform" in listed and cause in listed
+
+
+def test_unknown_query_is_called_a_query():
+    with pytest.raises(ConfigError, match="no query is named 'kaplan_meier'"):
+        registry.find("queries", "kaplan_meier")

@@ -282,4 +282,4 @@ def normalize_name(name: str) -> str:
 
 
 def _singular(group: str) -> str:
-    return {"topologies": "topology"}.get(group, group.removesuffix("s"))
+    return {"queries": "query", "topologies": "topology"}.get(group, group.removesuffix("s"))

@@ -10,6 +10,7 @@ from functools import cache
 from itertools import cycle
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import hansa as hs
@@ -188,3 +189,12 @@ def test_ordinary_definitions_are_answered_without_a_concern(ordinary):
 
     answer = ask_approved(ordinary)
     assert isinstance(answer, Answer) and not np.isnan(answer.columns["mean"]).any(), answer
+
+
+def test_concern_does_not_say_that_a_variable_differs_from_itself():
+    frame = pd.DataFrame({"months": 200 + 7 * np.arange(100), "died": np.arange(100) % 2})
+    table = hs.data.load(frame, target="died").raw.get_table()
+    plan = make_plan(Statistics(("age",)), cohort={"adults": "age >= 18"}, variables={"age": "months / 12"})
+
+    texts = [concern.text for concern in review_definitions(plan.study, table, Comparison(MIN_ROWS, ())).concerns]
+    assert any("`months / 12` differs between the cohort and the whole table" in text for text in texts)

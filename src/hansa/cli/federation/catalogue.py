@@ -69,6 +69,8 @@ def list_data(
         heads, rows = listing.compare_columns(datasets[only_name])
         if rows:
             show(f"\n{table(rows, heads)}")
+        if any(dataset.hides_columns and not dataset.columns for dataset in datasets[only_name].values()):
+            hint('"-" means that a node has not published its columns; hansa doctor at that node shows its owner why')
 
 
 def _to_json(nodes: Sequence[NodeEntry]) -> list[dict[str, Any]]:

@@ -40,6 +40,7 @@ class Part:
         role: what it is to a query.
         sketch: the sketch of its values, or of a set of rows.
         magnitudes: for the values of a computed part, the tally of the dominance rule; otherwise None.
+        is_of_cohort: whether the part covers only the cohort's rows, and not all rows.
     """
 
     subject: str
@@ -47,6 +48,7 @@ class Part:
     role: Role
     sketch: Array
     magnitudes: Array | None = None
+    is_of_cohort: bool = False
 
 
 @final
@@ -178,11 +180,15 @@ class _Dissection:
 
         if column.kind != "string":
             magnitudes = None if role == "stored" else tally_magnitudes(values, self.columns.table.persons)
-            yield Part(self.subject, text, role, self.sketcher.sketch_values(values), magnitudes)
+            yield Part(
+                self.subject, text, role, self.sketcher.sketch_values(values), magnitudes, is_of_cohort=not self.selects
+            )
 
     def _describe_rows(self, text: str, role: Role, mask: Array) -> Iterator[Part]:
         if not mask[self.rows].all():  # otherwise it is the cohort or the whole table again
-            yield Part(self.subject, text, role, self.sketcher.sketch_rows(mask & self.rows))
+            yield Part(
+                self.subject, text, role, self.sketcher.sketch_rows(mask & self.rows), is_of_cohort=not self.selects
+            )
 
 
 def _list_subexpressions(expression: Expression) -> list[Expression]:

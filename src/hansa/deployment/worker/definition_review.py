@@ -100,6 +100,8 @@ class _Inspection:
         for part, other in self._find_near_matches(self._parts):
             is_direct = part.role == "result" and other.role == "stored" and part.subject != COHORT
             text = f"{_quote(part)} differs from {_quote(other)} in {self._few}"
+            if part.text == other.text and part.is_of_cohort != other.is_of_cohort:
+                text = f"{_quote(part)} differs between the cohort and the whole table in {self._few}"
             yield self._make_concern(part, text, not is_direct)
 
     def compare_with(self, digest: str, earlier: Sequence[Part]) -> Iterator[Concern]:
