@@ -209,7 +209,31 @@ def test_adapters_work_with_secure_aggregation_and_dp(bases: Path, tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:fan_in_fan_out")
+@pytest.mark.filterwarnings("error:.*fan_in_fan_out")
+def test_gpt2_runs_on_padded_rows_without_warnings(
+    bases: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import transformers
+
+    config = transformers.GPT2Config(
+        vocab_size=50, n_embd=16, n_layer=1, n_head=2, n_positions=16, bos_token_id=0, eos_token_id=0
+    )
+    base: Any = transformers.GPT2LMHeadModel(config).eval()
+    base.save_pretrained(tmp_path)
+    padded = torch.tensor([[7, 8, 9, 0, 0], [3, 4, 5, 6, 7]])
+    expected = base(input_ids=padded).logits.movedim(-1, 1)
+
+    # transformers logs each warning once per process, so an earlier test could hide this one from the log.
+    logged: list[str] = []
+    monkeypatch.setattr(transformers.modeling_utils.logger, "warning_once", logged.append)
+    logits = LoRA(base=f"hf:{tmp_path}", rank=2)().eval()(padded)
+
+    assert logged == []
+    torch.testing.assert_close(logits, expected)
+    LoRA(base=f"hf:{bases / 'llama'}", rank=2)()  # linear layers are not transposed
+
+
+@pytest.mark.slow
 def test_folding_protocols_work_and_need_linear_layers(bases: Path, tmp_path: Path) -> None:
     import transformers
 

@@ -171,7 +171,6 @@ def lora(request, tmp_path_factory):
     return LoRA(base=f"hf:{folder}", rank=2), Examples(TOKENS, PADDED), token_mean
 
 
-@pytest.mark.filterwarnings("ignore:fan_in_fan_out")
 def test_lora_matches_opacus(opacus, lora):
     model, data, example_losses = lora
     plain = Torch(model=model)
@@ -180,7 +179,6 @@ def test_lora_matches_opacus(opacus, lora):
     assert_matches_opacus(opacus, {"model": model}, data, plain.to_native(start), example_losses, start=start)
 
 
-@pytest.mark.filterwarnings("ignore:fan_in_fan_out")
 def test_lora_run_survives_empty_batches(lora):
     model, data, _ = lora
     learner = Torch(model=model, batch_size=1, optimizer=Adam(0.01), private=DPSGDConfig(1.0))

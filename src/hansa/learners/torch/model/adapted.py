@@ -48,8 +48,11 @@ class Adapted(nn.Module):
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
         """Return the logits, at least float32: shape (n, classes), or (n, vocabulary, length)."""
-        mask = None
-        if self.padding is not None:
+        if self.padding is None:
+            # No position needs masking, but some models warn when they see a padding token without a mask.
+            # Unlike ones_like, this is a plain tensor under vmap, so transformers can still branch on its values.
+            mask = torch.ones(tokens.shape, dtype=torch.long, device=tokens.device)
+        else:
             is_token = tokens != self.padding
             mask = (is_token | ~is_token.any(1, keepdim=True)).long()  # an all-zero attention mask gives NaN
 

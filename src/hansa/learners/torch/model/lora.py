@@ -188,6 +188,10 @@ class LoRA:
 
     def add_adapters(self, model: Any, adapters: Any) -> Any:
         """Return ``model`` as a ``PeftModel`` with the ``LoraConfig`` ``adapters``."""
+        # GPT-2's Conv1D layers store their weights transposed. peft detects that too, but warns unless it is told.
+        conv1d = Checkpoint(self.base).library().Conv1D
+        adapters.fan_in_fan_out = any(isinstance(layer, conv1d) for layer in model.modules())
+
         try:
             return import_peft().get_peft_model(model, adapters)
         except ValueError as error:
