@@ -98,6 +98,27 @@ def test_completed_run_has_expected_events_and_state(tmp_path: Path) -> None:
     drive(scenario())
 
 
+def test_refusal_by_min_parties_names_the_quorum_that_the_nodes_accept(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with federation(tmp_path, TWO, start=[]) as fed:
+            for name in ("node-0", "node-1"):
+                await fed.start_node(name, fed.settings(name, policy=replace(ANYTHING, min_parties=2)))
+
+            half = FEDAVG.replace("cohort = 2", "cohort = 2\nquorum = 0.5")
+            view = await fed.end(await fed.submit(half))
+            assert view.status == "failed"
+            assert "may end with 1 of its 2 parties" in view.remedy and "write quorum = 1.0" in view.remedy
+
+            view = await fed.end(await fed.submit(half.replace("quorum = 0.5", "quorum = 1.0")))
+            assert view.status == "completed"
+
+            # No quorum helps a cohort of one.
+            view = await fed.end(await fed.submit(with_cohort(FEDAVG, 1)))
+            assert view.remedy.startswith("change the plan as the refusal says")
+
+    drive(scenario())
+
+
 def test_run_starts_only_with_min_parties(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=["node-0"]) as fed:

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
+import msgspec
+
 from hansa.deployment.hub.placement import resolve_dataset
 from hansa.deployment.hub.run_events import Ending, failed, request_of
 from hansa.deployment.process.metrics import ERRORS
@@ -104,11 +106,37 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
     if dataset is not None:
         option = "--data NAME" if dataset == request.data else "data in [deployment.roles]"
         remedy = f"the run asked for the dataset {dataset!r}; if the nodes call theirs otherwise, name it with {option}"
+    elif all(_requires_more_parties(seat) for seat in missing):
+        remedy = _advise_on_min_parties(plan, seats)
     elif all(seat.answer != "refused" for seat in missing):
         remedy = f"once they are ready, ask them again with: hansa resume {record.run}; or {remedy}"
 
     responsible = missing[0].party if len(missing) == 1 else ""
     return failed("joining", cause, responsible, remedy)
+
+
+def _requires_more_parties(seat: Seat) -> bool:
+    """Return whether a node refused because the plan could reveal a result of fewer parties than its policy allows."""
+    return seat.answer == "refused" and isinstance(seat.code, PolicyViolation) and seat.code.setting == "min_parties"
+
+
+def _advise_on_min_parties(plan: Described, seats: Sequence[Seat]) -> str:
+    """Return the remedy for a plan that nodes refuse by their ``min_parties``.
+
+    The usual remedy would mislead, because the option ``--min-parties`` has the same name but another meaning.
+    """
+    terms = plan.summary.terms
+    clients = {seat.party for seat in seats if plan.is_one_of_several(seat.party)}
+    cohort_size = terms.target_contributions(clients)
+    smallest_aggregate = terms.min_contributions(clients)
+    aggregate_without_dropouts = msgspec.structs.replace(terms, quorum=1.0).min_contributions(clients)
+
+    if plan.summary.group_size is None and smallest_aggregate < aggregate_without_dropouts:
+        return (
+            f"a round of this plan may end with {smallest_aggregate} of its {cohort_size} parties; to wait for all of"
+            " them, write quorum = 1.0 under [protocol], and submit the plan again"
+        )
+    return "change the plan as the refusal says and submit it again, or ask the owners to lower their min_parties"
 
 
 def _find_rejected_dataset(record: Record, seats: Sequence[Seat], missing: Sequence[Seat]) -> str | None:
