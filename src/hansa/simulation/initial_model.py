@@ -11,7 +11,8 @@ from hansa.core.initial_model import SupportsAddedLayers, SupportsGivenLayout
 from hansa.core.params import Params
 from hansa.core.party import apply_inputs
 from hansa.core.rng import Key
-from hansa.errors import ConfigError
+from hansa.data import FederatedData
+from hansa.errors import ConfigError, ProgramFailed
 from hansa.plan import Plan
 from hansa.simulation.plan_data import load_data
 from hansa.simulation.settings import Simulation
@@ -46,9 +47,33 @@ def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
         with path.open("rb") as model:
             lineage = model_file.read_lineage(model)
     elif not params.size:
-        params = request_initial_model(plan, settings, data)
+        params = _launch_for_initial_model(plan, settings, data)
 
     model_file.write(file, params, lineage=lineage, with_digest=False)
+
+
+def _launch_for_initial_model(plan: Plan, settings: Simulation, data: FederatedData | None) -> Params:
+    """Return the initial model that a bundle's program builds on the submitter's machine.
+
+    Raises:
+        ProgramFailed: the program fails. Submitters may not expect it to run here, so the remedy says why it does.
+    """
+    try:
+        return request_initial_model(plan, settings, data)
+    except ProgramFailed as error:
+        if data is None:
+            first_remedy = 'give it sample data, with source = "site:" and sites.sample = { path = "..." } under [data]'
+        else:
+            first_remedy = "try the plan with hansa simulate, which keeps the whole log"
+
+        remedy = (
+            f"it was started on this machine to build the initial model; {first_remedy}; or name that model, as"
+            ' initial = "module:Net" under [learner] or as model = "file:PATH" under [inputs]'
+        )
+        explained = ProgramFailed(error.what, remedy=remedy)
+        for note in getattr(error, "__notes__", ()):
+            explained.add_note(note)
+        raise explained from error
 
 
 def _build_initial_model(plan: Plan, plan_file: Path | str) -> Params:
