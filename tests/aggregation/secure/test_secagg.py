@@ -352,7 +352,7 @@ def test_incompatible_protocols_are_rejected() -> None:
         plan(cohort=2)
     with pytest.raises(ConfigError, match=r"163 quantization levels .* bits = 24"):
         plan(hs.clip(1.0) | hs.secure_sum(bits=16), cohort=200)
-    with pytest.raises(ConfigError, match="must be clipped first"):
+    with pytest.raises(ConfigError, match=r"must be clipped first\. Put the stage 'clip' before it"):
         plan(hs.secure_sum())
 
 

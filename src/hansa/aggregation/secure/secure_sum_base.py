@@ -143,8 +143,9 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
     max_weight: float | None = None
 
     ordering_hint: ClassVar[str] = (
-        "the server cannot check an update that it does not see, so each must be clipped first, and only the output of"
-        " a linear compressor such as 'random_k' can be summed"
+        "the server cannot check an update that it does not see, so each must be clipped first. Put the stage 'clip'"
+        " before it, with a clip_norm above the usual L2 norm of an update. Of the compressors, only a linear one such"
+        " as 'random_k' may come between them"
     )
     called: ClassVar[str]
     min_parties: ClassVar[int] = MIN_CLIENTS
