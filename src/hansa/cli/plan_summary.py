@@ -26,6 +26,7 @@ from hansa.plan import Plan
 from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.query_text import format_driver_queries, format_study
 from hansa.privacy.statement import Disclosure, Statement, models_in, statement
+from hansa.reporting.html import count
 from hansa.simulation.checks import check
 from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.plan_data import (
@@ -226,7 +227,7 @@ def explanation(plan: Plan) -> Explanation:
     if plan.shares:
         parties = count_parties(plan)
         share_remarks.append(
-            f"{', '.join(plan.shares)}: resolved for the {parties} parties of [data]; a run with another number of"
+            f"{', '.join(plan.shares)}: resolved for the {count(parties, 'party', 'parties')} of [data]; a run with another number of"
             " parties has other settings, and so another digest"
         )
         plan = plan.for_parties(parties)

@@ -21,6 +21,7 @@ from hansa.core.examples import LocalData, Shard
 from hansa.deployment.worker import binding, loading
 from hansa.deployment.worker.mapping_check import Finding, check_mapping
 from hansa.errors import HansaError, nearest
+from hansa.reporting.html import count
 
 IMPORT_TIMEOUT: Final = 120.0
 """Timeout for importing one object, in seconds."""
@@ -110,7 +111,8 @@ def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
         return _failure("no examples; check the file and the test fraction")
 
     shape = "x".join(str(size) for size in examples.x.shape[1:]) or "1"
-    return _success(f"{len(train):,} training and {len(test):,} test examples of {shape} features")
+    features = "1 feature" if shape == "1" else f"{shape} features"
+    return _success(f"{len(train):,} training and {count(len(test), 'test example')} of {features}")
 
 
 def _leaves_target_to_plans(bound: binding.Binding) -> bool:
@@ -125,7 +127,7 @@ def _describe_table(shard: Shard) -> LoadResult:
     table = shard.table
     assert table is not None
     return _success(
-        f"{len(table):,} rows of {len(table.names):,} columns; it names no target, so it serves queries, and plans that"
+        f"{count(len(table), 'row')} of {count(len(table.names), 'column')}; it names no target, so it serves queries, and plans that"
         " set their own target"
     )
 

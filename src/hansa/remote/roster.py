@@ -21,6 +21,7 @@ from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import ConfigError, join_names
 from hansa.plan.party_counts import list_shares, resolve_shares
 from hansa.remote.plan_source import Notify, PlanSource
+from hansa.reporting.html import count
 
 _CLIENT_ROLE: Final = "client"
 
@@ -56,7 +57,7 @@ def resolve_for_nodes(source: PlanSource, nodes: Sequence[NodeEntry], notify: No
 
     resolved: Protocol = resolve_shares(protocol, len(clients))
     plan = None if source.plan is None else source.plan.for_parties(len(clients))
-    notify(f"{shares}: resolved for {len(clients)} parties")
+    notify(f"{shares}: resolved for {count(len(clients), 'party', 'parties')}")
 
     needed = resolved.terms().min_parties
     if 0 < minimum < needed <= len(clients):

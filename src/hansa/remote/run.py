@@ -34,6 +34,7 @@ from hansa.presentation.svg_charts import text
 from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.statement import Statement
 from hansa.remote.download import Download
+from hansa.reporting.html import count
 from hansa.simulation.engine.message_log import Traffic, total
 from hansa.simulation.provenance import Provenance
 from hansa.simulation.run import Run
@@ -329,7 +330,7 @@ class RemoteRun(Run):
         lines += result_table.get_answer(self.saved.status, "text").splitlines()
         if self.saved.statement:
             lines += self.saved.statement.summarize()
-        lines += [*self._elsewhere, f"{sent.messages:,} messages, {sent.nbytes / 1e6:,.1f} MB through the hub"]
+        lines += [*self._elsewhere, f"{count(sent.messages, 'message')}, {sent.nbytes / 1e6:,.1f} MB through the hub"]
         if self.folder is not None:
             lines.append(f"report: {self.folder / 'report.html'}")
 

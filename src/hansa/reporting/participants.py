@@ -162,7 +162,7 @@ def _render_outliers(run: SavedRun, recent: int | None) -> str:
     if len(outliers) > _MAX_OUTLIERS:
         listed += f" and {len(outliers) - _MAX_OUTLIERS:,} more"
 
-    period = f" in the last {recent} rounds" if len(judged) < len(run.records) else ""
+    period = f" in the last {count(recent, 'round')}" if len(judged) < len(run.records) else ""
     return paragraph(
         f"Outlying updates{period}, by distance to the aggregate relative to the median: "
         f"{listed}. Check with these parties."

@@ -78,6 +78,14 @@ def test_mirror_supports_verify_prove_and_watch(tmp_path: Path, url: str, capfd:
     assert "HTTP 404 Not Found" in run_cli(capfd, "verify", "--log", f"{url}other", *options[2:], code=1)
 
 
+def test_single_record_is_counted_in_the_singular(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    key = write_mirror(tmp_path, 1)
+    options = ("--log", str(tmp_path / "copy"), "--key", key, "--home", str(tmp_path / "none"))
+
+    assert run_cli(capfd, "verify", *options).startswith("1 record, mirror intact")
+    assert run_cli(capfd, "watch", "--head", str(tmp_path / "head"), *options).startswith("1 record;")
+
+
 def test_replaced_log_keeps_both_heads_as_evidence(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     first, second, head_file = tmp_path / "a", tmp_path / "b", tmp_path / "kept"
     for folder in (first, second):

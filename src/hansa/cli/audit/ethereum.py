@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from hansa.cli.home import date
 from hansa.cli.output import emit, show
 from hansa.errors import MissingExtra
+from hansa.reporting.html import count
 
 if TYPE_CHECKING:
     from hansa.deployment.audit_log.ethereum import Anchored
@@ -47,7 +48,7 @@ def _print_timestamps(timestamps: Sequence[Anchored], json: bool) -> None:
         return
 
     for stamp in timestamps:
-        show(f"{stamp.size:,} records: {_describe_status(stamp)}; transaction {stamp.transaction}")
+        show(f"{count(stamp.size, 'record')}: {_describe_status(stamp)}; transaction {stamp.transaction}")
 
 
 def _describe_status(stamp: Anchored) -> str:

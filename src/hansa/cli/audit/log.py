@@ -23,6 +23,7 @@ from hansa.cli.audit.options import Mirror, MirrorKey, read_inline_or_file, reje
 from hansa.cli.home import Home, date, hint, home_of, read_text
 from hansa.cli.output import Json, emit, show
 from hansa.errors import AuditError, ConfigError
+from hansa.reporting.html import count
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -61,7 +62,7 @@ def verify(
 
     earlier = reader.Head.parse(read_inline_or_file(head)) if head else None
     signer = _load_public_key(home)
-    count = reader.verify(path, earlier, signer=signer)
+    n_records = reader.verify(path, earlier, signer=signer)
 
     for first, last in reader.find_unsigned(path, signer):
         hint(
@@ -72,10 +73,10 @@ def verify(
     cosignatures = reader.verify_cosignatures(path, authority_pem)
     if json:
         rows = [{"member": entry.member, "head": str(entry.head), "time": entry.time} for entry in cosignatures]
-        emit({"records": count, "head": str(reader.read_head(path)), "countersigned": rows})
+        emit({"records": n_records, "head": str(reader.read_head(path)), "countersigned": rows})
         return
 
-    summary = f"{count:,} records, log intact"
+    summary = f"{count(n_records, 'record')}, log intact"
     if earlier:
         summary += ", consistent with the given head"
     show(summary)
@@ -155,8 +156,8 @@ def _require_cosigned(peer_head: Head, cosigned: list[Head], heads_file: Path) -
 
     size = peer_head.n
     if any(head.n == size for head in cosigned):
-        raise AuditError(f"split view: the hub showed this node a different log head at {size} records")
-    raise ConfigError(f"this node has no hub log head at {size} records; compare a head from {heads_file}")
+        raise AuditError(f"split view: the hub showed this node a different log head at {count(size, 'record')}")
+    raise ConfigError(f"this node has no hub log head at {count(size, 'record')}; compare a head from {heads_file}")
 
 
 def watch(
@@ -191,12 +192,12 @@ def export(
     from hansa.deployment.audit_log.reader import read_signed
 
     signer = _load_public_key(home)
-    count = export_log(path, Path(folder), signer)
+    n_records = export_log(path, Path(folder), signer)
     key = write_key(read_signed(path, signer).origin, signer)
     if json:
-        emit({"folder": folder, "records": count, "key": key})
+        emit({"folder": folder, "records": n_records, "key": key})
     else:
-        show(f"wrote {count:,} records to {folder}; they name members and runs, so restrict access to them")
+        show(f"wrote {count(n_records, 'record')} to {folder}; they name members and runs, so restrict access to them")
         show(f"send readers this public key over a separate channel: {key}")
 
 

@@ -14,6 +14,7 @@ from hansa.cli.audit.options import read_inline_or_file
 from hansa.cli.home import table
 from hansa.cli.output import emit, show
 from hansa.errors import AuditError, ConfigError
+from hansa.reporting.html import count
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -47,13 +48,13 @@ def verify(location: str, key: str, head: str, home: Path, json: bool) -> None:
     if head:
         mirror.require_continues(_parse_checkpoint(head, mirror.head.origin))
 
-    count = len(mirror.entries())
+    n_records = len(mirror.entries())
     if json:
-        emit({"records": count, "head": f"{count}:{mirror.head.root.hex()}"})
+        emit({"records": n_records, "head": f"{n_records}:{mirror.head.root.hex()}"})
     elif head:
-        show(f"{count:,} records, mirror intact, consistent with the given head")
+        show(f"{count(n_records, 'record')}, mirror intact, consistent with the given head")
     else:
-        show(f"{count:,} records, mirror intact")
+        show(f"{count(n_records, 'record')}, mirror intact")
 
 
 def watch(location: str, key: str, head_file: Path, home: Path, json: bool) -> None:
@@ -80,7 +81,7 @@ def watch(location: str, key: str, head_file: Path, home: Path, json: bool) -> N
     if json:
         emit({"records": mirror.head.size, "before": previous_size})
     else:
-        show(f"{mirror.head.size:,} records; consistent with the previous head at {previous_size:,}")
+        show(f"{count(mirror.head.size, 'record')}; consistent with the previous head at {previous_size:,}")
 
 
 def prove(location: str, key: str, record_or_run: str, home: Path, json: bool) -> None:

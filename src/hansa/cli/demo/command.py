@@ -47,6 +47,7 @@ from hansa.learners import MLP, SGD
 from hansa.monitoring.run_folder import add_baselines, numbered
 from hansa.plan import Plan
 from hansa.privacy.statement import statement
+from hansa.reporting.html import count
 from hansa.simulation.run import Run
 from hansa.simulation.simulate import simulate
 
@@ -308,10 +309,11 @@ class _HorizontalDemo:
 
         show("\n  data sent by each hospital, from its verified audit log")
         for name, flows in results.flows.items():
-            show(f"    {name}, {results.record_counts[name]:,} records")
+            show(f"    {name}, {count(results.record_counts[name], 'record')}")
             for flow in flows:
                 kilobytes = flow.bytes / 1e3
-                show(f"      {flow.messages:>4} messages {kilobytes:>8,.1f} kB to {flow.receiver}: {flow.discloses}")
+                messages = count(flow.messages, "message")
+                show(f"      {messages:>13} {kilobytes:>8,.1f} kB to {flow.receiver}: {flow.discloses}")
 
         show(f"\n  report: {self.folder / 'report.html'}    total time {seconds:.1f} s")
 

@@ -10,6 +10,7 @@ import typer
 
 from hansa.cli.home import Home, date, hint, home_of, same_home
 from hansa.cli.output import Json, emit, show
+from hansa.reporting.html import count
 
 if TYPE_CHECKING:
     from hansa.deployment.machine.backup import Manifest
@@ -48,7 +49,7 @@ def backup(
     else:
         keys = "its private keys"
     show(
-        f"wrote {file}, {result.size:,} bytes: {_describe(manifest)}, {len(manifest.files)} files; "
+        f"wrote {file}, {result.size:,} bytes: {_describe(manifest)}, {count(len(manifest.files), 'file')}; "
         f"it contains {keys}: protect it like the home itself"
     )
 
@@ -116,7 +117,9 @@ def _print_recovered_runs(restored: Restored) -> None:
         return
 
     if restored.manifest.kind == "hub":
-        show(f"it has {recovered.members} members and {recovered.runs} runs, {recovered.results} of them with results")
+        members = count(recovered.members, "member")
+        runs = count(recovered.runs, "run")
+        show(f"it has {members} and {runs}, {recovered.results} of them with results")
 
     if recovered.failed:
         show(f"runs in progress that are now failed (hansa resume restarts them from scratch): {len(recovered.failed)}")

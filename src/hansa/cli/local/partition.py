@@ -12,6 +12,7 @@ import typer
 from hansa.cli.output import show
 from hansa.cli.plan_file import load_plan
 from hansa.data import write
+from hansa.reporting.html import count
 from hansa.simulation.plan_data import load_data
 
 
@@ -30,5 +31,6 @@ def partition(
         gc.collect()  # Windows cannot remove the scratch file while it is mapped
 
     rows = int(data.sizes.sum())
-    show(f"{out} holds {len(data):,} parties with {rows:,} training rows. In the plan, replace the [data] table with:")
+    parties = count(len(data), "party", "parties")
+    show(f"{out} holds {parties} with {count(rows, 'training row')}. In the plan, replace the [data] table with:")
     show(f'\n[data]\nsource = "partition:{data.folder.as_posix()}"')

@@ -62,7 +62,7 @@ def _show_log(context: Context) -> str | Response:
 
     about = (
         f"The signed head is {head.size}:{head.root.hex()}. This page comes from the console; if you do not trust its"
-        " owner, verify the log yourself with hansa audit verify --log"
+        " owner, ask for an export of the log, and check it with hansa audit verify --log FOLDER --key KEY."
     )
     content = [
         context.top,

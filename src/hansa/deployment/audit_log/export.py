@@ -19,6 +19,7 @@ from hansa.crypto.transparency.tiled_log import TILE_WIDTH, tile_path
 from hansa.deployment.audit_log.reader import read, signed_note, store_error
 from hansa.deployment.identity.files import write_private
 from hansa.errors import AuditError
+from hansa.reporting.html import count
 
 
 def export(path: Path, folder: Path, signer: Ed25519PublicKey) -> int:
@@ -58,7 +59,7 @@ def prove(path: Path, number: int, signer: Ed25519PublicKey) -> str:
     """
     note, lines, tree = _load_verified(path, signer)
     if not 0 < number <= len(lines):
-        raise AuditError(f"no record {number}: {path} has {len(lines)} records")
+        raise AuditError(f"no record {number}: {path} has {count(len(lines), 'record')}")
     return write_proof(lines[number - 1], number - 1, tree.inclusion(number - 1), note)
 
 
@@ -81,16 +82,16 @@ def _tiles(tree: MerkleTree, lines: list[bytes]) -> Iterator[tuple[str, bytes]]:
         yield f"entries/{tile}", b"".join(len(line).to_bytes(2, "big") + line for line in entries)
 
     level = 0
-    count = len(lines)
-    while count:
-        for tile, start, width in _tile_ranges(count):
+    n_hashes = len(lines)
+    while n_hashes:
+        for tile, start, width in _tile_ranges(n_hashes):
             yield f"{level}/{tile}", tree.tile(level, start // TILE_WIDTH, width)
         level += 1
-        count //= TILE_WIDTH
+        n_hashes //= TILE_WIDTH
 
 
-def _tile_ranges(count: int) -> Iterator[tuple[str, int, int]]:
-    """Yield the path, start index and width of each tile for ``count`` hashes."""
-    for start in range(0, count, TILE_WIDTH):
-        width = min(TILE_WIDTH, count - start)
+def _tile_ranges(n_hashes: int) -> Iterator[tuple[str, int, int]]:
+    """Yield the path, start index and width of each tile for ``n_hashes`` hashes."""
+    for start in range(0, n_hashes, TILE_WIDTH):
+        width = min(TILE_WIDTH, n_hashes - start)
         yield tile_path(start // TILE_WIDTH, width), start, width

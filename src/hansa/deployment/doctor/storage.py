@@ -27,6 +27,7 @@ from hansa.deployment.store.inspection import Inspection
 from hansa.deployment.store.loss import describe_absence, explain_hub_loss, explain_node_loss
 from hansa.deployment.worker import signatures
 from hansa.errors import HansaError, MissingExtra, StoreError, Unavailable
+from hansa.reporting.html import count
 
 _MAX_NAMED_RUNS: Final = 50
 _IN_THE_HOME: Final = Store()
@@ -220,7 +221,8 @@ def _check_audit_log(home: Path) -> Iterator[Diagnostic]:
         yield Diagnostic("problem", "audit log", f"{error}; restore the file from a backup, and keep the damaged one")
         return
 
-    yield Diagnostic("ok", "audit log", f"{n_records:,} records match its signed head")
+    verb = "matches" if n_records == 1 else "match"
+    yield Diagnostic("ok", "audit log", f"{count(n_records, 'record')} {verb} its signed head")
 
 
 def _name_runs(runs: Collection[str]) -> str:

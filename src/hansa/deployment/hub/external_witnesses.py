@@ -20,6 +20,7 @@ from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.process.http_client import Response, check_url, join_url, request
 from hansa.deployment.process.logs import Log
 from hansa.errors import AuditError, HansaError
+from hansa.reporting.html import count
 
 REQUEST_TIMEOUT: Final = 10.0
 """Timeout for a request to a witness, in seconds."""
@@ -129,7 +130,9 @@ def _read_witnessed_size(conflict: Response, log_size: int) -> int:
 
     size = int(conflict.body)
     if size > log_size:
-        raise AuditError(f"the witness has a checkpoint of {size} records, but the audit log has only {log_size}")
+        raise AuditError(
+            f"the witness has a checkpoint of {count(size, 'record')}, but the audit log has only {log_size}"
+        )
     return size
 
 

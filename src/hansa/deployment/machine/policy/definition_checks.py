@@ -10,6 +10,7 @@ from hansa.core.privacy.strength import MAX_STRONG_EPSILON
 from hansa.deployment.machine.policy.refusal import refuse
 from hansa.deployment.machine.policy.table import Policy
 from hansa.deployment.wire.plan_summary import PlanSummary
+from hansa.reporting.html import count
 
 
 def check_definitions(policy: Policy, plan: PlanSummary) -> None:
@@ -71,4 +72,5 @@ def check_training_cohort(policy: Policy, plan: PlanSummary, claims: Sequence[DP
 
     threshold = find_threshold(policy, plan, claims)
     if threshold > 1 and people < threshold:
-        refuse(policy, "min_rows", f"= {policy.min_rows} does not allow training on a cohort of {people} people")
+        size = count(people, "person", "people")
+        refuse(policy, "min_rows", f"= {policy.min_rows} does not allow training on a cohort of {size}")
