@@ -31,6 +31,7 @@ FEDAVG = '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 3\nquorum = 1.0\n[le
 SECURE = '[[aggregation]]\nname = "clip"\nbound = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
 PRIVACY = '[privacy]\nunit = "example"\nepsilon = {}\ndelta = 1e-5\n'
 ANALYSIS = '[protocol]\nname = "analysis"\nquery = { name = "statistics", columns = ["age"] }\n'
+NOISY_ANALYSIS = ANALYSIS.replace(" }", ", low = [20.0], high = [90.0] }") + "record_level_dp = { epsilon = 1.0 }\n"
 SECUREBOOST = '[protocol]\nname = "secureboost"\ntrees = { rounds = 1, depth = 1, bins = 4 }\n'
 GOSSIP = '[protocol]\nname = "d_psgd"\nrounds = 1\n[learner]\nname = "softmax"\n'
 VERTICAL = {"guest": RolePlacement(("node-1",), "labels"), "host": RolePlacement(("node-0",), "columns")}
@@ -74,17 +75,16 @@ def test_remaining_budget_names_runs_that_it_does_not_count() -> None:
     assert "not counted" in gap.lead and "2 earlier runs used hearts without a privacy budget" in flatten(gap)
 
 
-@pytest.mark.parametrize("aggregator", [mean(), secure_sum()])
-@pytest.mark.parametrize("sends_model", [True, False])
-def test_owner_reads_the_name_and_meaning_of_each_extra_tensor(aggregator, sends_model: bool) -> None:
-    facts = RunFacts(
+def make_facts(data: DataFacts, min_rows: int = 5) -> RunFacts:
+    """Return the facts of a client whose server is the hub."""
+    return RunFacts(
         node="node-0",
         digest="",
         asked=0.0,
         attempt=1,
         rounds=1,
         roles={"server": RoleFacts(("hub",), 0, here=False), "client": RoleFacts((), 4, here=True)},
-        data=DataFacts("csv:table.csv", "", 10, (), 0, {}),
+        data=data,
         budget=None,
         related=None,
         code=(),
@@ -93,7 +93,36 @@ def test_owner_reads_the_name_and_meaning_of_each_extra_tensor(aggregator, sends
         is_vertical=False,
         reports_metrics=True,
         is_canonical=True,
+        min_rows=min_rows,
     )
+
+
+@pytest.mark.parametrize(
+    ("text", "rows", "people", "size"),
+    [
+        (NOISY_ANALYSIS, 9, 0, "9 rows"),
+        (NOISY_ANALYSIS, 30, 1, "1 person"),
+        (FEDAVG + PRIVACY.format(1.0), 2, 2, "2 people"),
+        (NOISY_ANALYSIS, 10, 10, ""),
+        (NOISY_ANALYSIS, None, 0, ""),
+        (ANALYSIS, 2, 2, ""),
+    ],
+)
+def test_owner_is_warned_if_noise_admits_fewer_rows_than_min_rows(
+    tmp_path: Path, text: str, rows: int | None, people: int, size: str
+) -> None:
+    data = DataFacts("csv:table.csv", "", rows, (), 0, {}, people=people)
+    section = describe_guarantee(statement(parse(tmp_path, text)), make_facts(data, min_rows=10))
+
+    warnings = [item.text for item in section.items if item.label == "Below min_rows" and item.tone == "open"]
+    assert len(warnings) == bool(size)
+    assert all(f"uses {size} of this site, fewer than min_rows = 10." in warning for warning in warnings)
+
+
+@pytest.mark.parametrize("aggregator", [mean(), secure_sum()])
+@pytest.mark.parametrize("sends_model", [True, False])
+def test_owner_reads_the_name_and_meaning_of_each_extra_tensor(aggregator, sends_model: bool) -> None:
+    facts = make_facts(DataFacts("csv:table.csv", "", 10, (), 0, {}))
     declared = statement(make_plan(clip(1.0) | aggregator, sends_model=sends_model))
     section = flows.describe_outflow(declared, facts)
 
@@ -127,6 +156,7 @@ async def review_and_run(fed: Federation, text: str, **fields):
     node.offers.approve(run)
     view = await fed.end(run)
     assert view.status == "completed", view.cause
+    assert request.facts.min_rows == ANYTHING.min_rows
     assert request.facts.digest == view.digest == parse(fed.folder, text).digest
 
     hosts = {"observer": "hub"} | {each.party: each.host for each in view.participants}

@@ -155,6 +155,7 @@ class RunFacts(msgspec.Struct, frozen=True):
         driver: the submitter's code that the server runs; empty if it runs none.
         coordinator_key: the key fingerprint of the machine that runs it, unless that is this node.
         definitions: None if the plan has none, or no party on this node owns data.
+        min_rows: the threshold of the policy for this run; 0 if unknown.
     """
 
     node: str
@@ -178,6 +179,7 @@ class RunFacts(msgspec.Struct, frozen=True):
     driver: str = ""
     coordinator_key: str = ""
     definitions: DefinitionFacts | None = None
+    min_rows: int = 0
 
 
 def collect_facts(
@@ -199,6 +201,7 @@ def collect_facts(
         data = _add_version(data, runs.review(run.run), runs.data_versions.get(run.run))
         budget = _describe_budget(budgets, offer, summary, settings.policy.limit_of(offer.data))
 
+    policy = select_policy(settings, offer, plan)
     reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
     return RunFacts(
         node=node,
@@ -217,10 +220,11 @@ def collect_facts(
         reports_metrics=reports_metrics,
         is_canonical=offer.plan == plan.plan,
         bundle=plan.bundle,
-        weaker_settings=tuple(list_weaker_settings(select_policy(settings, offer, plan))),
+        weaker_settings=tuple(list_weaker_settings(policy)),
         population=plan.population,
         driver=plan.driver,
         definitions=_describe_definitions(offer, summary.definitions, runs) if owns_data else None,
+        min_rows=policy.min_rows,
     )
 
 

@@ -18,6 +18,7 @@ from hansa.deployment.node.review.model import Item, Section, Tone, as_sentence,
 from hansa.deployment.node.run_facts import BudgetFacts, RunFacts
 from hansa.privacy import phrases
 from hansa.privacy.statement import Statement
+from hansa.reporting.html import count
 
 # How two neighbouring datasets differ, by a DP claim's unit and adjacency.
 _CHANGES: Final = {
@@ -56,6 +57,8 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
     for claim in statement.dp:
         items += _explain_claim(claim, reports_metrics, contributor)
         items += _explain_for_person(claim, facts)
+    if statement.dp and facts is not None:
+        items += _warn_of_few_rows(facts)
 
     if statement.visibility:
         label = "This site's contribution" if contributor == "site" else "A device's contribution"
@@ -142,11 +145,27 @@ def _explain_claim(claim: DPClaim, reports_metrics: bool, contributor: str) -> I
 
 
 def _explain_for_person(claim: DPClaim, facts: RunFacts | None) -> Iterator[Item]:
-    """Yield what a claim for one record means for the person with the most rows, by group privacy."""
+    """Yield what a claim for one record means for a person with several rows, by group privacy."""
     rows = 0 if facts is None or facts.data is None else facts.data.most_rows
     if rows > 1 and claim.unit != "client" and claim.epsilon is not None:
         text = f"ε protects one row, but one person has up to {rows:,} rows. For that person, ε is {rows * claim.epsilon:.3g}"
         yield Item("For one person", f"{text}, with a larger δ." if claim.delta else f"{text}.", tone="open")
+
+
+def _warn_of_few_rows(facts: RunFacts) -> Iterator[Item]:
+    """Warn if a run with DP uses fewer rows than ``min_rows``, since an owner would expect the node to refuse it."""
+    data = facts.data
+    if data is None or data.rows is None or data.problem:
+        return
+    if (data.people or data.rows) >= facts.min_rows:
+        return
+
+    size = count(data.people, "person", "people") if data.people else count(data.rows, "row")
+    text = (
+        f"This run uses {size} of this site, fewer than min_rows = {facts.min_rows}. The node does not refuse it for "
+        "that, because noise replaces the threshold. A rejection can tell the submitter that the number is small."
+    )
+    yield Item("Below min_rows", text, tone="open")
 
 
 def _explain_epsilon(claim: DPClaim, epsilon: float, contributor: str) -> str:
@@ -186,7 +205,7 @@ def describe_cost(budget: BudgetFacts, dataset: str) -> Section:
         items.append(Item("Runs with a budget", f"They compose to ε = {budget.before:.3g} so far{after}{scope}."))
 
     if budget.unbudgeted:
-        runs = "1 earlier run" if budget.unbudgeted == 1 else f"{budget.unbudgeted} earlier runs"
+        runs = count(budget.unbudgeted, "earlier run")
         text = f"{runs} used {name} without a privacy budget, so no epsilon holds for all runs on this dataset."
         items.append(Item("Not counted", text, tone="open"))
 
