@@ -41,7 +41,7 @@ def test_documented_plans_train_and_predict(tmp_path: Path, monkeypatch: pytest.
     (tmp_path / "counter.toml").write_text(batch_plan.replace("joint_prediction", "online_prediction"))
 
     runs = {}
-    for name in ("credit", "strangers", "applicants", "counter", "service"):
+    for name in ("credit", "transfer", "applicants", "counter", "service"):
         run = hs.simulate(tmp_path / f"{name}.toml", folder=tmp_path / "runs" / name, progress=False)
         runs[name] = run.raise_if_failed()
 
