@@ -130,13 +130,16 @@ def _check_terms(policy: Policy, plan: PlanSummary, request: RunRequest, claims:
     """Check a plan's settings against everything in the run's policy except its allowlists."""
     _check_stages(policy, plan)
     _check_group_sizes(policy, plan, request)
+
+    # A budget refuses every exact query, so the remedies of the rules for exact queries would not help under it.
+    check_privacy(policy, plan, request.data)
+
     _check_row_counts(policy, plan, claims)
     _check_disclosure_rules(policy, plan)
     _check_workload(policy, plan, request.data)
     _check_reason_codes(policy, plan, request.party)
     for setting, reason in floors.find_violations(policy, plan, request.data, len(request.parties)):
         refuse(policy, setting, reason)
-    check_privacy(policy, plan, request.data)
     check_delta(policy, plan)
     _check_trust_in_hub(policy, plan, request)
     _check_population(policy, plan)
