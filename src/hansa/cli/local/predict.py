@@ -20,6 +20,7 @@ from hansa.core.escaping import unmistakable
 from hansa.core.platforms import require_posix
 from hansa.data.readers.formats.csv_output import format_csv
 from hansa.errors import ConfigError
+from hansa.reporting.html import count
 
 
 def predict(
@@ -109,7 +110,7 @@ def _predict_table(artifact: ModelArtifact, table: Path, *, probabilities: bool,
         sys.stdout.write(text)
     else:
         write(out, text)
-        show(f"wrote {out}: {len(result.values):,} rows")
+        show(f"wrote {out}: {count(len(result.values), 'row')}")
 
 
 def _predict_jointly(run: str, data: str, home: Path | None, json: bool) -> None:
