@@ -15,6 +15,15 @@ _ROLE = re.compile(r":(?:class|func|meth|mod|data|attr|exc):`~?([\w.]+)(?:\s+<[\
 _BORDER = re.compile(r"^=+(?: +=+)+$")
 
 
+def convert_inline_markup(text: str) -> str:
+    """Return the text with each role as code, and with one colon instead of two before a literal block."""
+    text = _ROLE.sub(lambda role: f"`{role[1].rsplit('.', 1)[-1]}`", text)
+
+    # Doctests are not prose: two colons there may be a slice.
+    lines = [line if ">>>" in line or "..." in line else re.sub(r"(?<=\S)::$", ":", line) for line in text.split("\n")]
+    return "\n".join(line for line in lines if line.strip() != "::")
+
+
 def markdown(text: str) -> str:
     """Return the Markdown of a docstring.
 
@@ -27,10 +36,7 @@ def markdown(text: str) -> str:
     | zero | kept |
     <BLANKLINE>
     """
-    text = _ROLE.sub(lambda role: f"`{role[1].rsplit('.', 1)[-1]}`", text)
-    # Doctests are not prose: two colons there may be a slice.
-    lines = [line if ">>>" in line or "..." in line else re.sub(r"(?<=\S)::$", ":", line) for line in text.split("\n")]
-    lines = [line for line in lines if line.strip() != "::"]
+    lines = convert_inline_markup(text).split("\n")
     output: list[str] = []
     while lines:
         if lines[0].lstrip().startswith(">>> "):  # unfenced, Markdown would read it as three nested quotes

@@ -23,6 +23,7 @@ import numpy as np
 from markdown.extensions.toc import slugify
 
 import hansa as hs
+from docs.tools.docstrings import convert_inline_markup
 from docs.tools.maturity import describe_maturity
 from hansa.cli.plan_summary import Explanation, explanation
 from hansa.config import registry, schema, spellings
@@ -299,7 +300,6 @@ def _report(y: int, width: int, number: int, at: int) -> list[str]:
     ]
 
 
-_ROLE = re.compile(r":(?:class|func|meth|mod|data|attr|exc):`~?([\w.]+)`")
 _SECTION = re.compile(r"^(Args|Returns|Raises|Attributes):$", re.MULTILINE)
 
 
@@ -510,7 +510,7 @@ def _address(kind: type[Any]) -> str:
 
 
 def _markdown(text: str) -> str:
-    return _ROLE.sub(lambda role: f"`{role[1].rsplit('.', 1)[-1]}`", text.replace("``", "`")).strip()
+    return convert_inline_markup(text.replace("``", "`")).strip()
 
 
 def _first(text: str) -> str:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from docs.tools.docstrings import convert_inline_markup
 from hansa._lazy import read_stub
 
 SRC = Path(__file__).resolve().parents[2] / "src" / "hansa"
@@ -105,19 +106,24 @@ def render_module(module: str, names: Mapping[str, str]) -> str:
 
 def render_index(documented: Mapping[str, Mapping[str, str]]) -> str:
     """Return the page of ``import hansa``: a link for each name, or its documentation if no other page has it."""
-    links, remaining = [], []
+    links_by_heading: dict[str, list[str]] = {heading: [] for heading in ("Packages", *documented)}
+    directives = []
     for name, source in sorted(exports(SRC).items(), key=lambda item: item[0].lower()):
         pages = [
             module for module, names in documented.items() if name in names and f"{source}.".startswith(f"{module}.")
         ]
         if source == "hansa":
-            links.append(f"- [`{name}`][hansa.{name}]")
+            links_by_heading["Packages"].append(f"[`{name}`][hansa.{name}]")
         elif pages:
             page = max(pages, key=len)
-            links.append(f"- [`{name}`][{anchor(page, name, documented[page][name])}]")
+            links_by_heading[page].append(f"[`{name}`][{anchor(page, name, documented[page][name])}]")
         else:
-            remaining.append(directive(f"{source}.{name}", 2))
-    return "\n".join([f"# hansa\n\n{ast.get_docstring(parse(SRC / '__init__.py'))}\n", *links, "", *remaining])
+            directives.append(directive(f"{source}.{name}", 2))
+
+    introduction = convert_inline_markup(ast.get_docstring(parse(SRC / "__init__.py")) or "")
+    groups = [f"- **{heading}:** {', '.join(links)}" for heading, links in links_by_heading.items() if links]
+    lead = "These names are available as `hs.NAME`, and are described on the pages of their packages:\n"
+    return "\n".join([f"# hansa\n\n{introduction}\n", lead, *groups, "", *directives])
 
 
 def pages() -> dict[str, str]:

@@ -17,6 +17,7 @@ LEFTOVERS = {
     "formula": r"\$\$|\\[(\[]",
     "doctest": r">>> ",
     "Sphinx role": r":(class|func|meth|mod):",
+    "literal block": r"(?m)\w::$",
 }
 
 
