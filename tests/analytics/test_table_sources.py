@@ -72,6 +72,15 @@ def test_parties_share_the_indices_of_classes():
     assert mean_of("ill", data) == pytest.approx(2 / 3)
 
 
+def test_shape_does_not_reveal_that_somebody_has_a_rare_value(tmp_path):
+    def measure_shape(n_values):
+        FRAME.assign(dose=FRAME.id.where(FRAME.id < n_values) + 0.5).to_csv(tmp_path / "a.csv", index=False)
+        return measure(tmp_path / "a.csv", Statistics(("dose",))).shape
+
+    assert measure_shape(0) == measure_shape(1) == measure_shape(9)
+    assert measure_shape(10) != measure_shape(9)
+
+
 def test_nodes_must_agree_only_on_the_queried_columns(tmp_path):
     FRAME.to_csv(tmp_path / "a.csv", index=False)
     FRAME[FRAME.ill == "yes"][["ill", "age"]].to_csv(tmp_path / "b.csv", index=False)

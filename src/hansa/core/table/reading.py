@@ -34,8 +34,8 @@ class Reading:
         )
 
 
-def classify_numeric_columns(table: Table, names: Iterable[str]) -> dict[str, str]:
-    """Return ``"dates"`` or ``"numbers"`` for each of the named columns that holds either.
+def classify_numeric_columns(table: Table, names: Iterable[str], *, min_values: int = 1) -> dict[str, str]:
+    """Return ``"dates"`` or ``"numbers"`` for each of the named columns that holds at least ``min_values`` of either.
 
     A date is read as the days since 1970, so it can be pooled with numbers without any error. The parties must agree on
     this, because a site that exports Excel's serial numbers would be off by 70 years. An empty column fits both.
@@ -46,6 +46,6 @@ def classify_numeric_columns(table: Table, names: Iterable[str]) -> dict[str, st
             continue
 
         column = table[name]
-        if column.kind != "string" and column.valid.any():
+        if column.kind != "string" and column.valid.sum() >= min_values:
             kinds[name] = "dates" if column.kind == "date" else "numbers"
     return kinds

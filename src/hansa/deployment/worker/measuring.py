@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence, Sized
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import numpy as np
 from msgspec import UNSET, UnsetType, convert, structs
@@ -43,6 +43,9 @@ _Check: TypeAlias = Callable[[Shard, bool], Sequence[Reading]]
 """The argument ``check`` of :func:`measure`."""
 _Admit: TypeAlias = Callable[[FederatedData], object]
 """The argument ``admit`` of :func:`measure`."""
+
+_MIN_VALUES_FOR_KIND: Final = 10
+"""A column with fewer values looks empty to the hub, which would otherwise learn that somebody has a rare value."""
 
 
 def measure_serialized(
@@ -191,11 +194,13 @@ def _measure_for_queries(binding: Binding, data: FederatedData, check: _Check, d
     units = {name: unit for name, unit in get_units(data.recipe).items() if fold_name(name) in columns_read}
     shape = add_units(shape_of_reading(reading), units)
 
-    # Whether a column is empty must not depend on the plan's definitions, which could single out a row, or leave under DP.
+    # The hub sees which columns have a kind. That depends on the rows, so nothing is sent under DP. It is taken from the
+    # whole table, because the plan's definitions could single out a row.
     if data.origin.tables is not None and not declared_only:
         source_columns = [name for name in reading.columns if binding.study.find_variable(name) is None]
         source = data.origin.tables(get_party_index(binding, data))
-        shape = add_kinds(shape, classify_numeric_columns(source, source_columns))
+        kinds = classify_numeric_columns(source, source_columns, min_values=_MIN_VALUES_FOR_KIND)
+        shape = add_kinds(shape, kinds)
 
     if shard.table is None:
         rows = len(shard.train)
