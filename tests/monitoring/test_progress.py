@@ -112,7 +112,7 @@ def test_tracker_depends_on_stream() -> None:
 
 def test_metrics_are_ordered_by_priority() -> None:
     assert format_metrics({"train_steps": 1.0, "contributors": 3.0, "train_loss": 0.5, "test_accuracy": 0.25}) == (
-        "test_accuracy 0.2500  train_loss 0.5000  train_steps 1.0000"
+        "test_accuracy 0.2500  train_loss 0.5000  train_steps 1"
     )
     assert format_metrics({}) == ""
 
@@ -123,3 +123,9 @@ def test_summaries_over_parties_do_not_displace_other_metrics() -> None:
     line = format_metrics(dict.fromkeys(names, 0.5))
 
     assert line == "train_loss 0.5000  party_loss 0.5000  party_roc_auc 0.5000"
+
+
+def test_summaries_over_parties_do_not_fill_the_line() -> None:
+    metrics = {"party_count": 2.0, "party_mse": 0.5, "party_mse_mean": 0.5, "party_error_mean": 0.25}
+
+    assert format_metrics(metrics) == "party_mse 0.5000  party_error_mean 0.2500"

@@ -14,12 +14,14 @@ from rich.progress import BarColumn, MofNCompleteColumn, TaskID, TextColumn, Tim
 from rich.progress import Progress as Bar
 from rich.table import Column
 
+from hansa.artifacts.metric_series import format_value
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, Tracker, plain
 from hansa.artifacts.strict_json import dumps
 from hansa.core.escaping import printable
 
 _PRIORITY_METRICS = ("test_accuracy", "test_loss", "train_loss")
-_DETAIL_SUFFIXES = ("_count", "_mean", "_median", "_worst_decile")
+_PARTY_COUNTS = ("party_count", "party_unseen_count")
+_SUMMARY_SUFFIXES = ("_mean", "_median", "_worst_decile")
 _SECONDS_BETWEEN_BASELINE_LINES = 1.0
 
 
@@ -181,10 +183,10 @@ def format_metrics(metrics: Mapping[str, float], limit: int = 3, *, epsilon: boo
         name for name in metrics if name not in names and name.startswith(("test_", "party_", "train_", "device_"))
     ]
 
-    # The line has room for few metrics, which the summaries of a single one would otherwise fill.
-    names.sort(key=lambda name: name.startswith("party_") and name.endswith(_DETAIL_SUFFIXES))
+    # The summaries of a metric over the parties say little beside the metric itself, so only the report has them.
+    names = [name for name in names if not _is_party_summary(name, metrics)]
 
-    parts = [f"{printable(name)} {metrics[name]:.4f}" for name in names[:limit]]
+    parts = [f"{printable(name)} {format_value(name, metrics[name])}" for name in names[:limit]]
     if "reports_accepted" in metrics:
         parts.append(f"{metrics['reports_accepted']:,.0f} reports")
     if epsilon and "epsilon" in metrics:
@@ -192,3 +194,12 @@ def format_metrics(metrics: Mapping[str, float], limit: int = 3, *, epsilon: boo
         parts.append(f"epsilon {metrics['epsilon']:.3g}{budget}")
 
     return "  ".join(parts)
+
+
+def _is_party_summary(name: str, metrics: Mapping[str, float]) -> bool:
+    """Return whether a metric counts the evaluated parties, or describes how another of the metrics varies among them."""
+    if name in _PARTY_COUNTS:
+        return True
+
+    stems = [name.removesuffix(suffix) for suffix in _SUMMARY_SUFFIXES if name.endswith(suffix)]
+    return name.startswith("party_") and any(stem in metrics for stem in stems)
