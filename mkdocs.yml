@@ -245,7 +245,11 @@ nav:
           - reference/security-advisory-0.2.md
   - Reference:
       - reference/glossary.md
-      - reference/wire-protocol.md
+      - Specifications:
+          - reference/wire-protocol.md
+          - reference/wire-messages.md
+          - reference/envelope-format.md
+          - reference/audit-log-format.md
       - reference/compatibility.md
       - how-to/upgrade-a-program-from-0-1.md
       - reference/accuracy-results.md

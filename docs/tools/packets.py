@@ -1,4 +1,4 @@
-"""Generates the message tables of docs/reference/wire-protocol.md from the message classes; a test checks that they are current.
+"""Generates the message tables of docs/reference/wire-messages.md from the message classes; a test checks that they are current.
 
 After changing a class, run ``python docs/tools/packets.py`` and review the diff.
 """
@@ -6,12 +6,13 @@ After changing a class, run ``python docs/tools/packets.py`` and review the diff
 from __future__ import annotations
 
 import inspect
+import json
 import re
 import types
 import typing
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Final, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
 import msgspec
 
@@ -22,19 +23,22 @@ from hansa.core.protocol import VERDICT_CODES
 from hansa.deployment.hub.authorization import ALL, OWN, PERMISSIONS
 from hansa.deployment.wire import api, events, packets, reasons
 
-PAGE: Final = Path(__file__).resolve().parents[1] / "reference" / "wire-protocol.md"
+PAGE: Final = Path(__file__).resolve().parents[1] / "reference" / "wire-messages.md"
+SPECIFICATION: Final = PAGE.with_name("wire-protocol.md")
 BEGIN: Final = "<!-- made by docs/tools/packets.py from here -->"
 END: Final = "<!-- to here -->"
 
 LISTS: Final[tuple[tuple[str, str, Sequence[type[Message]]], ...]] = (
-    ("Link", "Frames on the standing stream, of both sides.", packets.LINK),
-    ("Control, from the hub to a node", "Bodies of parcels on the lane of control.", packets.TO_NODE),
-    ("Control, from a node to the hub", "Bodies of parcels on the lane of control.", packets.TO_HUB),
-    ("In a run, from a node to the hub", "Bodies of parcels on a run's lane that have a sender and no receiver.", packets.IN_RUN),
-    ("Requests", "What a caller asks; `fetch` goes to Fetch, `read-events` to Watch, the others to Call.",
+    ("Link", "Either side of a Link stream sends these packets.", packets.LINK),
+    ("Control, from the hub to a node", "The hub sends these as the bodies of parcels on the control lane.", packets.TO_NODE),
+    ("Control, from a node to the hub", "A node sends these as the bodies of parcels on the control lane.", packets.TO_HUB),
+    ("In a run, from a node to the hub",
+     "A node sends this on a run's lane, as the body of a parcel that has a sender and no receiver.", packets.IN_RUN),
+    ("Requests",
+     "A client sends `fetch` to the method Fetch, `read-events` to Watch, and the others to Call. A `submit` with files goes to Submit.",
      (*(kind for kind in api.REQUESTS if kind is not api.ReadEvents), api.ReadEvents, api.Fetch)),
-    ("Answers", "The hub's answers to these requests.", api.ANSWERS),
-    ("Progress", "The report of a program to the observer; inside `report` and `event`.", REPORTS),
+    ("Responses", "The hub responds to requests with these messages.", api.ANSWERS),
+    ("Progress", "A program's progress reports are nested as frames inside `report` and `event`.", REPORTS),
 )  # fmt: skip
 """Every message class except the protocols' own, in the order of the page."""
 
@@ -47,12 +51,15 @@ CODES: Final[tuple[tuple[str, Sequence[type[Code]]], ...]] = (
 )
 """Every code, with the messages whose ``detail`` or ``details`` hold it."""
 
-_RIGHTS: Final = (
-    "Each row is a right at the hub, which denies all others. The caller's certificate holds its identity, and the hub's store the owner of the"
-    " object. A denial has the same words for another's object and for an absent one. Owners approve runs at the node itself."
-    " With `represent`, a console sends a member's certificate in the metadata `hansa-member-bin`, to list, watch, fetch, stop, resume, invite or revoke"
-    " with that member's rights; the audit record then names both. For a single sign-on user it sends `hansa-user-bin` instead: JSON with `issuer`, `subject`, `name`, `role` and optionally `submitter`, which must agree with the hub's `[oidc]`."
-)
+_RIGHTS: Final = """\
+The hub grants the rights in this table and denies everything else. It takes the caller's identity from its certificate, and the
+owner of a resource from its own database. So that a caller cannot probe for other members' resources, a denial reads the same as
+for a resource that does not exist. A node's owner approves runs at the node itself.
+
+The right `represent` lets a console act for a member who is logged in. The console sends that member's certificate in the metadata
+`hansa-member-bin`. It can then list, watch, fetch, stop, resume, invite or revoke with that member's rights, and the audit record
+names both. For a single sign-on user, it sends `hansa-user-bin` instead. That is a JSON object with `issuer`, `subject`, `name`,
+`role` and optionally `submitter`, which must agree with the hub's `[oidc]` settings."""
 _NAMES: Final = {
     str: "text",
     bytes: "bytes",
@@ -96,12 +103,16 @@ def wire_type(hint: Any) -> str:
     origin, arguments = get_origin(hint), get_args(hint)
     if origin is Annotated:
         return wire_type(arguments[0])
+    if origin is Literal:
+        return "one of " + ", ".join(f"`{json.dumps(value)}`" for value in arguments)
     if origin in (list, tuple):
         return f"array of {wire_type(arguments[0])}"
     if origin is dict:
         return f"map of {wire_type(arguments[1])}"
     if origin in (types.UnionType, typing.Union):
         return " or ".join(wire_type(argument) for argument in arguments)
+    if isinstance(hint, type) and issubclass(hint, Message):
+        return f"map of the fields of `{hint.tag}`"
     return _NAMES.get(hint) or str(hint.__name__)
 
 
@@ -127,44 +138,73 @@ def _plain(text: str) -> str:
     return _ROLE.sub(lambda role: f"`{role[1].rsplit('.', 1)[-1]}`", text).replace("``", "`").replace("|", "\\|")
 
 
-def described(kind: type[Any], title: str) -> str:
-    """Return a class's summary and a table of its fields in wire order."""
+def field_types(kind: type[Any]) -> dict[str, str]:
+    """Return each field's type in wire order, with its default if the encoder omits a field that has the default."""
     hints = typing.get_type_hints(kind, include_extras=True)
+    result = {}
+    for field in msgspec.structs.fields(kind):
+        result[field.name] = wire_type(hints[field.name])
+
+        # Of the defaults that come from a factory, msgspec omits only those of list, dict and set.
+        default = field.default_factory() if field.default_factory in (list, dict, set) else field.default
+        if kind.__struct_config__.omit_defaults and default not in (msgspec.NODEFAULT, msgspec.UNSET):
+            shown_default = "nil" if default is None else f"`{json.dumps(default)}`"
+            result[field.name] += f", absent if {shown_default}"
+    return result
+
+
+def _title(kind: type[Any]) -> str:
+    return f"`{kind.tag}`" if issubclass(kind, Message) else kind.__name__
+
+
+def described(kind: type[Any], documented: Collection[type[Any]]) -> str:
+    """Return a class's summary and a table of its fields in wire order.
+
+    If the class only appends fields to a parent that is already ``documented``, one row stands for the parent's fields.
+    """
+    fields = list(field_types(kind).items())
     descriptions = meanings(kind)
-    lines = [f"**{title}** {about(kind)}"]
-    rows: list[tuple[list[str], str]] = []
-    for name in kind.__struct_fields__:
+    rows: list[tuple[list[str], str, str]] = []
+
+    parent = kind.__mro__[1]
+    inherited = list(field_types(parent).items()) if parent in documented else []
+    if inherited and fields[: len(inherited)] == inherited:
+        rows.append((["..."], "", f"all fields of {_title(parent)}"))
+        fields = fields[len(inherited) :]
+
+    # Neighbours share a row only if both their type and their description are the same.
+    for name, field_type in fields:
         meaning = descriptions.get(name, "").removesuffix(".")
-        if rows and meaning and rows[-1][1] == meaning:
-            rows[-1][0].append(name)
+        if rows and rows[-1][1:] == (field_type, meaning):
+            rows[-1][0].append(f"`{name}`")
         else:
-            rows.append(([name], meaning))
+            rows.append(([f"`{name}`"], field_type, meaning))
+
+    title = _title(kind) if issubclass(kind, Message) else f"{kind.__name__}, a map."
+    lines = [f"**{title}** {about(kind)}"]
     if rows:
-        lines += ["", "| field | type | |", "|---|---|---|"]
-    for names, meaning in rows:
-        kinds = dict.fromkeys(wire_type(hints[name]) for name in names)
-        lines.append(f"| {', '.join(f'`{name}`' for name in names)} | {', '.join(kinds)} | {meaning} |")
+        lines += ["", "| field | type | meaning |", "|---|---|---|"]
+    lines += [f"| {', '.join(names)} | {field_type} | {meaning} |" for names, field_type, meaning in rows]
     return "\n".join(lines)
 
 
 def table() -> str:
-    """Return the generated part of the page."""
+    """Return the sections that describe the messages, and the maps inside them."""
     parts: list[str] = []
     documented: set[type[Any]] = set()
-    for title, what, kinds in LISTS:
-        parts += [f"### {title}", what]
+    for title, introduction, kinds in LISTS:
+        parts += [f"## {title}", introduction]
         for kind in kinds:
-            parts.append(described(kind, f"`{kind.tag}`"))
-            for inner in structs(kind):
-                if inner not in documented:
-                    documented.add(inner)
-                    parts.append(described(inner, f"{inner.__name__}, a map."))
+            for struct in (kind, *structs(kind)):
+                if struct not in documented:
+                    parts.append(described(struct, documented))
+                    documented.add(struct)
     return "\n\n".join(parts)
 
 
 def index() -> str:
     """Return a table of all tags, with their section and what the receiver learns."""
-    rows = ["| tag | in | discloses |", "|---|---|---|"]
+    rows = ["| tag | section | what the receiver learns |", "|---|---|---|"]
     for title, _, kinds in LISTS:
         rows += [f"| `{kind.tag}` | {title} | {kind.discloses} |" for kind in kinds]
     return "\n".join(rows)
@@ -172,7 +212,7 @@ def index() -> str:
 
 def codes() -> str:
     """Return the table of all codes."""
-    rows = ["| in | code | fields | |", "|---|---|---|---|"]
+    rows = ["| message | code | fields | meaning |", "|---|---|---|---|"]
     for place, kinds in CODES:
         for kind in kinds:
             hints = typing.get_type_hints(kind)
@@ -183,9 +223,9 @@ def codes() -> str:
 
 def rights() -> str:
     """Return the table of the hub's permissions."""
-    rows = ["| who | to | may | of |", "|---|---|---|---|"]
+    rows = ["| caller | resource | actions | whose resources |", "|---|---|---|---|"]
     for right in PERMISSIONS:
-        whose = "all" if right.whose == ALL else "own" if right.whose == OWN else "where it takes part"
+        whose = "all" if right.whose == ALL else "own" if right.whose == OWN else "of runs in which it takes part"
         rows.append(f"| {right.kind} | {right.thing} | {', '.join(right.verbs)} | {whose} |")
     return "\n".join(rows)
 
@@ -194,7 +234,16 @@ def with_table(text: str) -> str:
     """Return the page with its generated part brought up to date."""
     before, _, rest = text.partition(BEGIN)
     _, _, after = rest.partition(END)
-    sections = (index(), table(), "### Table of codes", codes(), "### Rights", _RIGHTS, rights())
+    sections = (
+        table(),
+        "## Table of codes",
+        codes(),
+        "## Rights",
+        _RIGHTS,
+        rights(),
+        "## What each message discloses",
+        index(),
+    )
     return f"{before}{BEGIN}\n\n" + "\n\n".join(sections) + f"\n\n{END}{after}"
 
 

@@ -20,6 +20,7 @@ ROOT = Path(__file__).parents[2]
 EXEMPT = {
     "docs/reference/compatibility.md",
     "docs/how-to/upgrade-a-program-from-0-1.md",
+    "docs/reference/wire-messages.md",
     "docs/reference/wire-protocol.md",
 }
 """The pages that describe former spellings, and the fields of messages."""

@@ -12,7 +12,7 @@ import pytest
 pytest.importorskip("grpc", reason="needs the extra 'net'")
 
 import hansa
-from docs.tools.packets import PAGE
+from docs.tools.packets import SPECIFICATION
 from hansa.aggregation.contributions import Contribution
 from hansa.core.message import Message, encode, fields_of
 from hansa.core.params import Params
@@ -55,7 +55,7 @@ async def run(*command: str | Path, stdin_text: str = "") -> str:
 
 
 def test_wire_docs_list_round_message_fields_in_order() -> None:
-    text = PAGE.read_text(encoding="utf-8")
+    text = SPECIFICATION.read_text(encoding="utf-8")
 
     def fields(title: str) -> list[str]:
         table = text.partition(f"**{title}**")[2].split("\n\n")[1]

@@ -110,7 +110,7 @@ export function meet(home: string, identity: Identity, name: string, certificate
 
 const pem = (key: KeyObject) => key.export({ type: "pkcs8", format: "pem" }).toString();
 
-/** Return the PKCS #10 request of docs/reference/wire-protocol.md, "Enrolment and renewal", in DER. */
+/** Return the PKCS #10 request of docs/reference/wire-protocol.md, "Enrolment", in DER. */
 export function requestOf(identity: Identity): Buffer {
   const { name, key } = identity;
   const sealing = sealingKeys(identity);

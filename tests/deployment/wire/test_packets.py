@@ -16,12 +16,14 @@ from hypothesis import strategies as st
 
 pytest.importorskip("grpc", reason="needs the extra 'net'")
 
-from docs.tools.packets import LISTS, PAGE, about, meanings, structs, with_table
+from docs.tools.packets import LISTS, PAGE, SPECIFICATION, about, field_types, meanings, structs, with_table
 from hansa.core.message import Message, decode, encode
 from hansa.core.patterns.progress import REPORTS
+from hansa.core.table.run_schema import ColumnSchema, Scale
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import read_hello
 from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire.catalogue import DatasetEntry
 from hansa.deployment.wire.packets import Hello, Received, Sending
 from hansa.errors import (
     HansaError,
@@ -205,7 +207,7 @@ def test_unlisted_error_arrives_as_link_error() -> None:
     assert type(rpc.parse_error(rpc.error_text(HansaError("inner")))) is LinkError
 
 
-# docs/reference/wire-protocol.md.
+# docs/reference/wire-protocol.md and wire-messages.md.
 
 
 def test_wire_doc_tables_are_current() -> None:
@@ -220,16 +222,25 @@ def test_every_class_and_field_is_documented() -> None:
             assert set(meanings(kind)) == set(kind.__struct_fields__), kind
 
 
+@pytest.mark.parametrize(
+    "value", [ColumnSchema(), Scale(), DatasetEntry("visits")], ids=lambda value: type(value).__name__
+)
+def test_wire_doc_marks_the_fields_that_the_encoder_omits(value: msgspec.Struct) -> None:
+    sent = msgspec.msgpack.decode(msgspec.msgpack.encode(value))
+    always_present = [name for name, field_type in field_types(type(value)).items() if "absent" not in field_type]
+    assert always_present == list(sent)
+
+
 def test_wire_doc_constants_match_code() -> None:
     from hansa.deployment.identity import certificates, csr, invitation
 
-    text = PAGE.read_text(encoding="utf-8")
+    text = SPECIFICATION.read_text(encoding="utf-8")
     for snippet in (
         f"`{rpc.SERVICE}`", certificates.HUB_TLS_NAME, certificates.SEALING_KEYS.dotted_string, csr.PROOF.dotted_string,
         f"{packets.MAX_PACKET:,}", f"{packets.PIECE_BYTES:,}", f"{packets.PROTOCOL}", f"{invitation.MAX_TOKEN:,}",
     ):  # fmt: skip
         assert snippet in text, snippet
-    named_errors = re.findall(r"^\| `(\w+)` \|", text.partition("### Refusals")[2].partition("\n## ")[0], re.MULTILINE)
+    named_errors = re.findall(r"^\| `(\w+)` \|", text.partition("### Errors")[2].partition("\n#")[0], re.MULTILINE)
     assert set(named_errors) == set(rpc.ERRORS)
     options = dict(rpc.SERVER_OPTIONS)
     assert options["grpc.max_receive_message_length"] == packets.MAX_PACKET
