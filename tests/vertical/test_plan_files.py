@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -35,7 +36,7 @@ def test_runs_from_command_line(plan: Path, capfd: pytest.CaptureFixture[str]) -
         assert exit_info.value.code == 0
     output = capfd.readouterr().out
     assert "guarantee: each role sees only the messages listed" in output and "the model each" not in output
-    assert "common" in output and "2.0000" in output
+    assert re.search(r"rows in common +2\n", output)
     rows = [sorted((plan.parent / "run" / f"result-{party}.csv").read_text().split()) for party in ("guest", "telecom")]
     assert rows == [["0", "2", "row"], ["0", "1", "row"]]
 
