@@ -17,9 +17,12 @@ import pytest
 
 from hansa.deployment.identity import Authority, Credentials, SealingKeys, make_tls_key
 from hansa.deployment.identity.certificates import read_undated
+from hansa.deployment.identity.invitation import read_invitation
 from hansa.deployment.identity.keys import private_pem
-from hansa.deployment.transport.hub_client import calling
+from hansa.deployment.transport.hub_client import calling, join
+from hansa.deployment.transport.late_renewal import renew_expired
 from hansa.deployment.transport.reachability import diagnose_connection
+from hansa.deployment.wire import api
 from hansa.errors import ConfigError, HansaError, IdentityError, Unreachable
 from tests.deployment.adversarial.helpers import (
     TlsIdentity,
@@ -231,5 +234,35 @@ def test_server_with_member_certificate_is_rejected(tmp_path: Path) -> None:
                 with pytest.raises(IdentityError):
                     async with calling(replace(credentials, addresses=(address,))):
                         pass
+
+    drive(scenario())
+
+
+@pytest.mark.parametrize("action", ["call", "join", "renew"])
+def test_error_names_the_failure_at_each_address(tmp_path: Path, action: str) -> None:
+    async def connect(fed: Federation, addresses: tuple[str, ...]) -> None:
+        credentials = replace(Credentials.load(fed.folder / "node-0", fed.clock()), addresses=addresses)
+        if action == "call":
+            async with calling(credentials):
+                pass
+        elif action == "renew":
+            await renew_expired(credentials, fed.clock)
+        else:
+            token = fed.hub.invite(api.Invite("new"), "operator").token
+            invitation = replace(read_invitation(token), addresses=addresses)
+            await join(tmp_path / "new", invitation, fed.clock())
+
+    async def scenario() -> None:
+        async with federation(tmp_path, start=[]) as fed:
+            with socket.socket() as first, socket.socket() as second:
+                # A port that is bound but does not listen refuses connections.
+                first.bind(("127.0.0.1", 0))
+                second.bind(("127.0.0.1", 0))
+                addresses = tuple(f"127.0.0.1:{port.getsockname()[1]}" for port in (first, second))
+                with pytest.raises(Unreachable) as caught:
+                    await connect(fed, addresses)
+
+        for address, line in zip(addresses, str(caught.value).splitlines(), strict=True):
+            assert address in line and "hansa hub" in line
 
     drive(scenario())

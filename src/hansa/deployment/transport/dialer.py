@@ -153,12 +153,15 @@ class Dialer:
         """Return the likely cause of a refused TCP connection."""
         if self.proxy is not None:
             return "connection refused; check the proxy's address"
-        if self.direct and self.endpoint.loopback and self._peer_is_hub:
+        if not (self.direct and self._peer_is_hub):
+            return "connection refused: nothing is listening on that port"
+        if self.endpoint.loopback:
             return (
-                "connection refused: nothing is listening on this loopback address. If the hub is on another "
-                "machine, its operator must set listen and address in hub.toml, and issue a new invitation"
+                "connection refused: nothing is listening on this loopback address. If the hub is on this machine, "
+                "start it with: hansa hub. If it is on another, its operator must set listen and address in hub.toml, "
+                "and issue a new invitation"
             )
-        return "connection refused: nothing is listening on that port"
+        return "connection refused: nothing is listening on that port, so the hub is stopped or the port is wrong"
 
     async def _pass_proxy(self, stream: Stream, proxy: Proxy) -> Stream:
         """Ask the proxy to CONNECT to the endpoint, and return the stream that then leads there."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
@@ -23,7 +24,12 @@ from hansa.deployment.identity.names import HUB
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.leader_discovery import find_leader
-from hansa.deployment.transport.reachability import diagnose_connection, diagnose_member, shown_certificate
+from hansa.deployment.transport.reachability import (
+    combine_failures,
+    diagnose_connection,
+    diagnose_member,
+    shown_certificate,
+)
 from hansa.deployment.transport.settings import apply_node_network, read_node_network
 from hansa.deployment.transport.shared_connection import connect_or_reuse
 from hansa.deployment.wire import api, packets, translation, versions
@@ -242,7 +248,7 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
     """Connect to the hub in ``credentials``, trying the leader first if there are several.
 
     Raises:
-        Unreachable: no hub responds; the message gives the last failure.
+        Unreachable: no hub responds; the message gives the failure at each address.
         IdentityError: the client's or the hub's certificate was rejected.
         VersionMismatch: the hub's release is incompatible with this one.
     """
@@ -263,7 +269,7 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
 @contextlib.asynccontextmanager
 async def _connect(credentials: Credentials) -> AsyncIterator[tuple[Caller, api.Greeting]]:
     """Open a new connection for :func:`calling`, and yield it with the hub's greeting."""
-    last_error: HansaError = IdentityError("these credentials contain no hub address")
+    failures: dict[str, LinkError] = {}
     addresses: Sequence[str] = credentials.addresses
     if len(addresses) > 1:
         leader = await find_leader(addresses, credentials.authority_pem, route=credentials.route)
@@ -277,17 +283,23 @@ async def _connect(credentials: Credentials) -> AsyncIterator[tuple[Caller, api.
             except VersionMismatch:
                 raise
             except LinkError as error:  # another hub may have taken over from one that is down or stopping
-                last_error = error
-                is_last_hub = address == addresses[-1]
-                if is_last_hub and isinstance(error, Unreachable | rpc.DeadlineExceeded):
-                    last_error = await diagnose_member(credentials, address)
+                failures[address] = error
                 continue
 
             # This hub answers, so no other is tried, whatever happens in the caller's block.
             yield caller, greeting
             return
 
-    raise last_error
+    # A diagnosis can take seconds, so it waits until no address is left that might answer.
+    diagnoses = [_diagnose_failure(credentials, address, error) for address, error in failures.items()]
+    raise combine_failures(await asyncio.gather(*diagnoses))
+
+
+async def _diagnose_failure(credentials: Credentials, address: str, error: LinkError) -> HansaError:
+    """Return the cause of a failed greeting. gRPC gives none if the hub did not answer."""
+    if isinstance(error, Unreachable | rpc.DeadlineExceeded):
+        return await diagnose_member(credentials, address)
+    return error
 
 
 async def _handshake(hub: Caller, credentials: Credentials) -> api.Greeting:
@@ -357,7 +369,7 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
     # While the hub may have certified the new keys in an earlier request, a rejection alone must not delete them.
     enrolment = Enrolment.begin(home, invitation, now)
     maybe_certified = enrolment.again
-    last_error: HansaError = IdentityError("the invitation contains no hub address")
+    failures: list[HansaError] = []
     for address in hubs or invitation.addresses:
         async with rpc.channel(
             address, invitation.authority_pem, invitation.certificate.pem, invitation.key_pem, route=route
@@ -371,16 +383,17 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
                 raise
             except Unreachable:
                 maybe_certified = True  # the request may have arrived and only the response been lost
-                last_error = await diagnose_connection(
+                failure = await diagnose_connection(
                     address, invitation.authority_pem, invitation.certificate.pem, invitation.key_pem, route=route
                 )
+                failures.append(failure)
                 continue
 
             credentials = apply_node_network(enrolment.finish(certified.certificate, now))
             await _pin_hub(credentials, address)
             return credentials
 
-    raise last_error
+    raise combine_failures(failures)
 
 
 async def _pin_hub(member: Credentials, address: str) -> None:

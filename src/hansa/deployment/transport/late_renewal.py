@@ -11,7 +11,7 @@ from hansa.deployment.identity.key_proof import make_proof
 from hansa.deployment.identity.keys import tls_key_from_pem
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.hub_client import Caller
-from hansa.deployment.transport.reachability import shown_certificate
+from hansa.deployment.transport.reachability import combine_failures, shown_certificate
 from hansa.deployment.wire import api
 from hansa.errors import HansaError, IdentityError, LinkError, Unreachable
 
@@ -26,16 +26,16 @@ async def renew_expired(credentials: Credentials, clock: Callable[[], float]) ->
         IdentityError: a hub of this federation refused the renewal.
         LinkError: no hub answered; the renewal may succeed later.
     """
-    last_error: HansaError = IdentityError("these credentials contain no hub address")
+    failures: list[HansaError] = []
     for address in credentials.addresses:
         try:
             pem = await _request_from(address, credentials, clock())
         except LinkError as error:
-            last_error = error
+            failures.append(error)
         else:
             return credentials.replace_certificate(pem, tls_key_from_pem(credentials.tls_key_pem), clock())
 
-    raise last_error
+    raise combine_failures(failures)
 
 
 async def _request_from(address: str, credentials: Credentials, now: float) -> bytes:

@@ -11,6 +11,7 @@ import asyncio
 import ssl
 import tempfile
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -88,6 +89,29 @@ async def diagnose_member(member: Credentials, address: str) -> HansaError:
     return await diagnose_connection(
         address, member.authority_pem, member.certificate.pem, member.tls_key_pem, route=member.route
     )
+
+
+def combine_failures(errors: Iterable[HansaError]) -> HansaError:
+    """Return one error for a hub that failed at all of its addresses, with a line for each failure.
+
+    Any of the addresses may be the one that the user cares about. The error has the class and the code of the last one.
+
+    >>> print(combine_failures([Unreachable("a:1 is silent"), Unreachable("b:2 is full")]))
+    a:1 is silent
+    b:2 is full
+    """
+    failures = list(errors)
+    if not failures:
+        return IdentityError("these credentials contain no hub address")
+
+    last = failures[-1]
+    if len(failures) == 1:
+        return last
+
+    messages = dict.fromkeys(str(failure) for failure in failures)
+    combined = type(last)("\n".join(messages))
+    combined.code = last.code
+    return combined
 
 
 async def shown_certificate(
