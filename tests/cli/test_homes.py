@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,9 +14,13 @@ pytest.importorskip("grpc")
 
 from hansa.cli import main
 from hansa.deployment import daemon, doctor
+from hansa.deployment.client import credentials_at
 from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, template_hub, template_node
+from hansa.deployment.node import owner_socket
+from hansa.deployment.node.ledger.owner_messages import BudgetList, DatasetBudget
+from hansa.deployment.process.address import Route
 from hansa.errors import ConfigError, MissingExtra, Unreachable
 from tests.deployment.federation import enrol
 
@@ -99,6 +105,42 @@ def test_node_warns_about_empty_policy(
     (line,) = start_node(homes / "clinic", "", capfd, monkeypatch)
     assert "warning node: this node allows no run" in line
     assert "[policy] submitters, data, protocols, learners in node.toml lists nothing" in line
+
+
+def test_new_node_misses_no_dataset(
+    homes: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (line,) = start_node(homes / "clinic", template_node(), capfd, monkeypatch)
+    assert "this node allows no run" in line
+
+
+@pytest.mark.parametrize(("member", "file"), [("clinic", "node.toml"), ("ada", "identity/hub.json")])
+def test_doctor_names_the_file_that_decides_the_hub_address(
+    homes: Path, monkeypatch: pytest.MonkeyPatch, member: str, file: str
+) -> None:
+    async def refuse(*_: object) -> None:
+        raise Unreachable("connection refused")
+
+    monkeypatch.setattr(doctor.network, "_greet", refuse)
+    credentials = replace(credentials_at(homes / member), addresses=("127.0.0.1:1",), route=Route(no_proxy=("*",)))
+
+    (finding,) = doctor.network.check_remote_hub(credentials)
+    assert finding.text.endswith(str(homes / member / file))
+
+
+@pytest.mark.parametrize("frozen", [(), ("max_epsilon",)])
+def test_budget_offers_to_unfreeze_only_what_is_frozen(
+    homes: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, frozen: tuple[str, ...]
+) -> None:
+    budgets = BudgetList((DatasetBudget("visits", 0.0, None, 0, None, frozen, "restored", ()),))
+    monkeypatch.setattr(owner_socket, "ask", lambda *_: budgets)
+
+    with contextlib.suppress(SystemExit):
+        main(["budget", "--home", str(homes / "clinic")])
+
+    output = capfd.readouterr().out
+    assert "hansa budget confirm visits" in output
+    assert ("unfreeze it" in output) == bool(frozen)
 
 
 def test_node_warns_once_per_missing_dataset(

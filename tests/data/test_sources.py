@@ -202,6 +202,12 @@ def test_missing_or_mismatched_files_are_rejected(tmp_path: Path) -> None:
         assert message in str(caught.value)
 
 
+def test_missing_file_does_not_list_unrelated_files(tmp_path: Path) -> None:
+    write(tmp_path, "", "node.toml")
+    with pytest.raises(DataError, match=r"visits\.csv does not exist$"):
+        d.load(f"csv:{tmp_path}/visits.csv?target=y")
+
+
 def test_parquet_matches_equivalent_csv(tmp_path: Path) -> None:
     pyarrow = pytest.importorskip("pyarrow")
     from pyarrow import parquet

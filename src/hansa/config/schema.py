@@ -190,6 +190,13 @@ def _type_name(kind: Hashable) -> str | None:
     return None
 
 
+@final
+class UnknownSetting(str):
+    """The message for a key that its table does not have. A :data:`Note` that knows where the key belongs can say so."""
+
+    __slots__ = ()
+
+
 def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
     """Construct the dataclass ``kind`` from ``table``, whose keys may use standard or former spellings."""
     hints = resolve_hints(kind)
@@ -203,7 +210,8 @@ def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
         key_path = f"{place}.{key}" if place else key
         name = renames.former(key)
         if name not in fields:
-            note(key_path, f"{_describe_target(kind, place)} has no setting '{key}'; {renames.suggest(key, fields)}")
+            message = f"{_describe_target(kind, place)} has no setting '{key}'; {renames.suggest(key, fields)}"
+            note(key_path, UnknownSetting(message))
             valid = False
             continue
 

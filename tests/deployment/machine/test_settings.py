@@ -48,17 +48,43 @@ def test_templates_load(tmp_path: Path) -> None:
     node, hub = tmp_path / "node.toml", tmp_path / "hub.toml"
     node.write_text(template_node())
     hub.write_text(template_hub())
-    assert load_node(node).data["hearts"].source == f"csv:{tmp_path}/hearts.csv"
+    assert load_node(node).data == {}
     assert load_hub(hub) == HubSettings()
 
 
 def test_node_template_shows_defaults() -> None:
     settings = parse(NodeSettings, template_node(), PATH)
-    assert replace(settings, data={}, policy=Policy()) == NodeSettings()
-    assert replace(settings.policy, data=(), protocols=(), learners=()) == Policy(
+    assert replace(settings, policy=Policy()) == NodeSettings()
+    assert replace(settings.policy, protocols=(), learners=()) == Policy(
         published_only=True, trust_hub=False, check_every_delta=True, disclosure=DisclosureRules()
     )
+
+
+def test_example_binding_of_node_template_shows_defaults() -> None:
+    example = template_node().partition("# [data.hearts]")[2].partition("# columns =")[0]
+    settings = parse(NodeSettings, "[data.hearts]" + re.sub(r"(?m)^# (?!share)", "", example), PATH)
     assert settings.data == {"hearts": Binding("csv:/srv/hansa/hearts.csv", options={"target": "disease"})}
+
+
+@pytest.mark.parametrize(
+    ("kind", "table", "key"),
+    [
+        (NodeSettings, "[policy]", "hubs"),
+        (NodeSettings, "[limits]", "proxy"),
+        (NodeSettings, '[data.visits]\nsource = "csv:visits.csv"', "ca_file"),
+        (NodeSettings, '[[policy.rules]]\nsubmitters = ["ada"]\ndata = ["visits"]', "metrics_listen"),
+        (HubSettings, "[limits]", "address"),
+        (HubSettings, "[policy]", "log_format"),
+    ],
+)
+def test_top_level_setting_in_a_table_is_sent_to_the_top(kind: type[Any], table: str, key: str) -> None:
+    (error,) = parse_errors(kind, f'{table}\n{key} = "x"\n')
+    assert key in error and "top of the file" in error
+
+
+@pytest.mark.parametrize("text", ["[gateway]\nlisten = 3", "[limits]\ndata = []", "[data.proxy]\ntest = 0.1"])
+def test_other_errors_are_not_sent_to_the_top(text: str) -> None:
+    assert "top of the file" not in " ".join(parse_errors(NodeSettings, text))
 
 
 @pytest.mark.parametrize("text", [template_node(), template_hub()])

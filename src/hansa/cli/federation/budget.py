@@ -38,7 +38,8 @@ def show_budgets(context: typer.Context, home: Home = None, json: Json = False) 
     for dataset in datasets:
         if dataset.gap:
             _print_missed_runs(dataset)
-            show(f"charge them in full and unfreeze it: hansa budget confirm {dataset.data}{same_home(home)}")
+            effect = "unfreeze it" if dataset.frozen else "complete the ledger"
+            show(f"charge them in full and {effect}: hansa budget confirm {dataset.data}{same_home(home)}")
 
 
 @budget.command("confirm")
@@ -67,7 +68,7 @@ def confirm(
         return
 
     _print_missed_runs(before)
-    show(f"charged them in full; {data} is not frozen any more")
+    show(f"charged them in full; {data} is not frozen any more" if before.frozen else "charged them in full")
     _print_spend((confirmed,))
 
 

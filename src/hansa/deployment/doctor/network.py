@@ -85,7 +85,7 @@ def check_remote_hub(credentials: Credentials) -> Iterator[Diagnostic]:
         except HansaError as error:
             text = str(error)
             if isinstance(error, Unreachable) and Dialer(address, credentials.route).direct:
-                text += f"; if its address has changed, edit {credentials.home / 'identity' / 'hub.json'}"
+                text += f"; if its address has changed, {_describe_address_change(credentials)}"
             yield Diagnostic("problem", f"hub {address}", text)
             continue
 
@@ -96,6 +96,13 @@ def check_remote_hub(credentials: Credentials) -> Iterator[Diagnostic]:
         yield Diagnostic("ok", f"hub {address}", text)
         yield _check_clock(greeting)
         yield _check_versions(greeting)
+
+
+def _describe_address_change(credentials: Credentials) -> str:
+    """Say where a member enters the hub's new address. A node's ``hubs`` overrides those of its invitation."""
+    if credentials.identity.kind == "node":
+        return f'set hubs = ["HOST:PORT"] at the top of {credentials.home / "node.toml"}'
+    return f"edit {credentials.home / 'identity' / 'hub.json'}"
 
 
 def check_clock_via_hub(home: Path) -> Iterator[Diagnostic]:

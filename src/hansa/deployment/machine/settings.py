@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import MISSING, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, TypeVar, final
 from urllib.parse import urlsplit
@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from hansa.config import schema
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.programs import Program
+from hansa.config.spellings import renames_of
 from hansa.config.toml import Lines, describe_error, read_toml_text
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.bundles.settings import BundleSettings
@@ -505,6 +506,11 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
     errors: list[tuple[int, str]] = []
 
     def note(place: str, messages: str) -> None:
+        # A line that is added to the end of the file falls into the last table.
+        _, _, key = place.rpartition(".")
+        if isinstance(messages, schema.UnknownSetting) and _is_top_level_setting(kind, key):
+            messages = f"{key} is no setting of this table; move it to the top of the file, before the first table"
+
         for message in messages.splitlines():
             # Each table's validation errors start with the setting's name, which gives us the line number.
             setting, _, _ = message.partition(" ")
@@ -534,6 +540,12 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
 
     assert isinstance(value, kind)
     return value
+
+
+def _is_top_level_setting(kind: type[Any], key: str) -> bool:
+    """Return whether ``key`` is a setting that precedes the file's tables. Only those have a plain default."""
+    name = renames_of(kind).former(key)
+    return any(setting.name == name and setting.default is not MISSING for setting in fields(kind))
 
 
 def _check_names(table: Mapping[str, Any], note: schema.Note) -> None:

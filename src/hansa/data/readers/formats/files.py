@@ -32,7 +32,7 @@ from hansa.data.readers.reuse import parse_or_reuse
 from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
-from hansa.errors import DataError, nearest
+from hansa.errors import DataError, find_closest
 
 
 def _read_csv(
@@ -232,7 +232,9 @@ def require_file(path: str) -> Path:
         raise DataError(f"the file {path} does not exist, nor does the folder {folder}")
 
     neighbours = [entry.name for entry in folder.iterdir()][:1000]
-    raise DataError(f"the file {path} does not exist: {nearest(candidate.name, neighbours)}")
+    closest = find_closest(candidate.name, neighbours)
+    suggestion = "" if closest is None else f": did you mean '{closest}'?"
+    raise DataError(f"the file {path} does not exist{suggestion}")
 
 
 def require_table(path: str) -> Path:
