@@ -8,7 +8,10 @@ WORKDIR /source
 RUN python -m venv /opt/hansa
 COPY constraints.txt pyproject.toml README.md LICENSE ./
 COPY src ./src
-COPY packaging/former_stubs.py ./packaging/
+COPY packaging/former_stubs.py packaging/memory.conf ./packaging/
+COPY packaging/hansa-node.service packaging/hansa-hub.service packaging/hansa-gateway.service ./packaging/
+COPY packaging/prometheus/rules.yml ./packaging/prometheus/
+COPY packaging/grafana/hansa.json ./packaging/grafana/
 ARG EXTRAS=""
 RUN /opt/hansa/bin/python -m pip install --constraint constraints.txt \
     ".[net,privacy,vertical,analytics,sklearn,console,oidc,gateway,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]"

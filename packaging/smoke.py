@@ -93,9 +93,9 @@ def build_wheel(folder: Path) -> Path:
 
 def commit_source(folder: Path) -> str:
     """Commit the working tree's package to a new repository, and return its URL."""
-    shutil.copytree(ROOT / "src", folder / "src", ignore=shutil.ignore_patterns("__pycache__"))
-    (folder / "packaging").mkdir()
-    for name in ("pyproject.toml", "README.md", "LICENSE", "packaging/former_stubs.py"):
+    for name in ("src", "packaging"):
+        shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, folder / name)
 
     git = ["git", "-c", "user.name=smoke", "-c", "user.email=smoke@example.org", "-c", "commit.gpgsign=false"]

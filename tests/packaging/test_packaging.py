@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import configparser
 import re
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -154,7 +155,9 @@ def test_nginx_reaches_every_gateway_and_each_has_its_own_home() -> None:
 
 
 HARDENING = {
-    "DynamicUser": "yes",
+    "User": "hansa",
+    "DynamicUser": None,
+    "RemoveIPC": "yes",
     "StateDirectory": "hansa",
     "StateDirectoryMode": "0700",
     "UMask": "0077",
@@ -200,3 +203,26 @@ def test_stop_timeout_matches_between_unit_and_container(role: str) -> None:
 def test_memory_drop_in_makes_the_delegated_cgroup_writable() -> None:
     lines = (PACKAGING / "memory.conf").read_text(encoding="utf-8").splitlines()
     assert {"[Service]", "Delegate=memory", "ProtectControlGroups=no"} <= {*lines}
+
+
+def shared_files() -> dict[str, str]:
+    """Return where the wheel installs each file that is not part of the package, by its path in the repository."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    files: dict[str, str] = project["tool"]["hatch"]["build"]["targets"]["wheel"]["shared-data"]
+    return files
+
+
+def test_wheel_installs_the_units_and_the_files_that_the_manual_names() -> None:
+    pages = "\n".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").rglob("*.md"))
+    named = set(re.findall(r"share/hansa/[\w/-]+\.\w+", pages))
+    units = {f"share/hansa/{name}" for name in UNITS.values()}
+
+    assert named
+    assert named | units <= set(shared_files().values())
+
+
+def test_image_build_receives_the_files_of_the_wheel() -> None:
+    copies = [rest.split() for name, rest in instructions() if name == "COPY"]
+    destinations = {Path(folder, Path(source).name) for *sources, folder in copies for source in sources}
+
+    assert {Path(source) for source in shared_files()} <= destinations

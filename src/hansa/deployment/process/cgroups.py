@@ -22,7 +22,7 @@ PROC_CGROUP = Path("/proc/self/cgroup")
 STATUS_FILE: Final = "cgroups"
 """The file in a home that says why the last start could not use cgroups; empty if it could."""
 REMEDY: Final = (
-    "GPU libraries reserve far more address space than they use; under systemd, add the drop-in packaging/memory.conf"
+    "GPU libraries reserve far more address space than they use; under systemd, add the drop-in share/hansa/memory.conf"
 )
 
 
