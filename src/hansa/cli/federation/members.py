@@ -136,7 +136,7 @@ def _run_node(home: Home, home_dir: Path, settings: NodeSettings, ready_file: Pa
             show(f"devices connect at {started.gateway}")
         _show_health_urls(started)
         if any(policy.approval == "manual" for policy in settings.policy.variants):
-            show(f"to list the runs that wait for your approval: hansa pending{same_home(home)}")
+            show(f"runs require your approval: hansa pending{same_home(home)}")
 
     _exit(daemon.run_node(home_dir, settings, on_start, ready_file))
 
