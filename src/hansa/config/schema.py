@@ -281,7 +281,9 @@ def _read_number_or_share(number_type: type, data: Any, path: str, note: Note) -
 
 def _read_mapping(value_hint: Any, data: Any, path: str, note: Note) -> Any:
     if not isinstance(data, Mapping):
-        note(path, f"expected a table, got {_describe_type(data)}")
+        is_number = isinstance(data, int | float) and not isinstance(data, bool)
+        remedy = f"; write {{ NAME = {data} }}" if is_number and value_hint in (int, float) else ""
+        note(path, f"expected a table, got {_describe_type(data)}{remedy}")
         return MISSING
 
     values = {key: read(value_hint, value, f"{path}.{key}", note) for key, value in data.items()}

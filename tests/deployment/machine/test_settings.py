@@ -254,6 +254,8 @@ def test_range_errors_have_line_numbers() -> None:
         (NodeSettings, '[data."../x"]\nsource = "csv:x"', "invalid dataset name"),
         (NodeSettings, '[data."x y"]\nsource = "csv:x"', "invalid dataset name"),
         (NodeSettings, 'data = "csv:hearts.csv"', "expected a table"),
+        (NodeSettings, "[policy]\nmax_epsilon = 3", "got a number; write { NAME = 3 }"),
+        (NodeSettings, "[policy]\nmax_queries = 100", "got a number; write { NAME = 100 }"),
         (NodeSettings, '[data.x]\nsource = "hearts"', "scheme:location"),
         (NodeSettings, "[data.x\n", "is not TOML"),
         (NodeSettings, "log = 'text'\nlog = 'text'", "is not TOML"),

@@ -96,6 +96,7 @@ def test_accident_refunds_nothing(tmp_path: Path, accident: str) -> None:
                 (budget,) = confirm_budget(node, ConfirmBudget(DATA)).datasets
 
             assert (budget.epsilon, budget.queries, budget.frozen) == (1.0, 1, ())
+            assert "example-level" in budget.scope
             if accident != "rollback":  # such a home connects only after a backup and a restore
                 assert "does not allow an epsilon of 2" in (await ask(fed)).cause
 

@@ -84,6 +84,10 @@ def _print_spend(datasets: tuple[DatasetBudget, ...]) -> None:
     ]
     show(table(rows, ("data", "epsilon", "queries", "frozen")))
 
+    for dataset in datasets:
+        if dataset.scope:
+            show(f"epsilon of {dataset.data}: {dataset.scope}")
+
 
 def _format_spend(spent: float, limit: float | None) -> str:
     return f"{spent:g}, no limit" if limit is None else f"{spent:g} of {limit:g}"

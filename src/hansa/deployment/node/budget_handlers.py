@@ -46,4 +46,5 @@ def _describe_budget(node: Node, data: str) -> DatasetBudget:
         frozen=node.budgets.list_frozen(data),
         gap=describe_gaps(gaps) if gaps else "",
         missed=tuple(missed),
+        scope=node.budgets.balance(data).qualify(),
     )

@@ -44,6 +44,7 @@ class DatasetBudget(msgspec.Struct, frozen=True):
         frozen: the settings that the node cannot enforce.
         gap: why the ledger may lack runs; empty if it is complete.
         missed: the runs that a confirmation would charge.
+        scope: the delta, unit and assumptions of ``epsilon``, and the runs that it does not count.
     """
 
     data: str
@@ -54,6 +55,7 @@ class DatasetBudget(msgspec.Struct, frozen=True):
     frozen: tuple[str, ...]
     gap: str
     missed: tuple[MissedCost, ...]
+    scope: str = ""
 
 
 class BudgetList(Message, frozen=True):
