@@ -136,3 +136,9 @@ def test_submission_invites_exactly_the_nodes_that_it_counted(placement, clients
     source = resolve_for_nodes(source, nodes, print)
     assert (source.deployment.parties, source.deployment.min_parties) == (tuple(clients), minimum)
     assert describe(source.text).summary.digest == make_plan(len(clients)).digest
+
+
+def test_explaining_a_share_without_data_names_the_remedy():
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort="all"), hs.learners.Softmax())
+    with pytest.raises(hs.errors.ConfigError, match=r"add a \[data\] table"):
+        explanation(plan)

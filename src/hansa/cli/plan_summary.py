@@ -16,6 +16,7 @@ from hansa.config.respell import to_standard
 from hansa.core.capabilities import check_components, describe_effective_weights, list_notes, list_requirements
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.pipeline import stages
+from hansa.core.plurals import format_count
 from hansa.core.site import list_programs
 from hansa.core.study import Study
 from hansa.core.terms import Terms, share_of
@@ -26,7 +27,6 @@ from hansa.plan import Plan
 from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.query_text import format_driver_queries, format_study
 from hansa.privacy.statement import Disclosure, Statement, models_in, statement
-from hansa.reporting.html import count
 from hansa.simulation.checks import check
 from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.plan_data import (
@@ -226,11 +226,14 @@ def explanation(plan: Plan) -> Explanation:
     share_remarks = []
     if plan.shares:
         parties = count_parties(plan)
-        share_remarks.append(
-            f"{', '.join(plan.shares)}: resolved for the {count(parties, 'party', 'parties')} of [data]; a run with another number of"
-            " parties has other settings, and so another digest"
-        )
+        shares = ", ".join(plan.shares)
         plan = plan.for_parties(parties)
+
+        assert parties is not None  # for_parties has rejected a plan without [data]
+        share_remarks.append(
+            f"{shares}: resolved for the {format_count(parties, 'party', 'parties')} of [data]; a run with another"
+            " number of parties has other settings, and so another digest"
+        )
 
     measured = _measure(plan)
     datasets = []

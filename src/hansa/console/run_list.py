@@ -26,6 +26,7 @@ from hansa.console.runs.selection import (
     list_varying_settings,
     select_rows,
 )
+from hansa.core.plurals import format_count
 from hansa.core.privacy.strength import describe_weakness
 from hansa.errors import ConfigError
 from hansa.learners.metric_distribution import smaller_is_better
@@ -34,7 +35,7 @@ from hansa.presentation.metric_text import format_metric
 from hansa.presentation.svg_charts import shorten, text
 from hansa.reporting.facts import STATUS_CLASSES
 from hansa.reporting.headline import strip_split
-from hansa.reporting.html import count, duration, progress
+from hansa.reporting.html import duration, progress
 
 _MAX_CHOICES: Final = 60
 """The maximum number of values in a drop-down filter, and of metrics and settings in the column chooser."""
@@ -202,7 +203,7 @@ def _render_bar(matches: int, total: int, selection: Selection, page: int, size:
     first = (page - 1) * size + 1
     last = min(matches, page * size)
 
-    summary = count(matches, "run")
+    summary = format_count(matches, "run")
     if matches > size:
         summary = f"{first:,}–{last:,} of {summary}"
     if matches < total:

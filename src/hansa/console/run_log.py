@@ -8,9 +8,9 @@ from typing import Final
 
 from hansa.console.feed import RunEvent
 from hansa.console.pages import frame, make_run_url, option, panel, table
+from hansa.core.plurals import format_count
 from hansa.presentation.html_blocks import paragraph
 from hansa.presentation.svg_charts import text
-from hansa.reporting.html import count
 
 MAX_EVENTS: Final = 500
 """Maximum number of events on the page. The newest are shown."""
@@ -31,7 +31,7 @@ def render_log(header: str, name: str, events: Sequence[RunEvent], kind: str, qu
     ]
     rows = [_render_cells(event) for event in reversed(matches[-MAX_EVENTS:])]
 
-    summary = f"{count(len(matches), 'event')} of {len(events):,}"
+    summary = f"{format_count(len(matches), 'event')} of {len(events):,}"
     if len(matches) > MAX_EVENTS:
         summary += f"; showing the newest {MAX_EVENTS}"
 

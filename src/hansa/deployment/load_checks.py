@@ -18,10 +18,10 @@ from typing import Any, Final, NamedTuple
 from hansa.config import registry
 from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.core.examples import LocalData, Shard
+from hansa.core.plurals import format_count
 from hansa.deployment.worker import binding, loading
 from hansa.deployment.worker.mapping_check import Finding, check_mapping
 from hansa.errors import HansaError, nearest
-from hansa.reporting.html import count
 
 IMPORT_TIMEOUT: Final = 120.0
 """Timeout for importing one object, in seconds."""
@@ -112,7 +112,7 @@ def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
 
     shape = "x".join(str(size) for size in examples.x.shape[1:]) or "1"
     features = "1 feature" if shape == "1" else f"{shape} features"
-    return _success(f"{len(train):,} training and {count(len(test), 'test example')} of {features}")
+    return _success(f"{len(train):,} training and {format_count(len(test), 'test example')} of {features}")
 
 
 def _leaves_target_to_plans(bound: binding.Binding) -> bool:
@@ -127,7 +127,7 @@ def _describe_table(shard: Shard) -> LoadResult:
     table = shard.table
     assert table is not None
     return _success(
-        f"{count(len(table), 'row')} of {count(len(table.names), 'column')}; it names no target, so it serves queries, and plans that"
+        f"{format_count(len(table), 'row')} of {format_count(len(table.names), 'column')}; it names no target, so it serves queries, and plans that"
         " set their own target"
     )
 

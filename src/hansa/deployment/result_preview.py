@@ -8,10 +8,10 @@ import msgspec
 
 from hansa.artifacts.result_table import get_answer, read_answer
 from hansa.core.escaping import printable
+from hansa.core.plurals import format_count
 from hansa.deployment import fetching
 from hansa.deployment.identity.credentials import Credentials
 from hansa.presentation.plain_text import format_answer
-from hansa.reporting.html import count
 
 _MAX_LINE_CHARS = 4000
 
@@ -46,7 +46,7 @@ def read_preview(credentials: Credentials, run: str) -> Preview:
     parameters = int(saved.number("parameters") or 0)
     if parameters:
         rounds = max((record.round for record in saved.records), default=0)
-        facts["model"] = f"{parameters:,} parameters, trained for {count(rounds, 'round')}"
+        facts["model"] = f"{parameters:,} parameters, trained for {format_count(rounds, 'round')}"
     if saved.statement is not None:
         facts["privacy"] = "; ".join(saved.statement.summarize())
 

@@ -18,6 +18,7 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.core.escaping import printable
 from hansa.core.params import Params
+from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.presentation.metric_text import format_metric
 from hansa.reporting import facts
@@ -96,8 +97,7 @@ def _describe_party_count(run: SavedRun) -> str:
 
     if not count:
         return ""
-    noun = "party" if count == 1 else "parties"
-    return f" among {count:,.0f} {noun}"
+    return f" among {format_count(count, 'party', 'parties')}"
 
 
 def _hides_participation(run: SavedRun) -> bool:

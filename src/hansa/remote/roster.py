@@ -12,6 +12,7 @@ from typing import Final
 
 from hansa import plan as plans
 from hansa.config import schema
+from hansa.core.plurals import format_count
 from hansa.core.protocol import Protocol
 from hansa.core.terms import PartyShare
 from hansa.deployment import client
@@ -21,7 +22,6 @@ from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import ConfigError, join_names
 from hansa.plan.party_counts import list_shares, resolve_shares
 from hansa.remote.plan_source import Notify, PlanSource
-from hansa.reporting.html import count
 
 _CLIENT_ROLE: Final = "client"
 
@@ -57,7 +57,7 @@ def resolve_for_nodes(source: PlanSource, nodes: Sequence[NodeEntry], notify: No
 
     resolved: Protocol = resolve_shares(protocol, len(clients))
     plan = None if source.plan is None else source.plan.for_parties(len(clients))
-    notify(f"{shares}: resolved for {count(len(clients), 'party', 'parties')}")
+    notify(f"{shares}: resolved for {format_count(len(clients), 'party', 'parties')}")
 
     needed = resolved.terms().min_parties
     if 0 < minimum < needed <= len(clients):

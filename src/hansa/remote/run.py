@@ -22,6 +22,7 @@ from hansa.core.escaping import printable, printable_lines
 from hansa.core.examples import Examples
 from hansa.core.message import Message, decode
 from hansa.core.params import Params
+from hansa.core.plurals import format_count
 from hansa.core.protocol import View
 from hansa.data.signature.signature import Signature
 from hansa.deployment.wire.api import RunView
@@ -34,7 +35,6 @@ from hansa.presentation.svg_charts import text
 from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.statement import Statement
 from hansa.remote.download import Download
-from hansa.reporting.html import count
 from hansa.simulation.engine.message_log import Traffic, total
 from hansa.simulation.provenance import Provenance
 from hansa.simulation.run import Run
@@ -330,7 +330,10 @@ class RemoteRun(Run):
         lines += result_table.get_answer(self.saved.status, "text").splitlines()
         if self.saved.statement:
             lines += self.saved.statement.summarize()
-        lines += [*self._elsewhere, f"{count(sent.messages, 'message')}, {sent.nbytes / 1e6:,.1f} MB through the hub"]
+        lines += [
+            *self._elsewhere,
+            f"{format_count(sent.messages, 'message')}, {sent.nbytes / 1e6:,.1f} MB through the hub",
+        ]
         if self.folder is not None:
             lines.append(f"report: {self.folder / 'report.html'}")
 

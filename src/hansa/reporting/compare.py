@@ -19,6 +19,7 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.config.respell import to_standard
 from hansa.core.escaping import printable
+from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.learners.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Better
@@ -216,7 +217,7 @@ class Comparison:
             return []
 
         counts = [len(experiment.runs) for experiment in experiments]
-        lines = [["mean ± std", *("1 run" if count == 1 else f"{count} runs" for count in counts)]]
+        lines = [["mean ± std", *(format_count(count, "run") for count in counts)]]
         for setting in experiments[0].labels:
             lines.append([f"  {setting}", *(format_label(experiment.labels[setting]) for experiment in experiments)])
 

@@ -18,6 +18,7 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.config.respell import to_standard
 from hansa.config.toml import respell_text, tables_of
+from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.learners.metric_distribution import smaller_is_better
 from hansa.presentation import svg_charts
@@ -26,7 +27,7 @@ from hansa.presentation.metric_text import format_metric
 from hansa.presentation.svg_charts import Series, number, text
 from hansa.reporting import facts
 from hansa.reporting.headline import get_baselines, strip_split
-from hansa.reporting.html import count, join_blocks, key_value_table, size
+from hansa.reporting.html import join_blocks, key_value_table, size
 from hansa.reporting.participation import render_participation
 from hansa.reporting.robust_verdicts import summarize_verdicts
 from hansa.reporting.round_times import render_timing
@@ -279,7 +280,7 @@ def _render_curve(run: SavedRun, stem: str, metrics: Mapping[str, str], *, virtu
     missing = sum(value is None for curve in series for _, value in curve.points)
     if missing:
         verb = "is" if missing == 1 else "are"
-        remark = f"{count(missing, 'value')} {verb} not finite; the line has gaps there."
+        remark = f"{format_count(missing, 'value')} {verb} not finite; the line has gaps there."
 
     start = get_x(run.records[0])
     end = get_x(run.records[-1])

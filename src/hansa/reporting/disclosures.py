@@ -13,12 +13,13 @@ from typing import Final
 
 from hansa.artifacts import emulation_labels
 from hansa.artifacts.saved_run import SavedRun
+from hansa.core.plurals import format_count
 from hansa.core.protocol import OBSERVER
 from hansa.presentation.html_blocks import paragraph
 from hansa.presentation.svg_charts import text
 from hansa.privacy.statement import Disclosure, Statement
 from hansa.reporting import facts
-from hansa.reporting.html import count, key_value_table, size
+from hansa.reporting.html import key_value_table, size
 
 _HUB: Final = "hub"
 _MAX_MACHINES: Final = 6
@@ -131,7 +132,7 @@ def _render_item(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
     sent = run.traffic.get(disclosure.message)
     if sent and not run.secure_sum_emulation:
         bytes_sent = size(sent["bytes"]).replace(" ", "\N{NO-BREAK SPACE}")
-        volume = f": {count(sent['messages'], 'message')}, {bytes_sent}"
+        volume = f": {format_count(sent['messages'], 'message')}, {bytes_sent}"
         if shared:
             volume += " to all roles"
 

@@ -13,12 +13,13 @@ from typing import Final
 from hansa.artifacts import metric_series
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
+from hansa.core.plurals import format_count
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import paragraph, table
 from hansa.presentation.metric_text import format_metric
 from hansa.presentation.svg_charts import Series
 from hansa.reporting import facts
-from hansa.reporting.html import count, figures, short_duration
+from hansa.reporting.html import figures, short_duration
 
 _PROTOCOLS: Final = ("fleet", "fleet_statistics")
 _REJECTED: Final = "reports_rejected_"
@@ -46,7 +47,7 @@ def describe_participants(run: SavedRun) -> str:
     """Return the sentence that takes the place of a list of the devices."""
     n_devices = run.number("parties")
     if run.virtual and n_devices:
-        return f"The simulated fleet has {count(n_devices, 'device')}. The run does not record which of them reported."
+        return f"The simulated fleet has {format_count(n_devices, 'device')}. The run does not record which of them reported."
     return "Devices are anonymous, so the run records only how many reported. The helper and the gateways hold no data."
 
 
@@ -80,7 +81,7 @@ def render_fleet(run: SavedRun, *, with_charts: bool) -> str:
 
     tiles = [
         ("check-ins", f"{totals['check_ins']:,}", f"{totals['tasks']:,} received a task"),
-        ("accepted reports", f"{totals['reports_accepted']:,}", f"in {count(len(rounds), 'round')}"),
+        ("accepted reports", f"{totals['reports_accepted']:,}", f"in {format_count(len(rounds), 'round')}"),
         ("late reports", f"{totals['reports_late']:,}", "after their round was full or over"),
         ("rejected reports", f"{rejected.total():,}", ""),
         *_time_figures(run, rounds),

@@ -59,17 +59,6 @@ def progress(done: float, planned: float | None, label: str) -> str:
     return f'<progress max="{planned:.0f}" value="{min(done, planned):.0f}" aria-label="{text(label)}"></progress>'
 
 
-def count(number: float, singular: str, plural: str = "") -> str:
-    """Return a number with its noun.
-
-    >>> count(1, "round"), count(1200, "party", "parties")
-    ('1 round', '1,200 parties')
-    """
-    plural = plural or f"{singular}s"
-    noun = singular if number == 1 else plural
-    return f"{number:,.0f} {noun}"
-
-
 def size(number: float) -> str:
     """Format a byte count with a decimal unit.
 

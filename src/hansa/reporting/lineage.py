@@ -13,12 +13,13 @@ from hansa.artifacts.prediction import read_schema
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.examples import has_index_names
 from hansa.core.initial_model import SCHEME
+from hansa.core.plurals import format_count
 from hansa.data.signature.signature import Signature
 from hansa.errors import ConfigError
 from hansa.presentation.html_blocks import paragraph
 from hansa.presentation.svg_charts import text
 from hansa.reporting import facts
-from hansa.reporting.html import count, size
+from hansa.reporting.html import size
 
 _FILES: Final[Mapping[str, str]] = {model_file.FILE: "last round", model_file.BEST: "best round"}
 _MAX_NAMES: Final = 50
@@ -126,7 +127,7 @@ def _describe_lineage(run: SavedRun, folder_url: str, has_model: bool) -> dict[s
     parameters = run.number("parameters")
     if parameters:
         lineage["Parameters"] = f"{parameters:,.0f}"
-    lineage["Trained for"] = count(facts.count_rounds(run), "round")
+    lineage["Trained for"] = format_count(facts.count_rounds(run), "round")
     lineage["Plan"] = text(run.status.get("digest") or "")
     return lineage
 

@@ -10,11 +10,11 @@ from typing import Final
 
 from hansa.artifacts import metric_series
 from hansa.artifacts.saved_run import SavedRun
+from hansa.core.plurals import format_count
 from hansa.presentation.html_blocks import paragraph, table
 from hansa.presentation.svg_charts import text
 from hansa.reporting import facts, fleet
 from hansa.reporting.details import render_party_charts
-from hansa.reporting.html import count
 from hansa.reporting.robust_verdicts import OUTLIER_SCORE, summarize_verdicts
 
 MAX_NAMES: Final = 40
@@ -41,7 +41,9 @@ def render_participants(run: SavedRun, recent: int | None) -> str:
 
     failures = run.table("failures")
     if failures:
-        parts.append(paragraph(f"{count(len(failures), 'party', 'parties')} raised an error; see Party errors below."))
+        parts.append(
+            paragraph(f"{format_count(len(failures), 'party', 'parties')} raised an error; see Party errors below.")
+        )
 
     parts += [_render_outliers(run, recent), _render_exclusions(run)]
     chart = _render_quality(run)
@@ -90,7 +92,7 @@ def _summarize(run: SavedRun, contributors: list[str] | None) -> str:
     elif kind.output == "answer":
         n_active = run.metrics.get("parties")
 
-    parties = count(n_joined, "party", "parties")
+    parties = format_count(n_joined, "party", "parties")
     status = facts.get_status(run)
     if n_active is not None:
         subject = parties if n_active >= n_joined else f"{n_active:,.0f} of {parties}"
@@ -110,7 +112,7 @@ def _summarize_before_start(run: SavedRun, n_joined: float) -> str:
     if status == "queued":
         return "The nodes will be asked when the run leaves the queue."
 
-    subject = count(n_joined, "party", "parties") if n_joined else "No party"
+    subject = format_count(n_joined, "party", "parties") if n_joined else "No party"
     if facts.has_started(run) is None:
         return f"{subject} accepted the run."
     if status in facts.ENDED:
@@ -162,7 +164,7 @@ def _render_outliers(run: SavedRun, recent: int | None) -> str:
     if len(outliers) > _MAX_OUTLIERS:
         listed += f" and {len(outliers) - _MAX_OUTLIERS:,} more"
 
-    period = f" in the last {count(recent, 'round')}" if len(judged) < len(run.records) else ""
+    period = f" in the last {format_count(len(judged), 'round')}" if len(judged) < len(run.records) else ""
     return paragraph(
         f"Outlying updates{period}, by distance to the aggregate relative to the median: "
         f"{listed}. Check with these parties."
@@ -193,7 +195,7 @@ def _render_quality(run: SavedRun) -> str:
         return ""
 
     n_tested = next(len(record.parties) for record in reversed(run.records) if record.parties)
-    who = "each party" if n_tested == run.number("parties") else count(n_tested, "party", "parties")
+    who = "each party" if n_tested == run.number("parties") else format_count(n_tested, "party", "parties")
     worst = "worst decile" if n_tested > 10 else "worst party"
 
     return (

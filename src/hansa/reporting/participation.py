@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from hansa.artifacts.records import RoundRecord
+from hansa.core.plurals import format_count
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import paragraph
-from hansa.reporting.html import count, key_value_table
+from hansa.reporting.html import key_value_table
 
 MAX_ROUNDS: Final = 50
 """The number of most recent rounds shown."""
@@ -72,4 +73,4 @@ def _has_contributed(record: RoundRecord, party: str) -> bool | None:
 
 def _summarize(reasons: Counter[str]) -> str:
     """Return a party's three most frequent reasons, with their counts."""
-    return "; ".join(f"{reason}, {count(times, 'time')}" for reason, times in reasons.most_common(3))
+    return "; ".join(f"{reason}, {format_count(times, 'time')}" for reason, times in reasons.most_common(3))

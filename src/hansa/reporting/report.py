@@ -22,6 +22,7 @@ from hansa.artifacts.gains import Gains
 from hansa.artifacts.records import mean_message_sizes
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
+from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.learners.metric_distribution import smaller_is_better
 from hansa.presentation import svg_charts
@@ -46,7 +47,7 @@ from hansa.reporting.headline import (
     render_result_chart,
     strip_split,
 )
-from hansa.reporting.html import count, duration, figures, join_blocks, page, progress, section, short_duration, size
+from hansa.reporting.html import duration, figures, join_blocks, page, progress, section, short_duration, size
 from hansa.reporting.lineage import render_models
 from hansa.reporting.model_comparison import render_model_comparison
 from hansa.reporting.participants import render_participants
@@ -202,8 +203,8 @@ def _describe_progress(run: SavedRun, status: str, done: int) -> str:
     planned = _get_planned_rounds(run)
     if done:
         if planned is None or planned == done:
-            return f"{status} after {count(done, 'round')}"
-        return f"{status} after {done:,} of at most {count(planned, 'round')}"
+            return f"{status} after {format_count(done, 'round')}"
+        return f"{status} after {done:,} of at most {format_count(planned, 'round')}"
 
     has_started = facts.has_started(run)  # None if it is unknown
     if has_started is False:
@@ -224,9 +225,7 @@ def _render_progress(run: SavedRun, done: int, planned: float | None) -> str:
         estimate = f"A round takes {short_duration(seconds_per_round)}"
         if planned and done < planned:
             remaining = planned - done
-            estimate += (
-                f", so the remaining {count(remaining, 'round')} may take {duration(seconds_per_round * remaining)}"
-            )
+            estimate += f", so the remaining {format_count(remaining, 'round')} may take {duration(seconds_per_round * remaining)}"
         sentences.append(f"{estimate}.")
 
     if run.virtual:
@@ -421,7 +420,7 @@ def _describe_model(run: SavedRun, learner: Mapping[str, Any]) -> str:
     kind = facts.get_kind(run)
     parameters = run.number("parameters")
     if parameters and kind.layout != "vertical" and kind.output != "answer":
-        parts.append(count(parameters, "parameter"))
+        parts.append(format_count(parameters, "parameter"))
 
     return ", ".join(str(part) for part in parts if part)
 
@@ -435,7 +434,7 @@ def _describe_rounds(run: SavedRun, protocol: Mapping[str, Any], query_settings:
 
     cohort = finite(protocol.get("cohort"))
     if cohort and fleet.is_fleet(run):
-        parts.append(f"{count(cohort, 'device')} per round")
+        parts.append(f"{format_count(cohort, 'device')} per round")
     elif cohort:
         if facts.has_started(run):
             cohort = min(cohort, run.number("parties") or cohort)
@@ -443,7 +442,7 @@ def _describe_rounds(run: SavedRun, protocol: Mapping[str, Any], query_settings:
         sampling = protocol.get("sampling")
         sampling_name = sampling.get("name") if isinstance(sampling, Mapping) else sampling
         on_average = " on average" if sampling_name == "poisson" else ""
-        parts.append(f"{count(cohort, 'party', 'parties')} per round{on_average}")
+        parts.append(f"{format_count(cohort, 'party', 'parties')} per round{on_average}")
 
     if query_settings.get("rounds"):  # an iterative query has a limit of its own
         parts.append(f"up to {query_settings['rounds']}")
@@ -503,11 +502,11 @@ def _traffic_figures(run: SavedRun) -> list[_Figure]:
     n_bytes = sum(counts["bytes"] for counts in run.traffic.values())
     remark = emulation_labels.qualify_traffic(run.secure_sum_emulation)
     label = "data sent" if run.virtual else "data through the hub"
-    rows = [(label, size(n_bytes), count(n_messages, "message") + remark)]
+    rows = [(label, size(n_bytes), format_count(n_messages, "message") + remark)]
 
     n_parties = run.number("parties")
     if n_parties and not fleet.is_fleet(run) and (run.virtual or facts.get_kind(run).layout == "horizontal"):
-        note = f"the total divided by {count(n_parties, 'party', 'parties')}"
+        note = f"the total divided by {format_count(n_parties, 'party', 'parties')}"
         rows.append(("per party", size(n_bytes / n_parties), note))
 
     return rows + _update_figures(run)

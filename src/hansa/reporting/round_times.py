@@ -8,10 +8,11 @@ from statistics import median
 from typing import Final
 
 from hansa.artifacts.records import RoundRecord
+from hansa.core.plurals import format_count
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import paragraph, table
 from hansa.presentation.svg_charts import Series
-from hansa.reporting.html import count, duration, short_duration
+from hansa.reporting.html import duration, short_duration
 
 MAX_PHASES: Final = 5
 """The maximum number of phases plotted, longest first."""
@@ -90,7 +91,7 @@ def _render_stragglers(records: Sequence[RoundRecord], virtual: bool) -> str:
     ]
     clock = ", in virtual time" if virtual else ""
     caption = (
-        f"Stragglers over {count(len(records), 'round')}: time from request to response{clock}. "
+        f"Stragglers over {format_count(len(records), 'round')}: time from request to response{clock}. "
         "A party that did not respond is counted until the end of the round."
     )
 

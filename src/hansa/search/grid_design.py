@@ -89,6 +89,7 @@ def _read_methods(methods: Mapping[str, Any] | Sequence[Any]) -> list[_Level]:
     """Return the methods as levels. A method is a table of changes, a whole plan, an aggregation, a learner or a protocol."""
     levels = []
     for label, method in _label_values("methods", methods):
+        changes: dict[str, Any]
         if isinstance(method, Plan):
             changes = {WHOLE_PLAN: method}
         elif isinstance(method, Mapping) and "name" not in method:

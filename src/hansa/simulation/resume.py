@@ -24,12 +24,12 @@ from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.config.toml import tables_of
 from hansa.core.learner import Learner
+from hansa.core.plurals import format_count
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, ResumeError
 from hansa.monitoring.run_folder import RunFolder
 from hansa.plan import Plan
 from hansa.privacy.lineage import Ancestor
-from hansa.reporting.html import count
 from hansa.simulation.engine import checkpoint
 from hansa.simulation.engine.scheduler import Scheduler
 from hansa.simulation.recording.build import INITIAL_MODELS, STOPPING, Determinants, find_mismatches, has_other_size
@@ -191,7 +191,7 @@ class Resumption:
         completed_rounds = history[-1].round if history else 0
         if rounds is not None and rounds < completed_rounds:
             raise ResumeError(
-                f"the run in {path} has completed {count(completed_rounds, 'round')}, so it cannot be resumed with rounds={rounds}"
+                f"the run in {path} has completed {format_count(completed_rounds, 'round')}, so it cannot be resumed with rounds={rounds}"
             )
 
         scheduler.runtime.former_secure_sums = self.origin == "0.2.0" and self.plan.aggregation.is_secure

@@ -10,6 +10,7 @@ from statistics import fmean
 from typing import Final, final
 
 from hansa.artifacts.gains.estimate import CONFIDENCE, Gain, estimate_gain
+from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.learners.metrics import Better
 from hansa.presentation.svg_charts import is_plottable
@@ -154,7 +155,7 @@ class PartyScores:
 
 def count_parties(count: int) -> str:
     """Return a number of parties with its noun."""
-    return "1 party" if count == 1 else f"{count:,} parties"
+    return format_count(count, "party", "parties")
 
 
 def format_gain(value: float) -> str:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from hansa.cli.home import date
 from hansa.cli.output import emit, show
+from hansa.core.plurals import format_count
 from hansa.errors import MissingExtra
-from hansa.reporting.html import count
 
 if TYPE_CHECKING:
     from hansa.deployment.audit_log.ethereum import Anchored
@@ -48,7 +48,7 @@ def _print_timestamps(timestamps: Sequence[Anchored], json: bool) -> None:
         return
 
     for stamp in timestamps:
-        show(f"{count(stamp.size, 'record')}: {_describe_status(stamp)}; transaction {stamp.transaction}")
+        show(f"{format_count(stamp.size, 'record')}: {_describe_status(stamp)}; transaction {stamp.transaction}")
 
 
 def _describe_status(stamp: Anchored) -> str:

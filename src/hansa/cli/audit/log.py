@@ -22,8 +22,8 @@ from hansa.cli.audit.ethereum import check_on_chain
 from hansa.cli.audit.options import Mirror, MirrorKey, read_inline_or_file, reject_key_without_mirror
 from hansa.cli.home import Home, date, hint, home_of, read_text
 from hansa.cli.output import Json, emit, show
+from hansa.core.plurals import format_count
 from hansa.errors import AuditError, ConfigError
-from hansa.reporting.html import count
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -76,7 +76,7 @@ def verify(
         emit({"records": n_records, "head": str(reader.read_head(path)), "countersigned": rows})
         return
 
-    summary = f"{count(n_records, 'record')}, log intact"
+    summary = f"{format_count(n_records, 'record')}, log intact"
     if earlier:
         summary += ", consistent with the given head"
     show(summary)
@@ -156,8 +156,10 @@ def _require_cosigned(peer_head: Head, cosigned: list[Head], heads_file: Path) -
 
     size = peer_head.n
     if any(head.n == size for head in cosigned):
-        raise AuditError(f"split view: the hub showed this node a different log head at {count(size, 'record')}")
-    raise ConfigError(f"this node has no hub log head at {count(size, 'record')}; compare a head from {heads_file}")
+        raise AuditError(f"split view: the hub showed this node a different log head at {format_count(size, 'record')}")
+    raise ConfigError(
+        f"this node has no hub log head at {format_count(size, 'record')}; compare a head from {heads_file}"
+    )
 
 
 def watch(
@@ -197,7 +199,9 @@ def export(
     if json:
         emit({"folder": folder, "records": n_records, "key": key})
     else:
-        show(f"wrote {count(n_records, 'record')} to {folder}; they name members and runs, so restrict access to them")
+        show(
+            f"wrote {format_count(n_records, 'record')} to {folder}; they name members and runs, so restrict access to them"
+        )
         show(f"send readers this public key over a separate channel: {key}")
 
 

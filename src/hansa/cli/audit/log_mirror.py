@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from hansa.cli.audit.options import read_inline_or_file
 from hansa.cli.home import table
 from hansa.cli.output import emit, show
+from hansa.core.plurals import format_count
 from hansa.errors import AuditError, ConfigError
-from hansa.reporting.html import count
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -52,9 +52,9 @@ def verify(location: str, key: str, head: str, home: Path, json: bool) -> None:
     if json:
         emit({"records": n_records, "head": f"{n_records}:{mirror.head.root.hex()}"})
     elif head:
-        show(f"{count(n_records, 'record')}, mirror intact, consistent with the given head")
+        show(f"{format_count(n_records, 'record')}, mirror intact, consistent with the given head")
     else:
-        show(f"{count(n_records, 'record')}, mirror intact")
+        show(f"{format_count(n_records, 'record')}, mirror intact")
 
 
 def watch(location: str, key: str, head_file: Path, home: Path, json: bool) -> None:
@@ -81,7 +81,7 @@ def watch(location: str, key: str, head_file: Path, home: Path, json: bool) -> N
     if json:
         emit({"records": mirror.head.size, "before": previous_size})
     else:
-        show(f"{count(mirror.head.size, 'record')}; consistent with the previous head at {previous_size:,}")
+        show(f"{format_count(mirror.head.size, 'record')}; consistent with the previous head at {previous_size:,}")
 
 
 def prove(location: str, key: str, record_or_run: str, home: Path, json: bool) -> None:

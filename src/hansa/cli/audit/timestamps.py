@@ -18,7 +18,7 @@ from hansa.cli.audit.options import Mirror, MirrorKey, reject_key_without_mirror
 from hansa.cli.home import Home, home_of
 from hansa.cli.output import Json, emit, show
 from hansa.config.extras import Need
-from hansa.reporting.html import count
+from hansa.core.plurals import format_count
 
 
 def anchor(
@@ -67,4 +67,4 @@ def anchor(
             status = f"Bitcoin block {block:,}, according to the calendar; verify with: ots verify {proof}"
         else:
             status = "no block yet; run this again tomorrow"
-        show(f"{count(size, 'record')}: {status}")
+        show(f"{format_count(size, 'record')}: {status}")

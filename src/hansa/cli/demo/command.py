@@ -37,6 +37,7 @@ from hansa.cli.home import home_of
 from hansa.cli.output import Json, show
 from hansa.config.extras import Need
 from hansa.core.platforms import require_posix
+from hansa.core.plurals import format_count
 from hansa.core.protocol import Aggregation
 from hansa.core.tensor import Array
 from hansa.core.update import Mean, Update
@@ -47,7 +48,6 @@ from hansa.learners import MLP, SGD
 from hansa.monitoring.run_folder import add_baselines, numbered
 from hansa.plan import Plan
 from hansa.privacy.statement import statement
-from hansa.reporting.html import count
 from hansa.simulation.run import Run
 from hansa.simulation.simulate import simulate
 
@@ -309,10 +309,10 @@ class _HorizontalDemo:
 
         show("\n  data sent by each hospital, from its verified audit log")
         for name, flows in results.flows.items():
-            show(f"    {name}, {count(results.record_counts[name], 'record')}")
+            show(f"    {name}, {format_count(results.record_counts[name], 'record')}")
             for flow in flows:
                 kilobytes = flow.bytes / 1e3
-                messages = count(flow.messages, "message")
+                messages = format_count(flow.messages, "message")
                 show(f"      {messages:>13} {kilobytes:>8,.1f} kB to {flow.receiver}: {flow.discloses}")
 
         show(f"\n  report: {self.folder / 'report.html'}    total time {seconds:.1f} s")

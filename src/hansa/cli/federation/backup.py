@@ -10,7 +10,7 @@ import typer
 
 from hansa.cli.home import Home, date, hint, home_of, same_home
 from hansa.cli.output import Json, emit, show
-from hansa.reporting.html import count
+from hansa.core.plurals import format_count
 
 if TYPE_CHECKING:
     from hansa.deployment.machine.backup import Manifest
@@ -49,7 +49,7 @@ def backup(
     else:
         keys = "its private keys"
     show(
-        f"wrote {file}, {result.size:,} bytes: {_describe(manifest)}, {count(len(manifest.files), 'file')}; "
+        f"wrote {file}, {result.size:,} bytes: {_describe(manifest)}, {format_count(len(manifest.files), 'file')}; "
         f"it contains {keys}: protect it like the home itself"
     )
 
@@ -117,8 +117,8 @@ def _print_recovered_runs(restored: Restored) -> None:
         return
 
     if restored.manifest.kind == "hub":
-        members = count(recovered.members, "member")
-        runs = count(recovered.runs, "run")
+        members = format_count(recovered.members, "member")
+        runs = format_count(recovered.runs, "run")
         show(f"it has {members} and {runs}, {recovered.results} of them with results")
 
     if recovered.failed:

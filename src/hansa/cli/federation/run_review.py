@@ -50,7 +50,8 @@ def _print_sections(request: PendingRun, details: bool) -> None:
 def _format_item(item: Item, width: int) -> list[str]:
     """Return the lines of one item of a review. An item that needs the owner's attention is marked with ``!``."""
     parts = [", ".join(item.names), item.text]
-    text = " ".join(part for part in parts if part)
+    separator = ". " if item.text[:1].isupper() else " "  # the text is a sentence, or continues the list of names
+    text = separator.join(part for part in parts if part)
     marker = "! " if item.tone in ("open", "bad") else "  "
 
     lines = _wrap(f"{item.label}: {text}", marker, width, indent="    ")

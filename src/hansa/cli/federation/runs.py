@@ -12,8 +12,8 @@ import typer
 from hansa.cli.home import Home, date, hint, home_of, same_home, table, terminal
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable
+from hansa.core.plurals import format_count
 from hansa.errors import HansaError
-from hansa.reporting.html import count
 
 if TYPE_CHECKING:
     from hansa.artifacts.saved_run import SavedRun
@@ -162,7 +162,7 @@ def _print_download(credentials: Credentials, view: RunView, folder: Path, fetch
     from hansa.artifacts.saved_run import read_tail
     from hansa.reporting import answer_files
 
-    show(f"wrote {count(len(fetched.files), 'file')} into {folder}")
+    show(f"wrote {format_count(len(fetched.files), 'file')} into {folder}")
     labels = []
     for path in fetched.files:
         for pattern, label in _RESULT_FILES.items():

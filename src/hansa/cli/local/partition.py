@@ -11,8 +11,8 @@ import typer
 
 from hansa.cli.output import show
 from hansa.cli.plan_file import load_plan
+from hansa.core.plurals import format_count
 from hansa.data import write
-from hansa.reporting.html import count
 from hansa.simulation.plan_data import load_data
 
 
@@ -31,6 +31,8 @@ def partition(
         gc.collect()  # Windows cannot remove the scratch file while it is mapped
 
     rows = int(data.sizes.sum())
-    parties = count(len(data), "party", "parties")
-    show(f"{out} holds {parties} with {count(rows, 'training row')}. In the plan, replace the [data] table with:")
+    parties = format_count(len(data), "party", "parties")
+    show(
+        f"{out} holds {parties} with {format_count(rows, 'training row')}. In the plan, replace the [data] table with:"
+    )
     show(f'\n[data]\nsource = "partition:{data.folder.as_posix()}"')

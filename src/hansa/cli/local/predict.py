@@ -18,9 +18,9 @@ from hansa.cli.output import Json, emit, show, write
 from hansa.config.extras import require, source_needs
 from hansa.core.escaping import unmistakable
 from hansa.core.platforms import require_posix
+from hansa.core.plurals import format_count
 from hansa.data.readers.formats.csv_output import format_csv
 from hansa.errors import ConfigError
-from hansa.reporting.html import count
 
 
 def predict(
@@ -110,7 +110,7 @@ def _predict_table(artifact: ModelArtifact, table: Path, *, probabilities: bool,
         sys.stdout.write(text)
     else:
         write(out, text)
-        show(f"wrote {out}: {count(len(result.values), 'row')}")
+        show(f"wrote {out}: {format_count(len(result.values), 'row')}")
 
 
 def _predict_jointly(run: str, data: str, home: Path | None, json: bool) -> None:

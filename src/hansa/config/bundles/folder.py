@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from hansa.config.bundles.format import FILE, MAX_BYTES, MAX_FILE_BYTES, MAX_FILES, Bundle
 from hansa.core.escaping import printable
+from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 
 IGNORE_FILE: Final = ".hansaignore"
@@ -88,9 +89,7 @@ def read_bundle(run_folder: Path, digest: str) -> Bundle:
 
 def describe_bundle(bundle: Bundle) -> list[str]:
     """Return lines that list what a bundle includes, and what was left out of its folder."""
-    count = len(bundle.files)
-    noun = "file" if count == 1 else "files"
-    lines = [f"code bundle {bundle.digest}, {count} {noun}:"]
+    lines = [f"code bundle {bundle.digest}, {format_count(len(bundle.files), 'file')}:"]
     lines += [f"  {len(text.encode()):>7,} bytes  {path}" for path, text in bundle.files.items()]
 
     omitted = sorted(bundle.omitted.items())

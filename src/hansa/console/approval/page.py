@@ -14,9 +14,10 @@ from hansa.console.approval.code_review import render_code
 from hansa.console.approval.refusal_form import read_reason, render_refusal_form
 from hansa.console.routing import Context, Route, redirect
 from hansa.core.escaping import unmistakable
+from hansa.core.plurals import format_count
 from hansa.presentation.html_blocks import paragraph
 from hansa.presentation.svg_charts import text
-from hansa.reporting.html import count, progress
+from hansa.reporting.html import progress
 
 if TYPE_CHECKING:
     from hansa.deployment.node.owner_messages import PendingList, PendingRun, Spent
@@ -113,7 +114,7 @@ def _render_overview(requests: Sequence[PendingRun]) -> str:
         submitter = text(unmistakable(request.submitter))
         dataset = text(unmistakable(request.data))
         links += f'<li><a href="#run-{text(request.run)}">{name}</a> by {submitter}, on {dataset}</li>'
-    return pages.panel(f"{count(len(requests), 'run')} await your approval", f"<ul>{links}</ul>")
+    return pages.panel(f"{format_count(len(requests), 'run')} await your approval", f"<ul>{links}</ul>")
 
 
 def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: bool) -> str:

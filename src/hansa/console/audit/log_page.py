@@ -19,10 +19,10 @@ from hansa.console import pages
 from hansa.console.audit.filters import make_url, read_filter, render_filter, render_integrity
 from hansa.console.routing import PAGE_SIZE, Context, Route
 from hansa.core.escaping import printable
+from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.presentation.html_blocks import paragraph
 from hansa.presentation.svg_charts import text
-from hansa.reporting.html import count
 
 if TYPE_CHECKING:
     from hansa.console.audit_files import LogView
@@ -71,7 +71,9 @@ def _show_log(context: Context) -> str | Response:
         '<p id="live" class="notice" role="status">Verifying the inclusion proofs requires JavaScript.</p>',
         render_filter("/audit", wanted, log, [*log.record_kinds, *log.message_kinds]),
         pages.panel(
-            "", paragraph(f"{len(log.positions):,} of {count(head.size, 'record')}, newest first.", "faint"), table
+            "",
+            paragraph(f"{len(log.positions):,} of {format_count(head.size, 'record')}, newest first.", "faint"),
+            table,
         ),
         f'<nav class="actions" aria-label="Pages">{"".join(links)}</nav>' if links else "",
         paragraph(about, "faint above"),

@@ -11,10 +11,11 @@ from hansa.console import pages
 from hansa.console.audit.filters import make_url, read_filter, render_filter, render_integrity
 from hansa.console.routing import Context, Route
 from hansa.core.escaping import printable
+from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.presentation.html_blocks import paragraph
 from hansa.presentation.svg_charts import text
-from hansa.reporting.html import count, figures, key_value_table, size
+from hansa.reporting.html import figures, key_value_table, size
 
 if TYPE_CHECKING:
     from hansa.deployment.audit_log.activity import Filter, RunLabel, Transfer
@@ -99,7 +100,7 @@ def _render_page_links(n_runs: int, page: int, log_filter: Filter) -> str:
     n_older = n_runs - page * RUNS_PER_PAGE
     if n_older > 0:
         url = make_url("/sent", log_filter, page=page + 1)
-        links += f'<a class="button" href="{url}">{count(n_older, "older run")}</a>'
+        links += f'<a class="button" href="{url}">{format_count(n_older, "older run")}</a>'
 
     return f'<nav class="actions" aria-label="Pages">{links}</nav>' if links else ""
 
@@ -140,7 +141,7 @@ def _describe_run(run: str, label: RunLabel, transfers: Sequence[Transfer]) -> s
         facts.append(f"dataset {label.data}")
 
     n_messages, n_bytes = _add_up(transfers)
-    facts += [f"run {run}", f"{count(n_messages, 'message')}, {size(n_bytes)}"]
+    facts += [f"run {run}", f"{format_count(n_messages, 'message')}, {size(n_bytes)}"]
     return " · ".join(facts)
 
 

@@ -18,10 +18,10 @@ from starlette.responses import Response
 
 from hansa.console import pages
 from hansa.console.routing import Context, Route, redirect
+from hansa.core.plurals import format_count
 from hansa.errors import ConfigError, IdentityError, MessageError, NotAuthorized, VersionMismatch
 from hansa.presentation.html_blocks import paragraph
 from hansa.presentation.svg_charts import text
-from hansa.reporting.html import count
 
 if TYPE_CHECKING:
     from hansa.deployment.wire.api import CredentialList, MemberView
@@ -64,7 +64,7 @@ def _show_members(context: Context) -> str:
     content = [
         context.top,
         "<main><h1>Members</h1>",
-        paragraph(f"{connected} of {count(len(nodes), 'node')} connected.", "faint"),
+        paragraph(f"{connected} of {format_count(len(nodes), 'node')} connected.", "faint"),
         pages.panel("", pages.table(head, rows, "members")),
         f'<div class="grid">{_render_invite_form(context.csrf_token)}{_render_invitations(credentials)}</div></main>',
     ]
@@ -85,7 +85,7 @@ def render_member(member: MemberView, renew_at: float | None, now: float) -> lis
     if not is_revoked and now > member.expires:
         label = "expired"
         tone = "bad"
-    backlog = f"<small>{count(member.waiting, 'queued message')}</small>" if member.waiting else ""
+    backlog = f"<small>{format_count(member.waiting, 'queued message')}</small>" if member.waiting else ""
 
     expiry = ""
     actions = ""

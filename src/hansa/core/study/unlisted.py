@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 
 from hansa.core.expressions import evaluate, recode
+from hansa.core.plurals import format_count
 from hansa.core.study.definitions import Definition
 from hansa.core.table import Column
 
@@ -38,8 +39,7 @@ def describe_counts(counts: Counter[str]) -> str:
     """
     parts = []
     for value, rows in counts.most_common(_MAX_SHOWN_VALUES):
-        noun = "row" if rows == 1 else "rows"
-        parts.append(f"{value[:_MAX_VALUE_CHARS]!r} ({rows:,} {noun})")
+        parts.append(f"{value[:_MAX_VALUE_CHARS]!r} ({format_count(rows, 'row')})")
 
     text = ", ".join(parts)
     if len(counts) > _MAX_SHOWN_VALUES:

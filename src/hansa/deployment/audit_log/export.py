@@ -12,6 +12,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from hansa.core.plurals import format_count
 from hansa.crypto.transparency.inclusion_proof import write_proof
 from hansa.crypto.transparency.merkle_tree import MerkleTree
 from hansa.crypto.transparency.signed_note import open_checkpoint
@@ -19,7 +20,6 @@ from hansa.crypto.transparency.tiled_log import TILE_WIDTH, tile_path
 from hansa.deployment.audit_log.reader import read, signed_note, store_error
 from hansa.deployment.identity.files import write_private
 from hansa.errors import AuditError
-from hansa.reporting.html import count
 
 
 def export(path: Path, folder: Path, signer: Ed25519PublicKey) -> int:
@@ -59,7 +59,7 @@ def prove(path: Path, number: int, signer: Ed25519PublicKey) -> str:
     """
     note, lines, tree = _load_verified(path, signer)
     if not 0 < number <= len(lines):
-        raise AuditError(f"no record {number}: {path} has {count(len(lines), 'record')}")
+        raise AuditError(f"no record {number}: {path} has {format_count(len(lines), 'record')}")
     return write_proof(lines[number - 1], number - 1, tree.inclusion(number - 1), note)
 
 

@@ -14,6 +14,7 @@ import hashlib
 from pathlib import Path
 from typing import Final
 
+from hansa.core.plurals import format_count
 from hansa.crypto.transparency.opentimestamps import (
     MAX_STEPS,
     MAX_TIMESTAMP,
@@ -26,7 +27,6 @@ from hansa.crypto.transparency.signed_note import read_checkpoint
 from hansa.deployment.identity.files import private_folder, read_private, write_private
 from hansa.deployment.process.http_client import request
 from hansa.errors import AuditError, LinkError
-from hansa.reporting.html import count
 
 CALENDARS: Final = (
     "https://alice.btc.calendar.opentimestamps.org",
@@ -76,7 +76,7 @@ def store_checkpoint(note: str, folder: Path) -> Path:
         write_private(file, note.encode())
     elif read_checkpoint(read_private(file).decode(errors="replace")) != read_checkpoint(note):
         raise AuditError(
-            f"{file} is a different checkpoint of {count(size, 'record')}: the log was rewritten, or is another log"
+            f"{file} is a different checkpoint of {format_count(size, 'record')}: the log was rewritten, or is another log"
         )
 
     return file

@@ -28,6 +28,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from hansa._compat.home import audit_log as legacy
+from hansa.core.plurals import format_count
 from hansa.crypto.transparency.merkle_tree import MerkleTree
 from hansa.crypto.transparency.signed_note import (
     MAX_NOTE,
@@ -40,7 +41,6 @@ from hansa.deployment.identity.certificates import read_undated
 from hansa.deployment.process.disk import is_full, reason
 from hansa.deployment.process.formats import require_format
 from hansa.errors import AuditError, IdentityError, StoreError
-from hansa.reporting.html import count
 
 MAX_LINE: Final = 1 << 16
 """Maximum size of a record, in bytes."""
@@ -239,7 +239,7 @@ def verify_cosignatures(path: Path, authority_pem: bytes) -> tuple[MemberCosigna
         require_reached(path, len(tree), head, f"cosigned by {member}")
         if tree.root(head.n).hex() != head.hash:
             raise AuditError(
-                f"{path}: {member} cosigned a different tree of {count(head.n, 'record')}: the log was rewritten"
+                f"{path}: {member} cosigned a different tree of {format_count(head.n, 'record')}: the log was rewritten"
             )
 
         cosignatures.append(MemberCosignature(member, head, time))
@@ -391,7 +391,7 @@ def require_unsigned(path: Path) -> None:
     size = read_checkpoint(note).size
     if size > 1:
         raise AuditError(
-            f"{path} is a log of Hansa 0.1.0, but {HEAD_FILE} signs a later log of {count(size, 'record')}; "
+            f"{path} is a log of Hansa 0.1.0, but {HEAD_FILE} signs a later log of {format_count(size, 'record')}; "
             f"put that log back, or move {HEAD_FILE} away"
         )
 
@@ -515,7 +515,7 @@ def require_reached(path: Path, last: int, head: Head | None, how: str) -> None:
     """
     if head is not None and last < head.n:
         raise AuditError(
-            f"{path}: line {last + 1} is missing: the log was {how} with {count(head.n, 'record')} and has {last}: it was "
+            f"{path}: line {last + 1} is missing: the log was {how} with {format_count(head.n, 'record')} and has {last}: it was "
             "truncated or restarted"
         )
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, final
 
+from hansa.core.plurals import format_count
 from hansa.core.site import SIGNATURE_FOLDER, STATE_FOLDER, Site
 from hansa.deployment.audit_log import reader
 from hansa.deployment.doctor.diagnostic import Diagnostic
@@ -27,7 +28,6 @@ from hansa.deployment.store.inspection import Inspection
 from hansa.deployment.store.loss import describe_absence, explain_hub_loss, explain_node_loss
 from hansa.deployment.worker import signatures
 from hansa.errors import HansaError, MissingExtra, StoreError, Unavailable
-from hansa.reporting.html import count
 
 _MAX_NAMED_RUNS: Final = 50
 _IN_THE_HOME: Final = Store()
@@ -222,7 +222,7 @@ def _check_audit_log(home: Path) -> Iterator[Diagnostic]:
         return
 
     verb = "matches" if n_records == 1 else "match"
-    yield Diagnostic("ok", "audit log", f"{count(n_records, 'record')} {verb} its signed head")
+    yield Diagnostic("ok", "audit log", f"{format_count(n_records, 'record')} {verb} its signed head")
 
 
 def _name_runs(runs: Collection[str]) -> str:

@@ -14,13 +14,13 @@ from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final, final
 
+from hansa.core.plurals import format_count
 from hansa.crypto.transparency.signed_note import MAX_NOTE, read_checkpoint, read_key
 from hansa.crypto.transparency.witness import SIZE_CONTENT_TYPE, list_cosigners, write_request
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.process.http_client import Response, check_url, join_url, request
 from hansa.deployment.process.logs import Log
 from hansa.errors import AuditError, HansaError
-from hansa.reporting.html import count
 
 REQUEST_TIMEOUT: Final = 10.0
 """Timeout for a request to a witness, in seconds."""
@@ -131,7 +131,7 @@ def _read_witnessed_size(conflict: Response, log_size: int) -> int:
     size = int(conflict.body)
     if size > log_size:
         raise AuditError(
-            f"the witness has a checkpoint of {count(size, 'record')}, but the audit log has only {log_size}"
+            f"the witness has a checkpoint of {format_count(size, 'record')}, but the audit log has only {log_size}"
         )
     return size
 

@@ -22,6 +22,7 @@ import grpc.aio
 
 from hansa.core.codes import Code, encode_code
 from hansa.core.message import Message, decode, encode
+from hansa.core.plurals import format_count
 from hansa.crypto.attestation import bound_data
 from hansa.deployment.hub import membership
 from hansa.deployment.hub.authentication import INTERNAL_ERROR, Authenticator, Context, Interrupter
@@ -54,7 +55,6 @@ from hansa.deployment.wire.releases import DecideRelease, ListHeld
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage, NotAuthorized
-from hansa.reporting.html import count
 
 MAX_ATTESTATIONS_PER_MINUTE: Final = 30
 """Rate limit on attestation requests per node and minute; each spawns a process."""
@@ -244,7 +244,7 @@ class Service:
             if hub.draining:
                 raise LinkError("the hub is shutting down; retry later")
             if not hub.connected(name) and hub.nodes() >= hub.settings.limits.connections:
-                raise LinkError(f"the hub has {count(hub.nodes(), 'node')} connected, which is its limit")
+                raise LinkError(f"the hub has {format_count(hub.nodes(), 'node')} connected, which is its limit")
             self._streams.count(self._connections.address_of(context), "streams")
 
             hello = await read_hello(rpc.reader(context.read))

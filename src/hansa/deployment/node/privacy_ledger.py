@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import final
 
+from hansa.core.plurals import format_count
 from hansa.core.privacy.claim import format_scope
 from hansa.core.privacy.relation import Relation
 from hansa.core.privacy.strength import describe_weakness
@@ -33,7 +34,6 @@ from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.privacy.renyi_filter import RELATIONS, Expense, compose_deltas, find_relation, lifetime, list_charges
 from hansa.privacy.statement import Statement
-from hansa.reporting.html import count
 
 
 @final
@@ -68,7 +68,7 @@ class Balance:
         if not self.unbudgeted:
             return scope
 
-        runs = count(self.unbudgeted, "run")
+        runs = format_count(self.unbudgeted, "run")
         gap = f"not counted: {runs} without a privacy budget, so no epsilon holds for all runs on this dataset"
         return f"{scope}; {gap}" if scope else gap
 
@@ -223,7 +223,7 @@ class DataBudgets:
         previous_answers = self._table.answers(spec.run)
         is_allowed = self._table.answer(spec.run, spec.attempt, round)  # This also counts it.
         if not is_allowed:
-            return f"privacy budget exhausted: the plan allows {count(previous_answers, 'answer')}"
+            return f"privacy budget exhausted: the plan allows {format_count(previous_answers, 'answer')}"
 
         # A further message of a round that is already counted costs nothing, and gets no audit record.
         answers = self._table.answers(spec.run)

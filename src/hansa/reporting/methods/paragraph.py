@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
 from hansa.config.toml import tables_of
+from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.plots.choice import get_part_query
 from hansa.reporting import facts
-from hansa.reporting.html import count
 from hansa.reporting.methods.disclosure import Analysis, describe_disclosure
 from hansa.reporting.methods.estimators import Settings, describe_estimator, describe_variable
 
@@ -57,7 +57,7 @@ def _describe_setting(run: SavedRun, analyses: Sequence[Analysis]) -> str:
     accountings = [table.accounting for analysis in analyses for _, table in analysis.answer.walk() if table.accounting]
     sites = "several sites"
     if accountings:
-        sites = count(max(accounting.sites for accounting in accountings), "site")
+        sites = format_count(max(accounting.sites for accounting in accountings), "site")
 
     if run.virtual:
         return f"The analysis was a simulation of {sites} on one machine, with {software}; what follows describes the simulated parties."

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 
+from hansa.core.plurals import format_count
 from hansa.presentation.answer_view import AnswerView, TablePath, format_path
 from hansa.presentation.plots.choice import COLLECTIONS
 from hansa.reporting.facts import format_setting
-from hansa.reporting.html import count
 
 
 def list_withheld(answer: AnswerView, path: TablePath = (), *, may_suppress: bool) -> list[tuple[str, str]]:
@@ -25,7 +25,7 @@ def list_withheld(answer: AnswerView, path: TablePath = (), *, may_suppress: boo
     if rows_with_gaps and may_suppress:
         named_rows = format_setting(rows_with_gaps)
         reasons.append(
-            f"Values are suppressed as small cells, or undefined, in {count(len(rows_with_gaps), 'row')}: {named_rows}."
+            f"Values are suppressed as small cells, or undefined, in {format_count(len(rows_with_gaps), 'row')}: {named_rows}."
         )
 
     if answer.accounting is not None:

@@ -15,6 +15,7 @@ from hansa.config import schema
 from hansa.config.spellings import renames_of
 from hansa.core.examples import Examples
 from hansa.core.params import Params
+from hansa.core.plurals import format_count
 from hansa.core.rng import Key
 from hansa.core.terms import share_of
 from hansa.data import FederatedData
@@ -120,7 +121,7 @@ def describe_attack(attack: Attack, attackers: int, population: int | None) -> s
     if population is not None:
         parties = f"{attackers} of {population} parties"
     else:
-        parties = "1 party" if attackers == 1 else f"{attackers} parties"
+        parties = format_count(attackers, "party", "parties")
     return f"the attack {get_attack_name(attack)} by {parties} knows {describe_knowledge(attack, attackers)}"
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hansa.core.disclosure.outline import is_allowed_column
+from hansa.core.plurals import format_count
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.strength import MAX_STRONG_EPSILON
 from hansa.deployment.machine.policy.refusal import refuse
 from hansa.deployment.machine.policy.table import Policy
 from hansa.deployment.wire.plan_summary import PlanSummary
-from hansa.reporting.html import count
 
 
 def check_definitions(policy: Policy, plan: PlanSummary) -> None:
@@ -72,5 +72,5 @@ def check_training_cohort(policy: Policy, plan: PlanSummary, claims: Sequence[DP
 
     threshold = find_threshold(policy, plan, claims)
     if threshold > 1 and people < threshold:
-        size = count(people, "person", "people")
+        size = format_count(people, "person", "people")
         refuse(policy, "min_rows", f"= {policy.min_rows} does not allow training on a cohort of {size}")

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from hansa.core.escaping import printable, unmistakable
+from hansa.core.plurals import format_count
 from hansa.deployment.node.review.model import Item, Section
 from hansa.deployment.node.run_facts import DefinitionFacts
 from hansa.deployment.wire.definitions import Definition, DefinitionFindings
-from hansa.reporting.html import count
 
 _MAX_PROBLEM_CHARS: Final = 2000
 _IF_APPROVED: Final = (
@@ -55,10 +55,10 @@ def _describe_items(items: tuple[Definition, ...], findings: DefinitionFindings 
     for index, item in enumerate(items):
         points = [f"reads {', '.join(map(_escape, item.columns)) or 'no column'}"]
         if findings is not None and item.kind == "criterion":
-            points.append(f"keeps {findings.rows[index]:,} of {count(remaining, 'row')}")
+            points.append(f"keeps {findings.rows[index]:,} of {format_count(remaining, 'row')}")
             remaining = findings.rows[index]
         elif findings is not None and item.kind == "variable":
-            points.append(f"has a value in {findings.rows[index]:,} of {count(remaining, 'row')}")
+            points.append(f"has a value in {findings.rows[index]:,} of {format_count(remaining, 'row')}")
 
         label = f"{item.kind.capitalize()} '{_escape(item.name)}'"
         yield Item(label, names=(_escape(item.text),), points=tuple(points))

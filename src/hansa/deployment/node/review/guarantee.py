@@ -12,13 +12,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from hansa.core.escaping import unmistakable
+from hansa.core.plurals import format_count
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.strength import MAX_STRONG_EPSILON
 from hansa.deployment.node.review.model import Item, Section, Tone, as_sentence, name_machines
 from hansa.deployment.node.run_facts import BudgetFacts, RunFacts
 from hansa.privacy import phrases
 from hansa.privacy.statement import Statement
-from hansa.reporting.html import count
 
 # How two neighbouring datasets differ, by a DP claim's unit and adjacency.
 _CHANGES: Final = {
@@ -160,7 +160,7 @@ def _warn_of_few_rows(facts: RunFacts) -> Iterator[Item]:
     if (data.people or data.rows) >= facts.min_rows:
         return
 
-    size = count(data.people, "person", "people") if data.people else count(data.rows, "row")
+    size = format_count(data.people, "person", "people") if data.people else format_count(data.rows, "row")
     text = (
         f"This run uses {size} of this site, fewer than min_rows = {facts.min_rows}. The node does not refuse it for "
         "that, because noise replaces the threshold. A rejection can tell the submitter that the number is small."
@@ -205,7 +205,7 @@ def describe_cost(budget: BudgetFacts, dataset: str) -> Section:
         items.append(Item("Runs with a budget", f"They compose to ε = {budget.before:.3g} so far{after}{scope}."))
 
     if budget.unbudgeted:
-        runs = count(budget.unbudgeted, "earlier run")
+        runs = format_count(budget.unbudgeted, "earlier run")
         text = f"{runs} used {name} without a privacy budget, so no epsilon holds for all runs on this dataset."
         items.append(Item("Not counted", text, tone="open"))
 

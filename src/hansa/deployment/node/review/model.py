@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias, final
 
 from hansa.core.escaping import unmistakable
+from hansa.core.plurals import format_count
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.node.run_facts import RoleFacts
 
@@ -58,7 +59,7 @@ def name_machines(role: RoleFacts) -> str:
     if not role.unnamed:
         return join_words(names)
 
-    unnamed = "1 other site" if role.unnamed == 1 else f"{role.unnamed} other sites"
+    unnamed = format_count(role.unnamed, "other site")
     if not names:
         return f"{unnamed}, which the hub does not name"
     return join_words([*names, unnamed])

@@ -15,6 +15,7 @@ from typing import Final
 from hansa.config.toml import respell_text
 from hansa.core.escaping import unmistakable
 from hansa.core.initial_model import SCHEME
+from hansa.core.plurals import format_count
 from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import findings, flows, guarantee
@@ -214,7 +215,7 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
 
     dataset = f"This node's dataset '{unmistakable(request.data)}'"
     if data.rows is not None:
-        dataset += ": 1 row" if data.rows == 1 else f": {data.rows:,} rows"
+        dataset += f": {format_count(data.rows, 'row')}"
     if data.people:
         dataset += " of 1 person" if data.people == 1 else f" of {data.people:,} people"
     if data.rows is not None and statement.settings.get("cohort"):
