@@ -91,9 +91,10 @@ def compose(parts: Sequence[Any], names: Sequence[str] = ()) -> Aggregation[Any,
         input_type, output_type = _get_stage_types(part.__class__)
         bindings: dict[Any, Any] = {}
         if not _unify(input_type, value_type, bindings):
+            hint = _suggest_generic_base(type(part), value_type) or part.ordering_hint
             raise ConfigError(
                 f"'{name}' cannot follow {producer}: it takes {_describe(input_type)}, but {producer} gives"
-                f" {_describe(value_type)}; {part.ordering_hint}"
+                f" {_describe(value_type)}; {hint}"
             )
         if aggregation is not None and isinstance(part, Mechanism):
             _check_central_noise(name, aggregation, producer)
@@ -204,6 +205,23 @@ def _get_stage_types(kind: Any) -> tuple[Any, Any]:
         return _substitute(input_type, bindings), _substitute(output_type, bindings)
 
     raise ConfigError(f"{kind.__name__} is no stage: build it on ClientStage, Aggregation or ServerStage")
+
+
+def _suggest_generic_base(kind: type, value_type: Any) -> str:
+    """Return the remedy if only a type argument, as in ``Rule[Update]``, makes an aggregation reject ``value_type``."""
+    for base in getattr(kind, "__orig_bases__", ()):
+        if get_args(base) != (Update,):
+            continue
+
+        base_class: Any = get_origin(base)
+        if not issubclass(base_class, Aggregation):
+            continue
+
+        input_type, _ = _get_stage_types(base_class)
+        if _unify(input_type, value_type, {}):
+            return f"to accept that too, derive {kind.__name__} from {base_class.__name__}, without the type argument"
+
+    return ""
 
 
 def _unify(expected: Any, actual: Any, bindings: dict[Any, Any]) -> bool:

@@ -10,6 +10,8 @@ import pytest
 
 import hansa as hs
 from hansa.aggregation.robust import Combined, Rule, Tolerant, Vectors
+from hansa.core.pipeline_typing import compose
+from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.testing import LeastSquares, regression
 
@@ -93,3 +95,29 @@ def test_wrong_output_is_explained(compute, message):
     assert run.status == "failed"
     assert "Mistaken.combine" in run.cause
     assert message in run.cause
+
+
+@dataclass(frozen=True)
+class NarrowTrim(Rule[Update]):
+    byzantine: int
+
+    combine = trim_with_numpy
+
+
+@dataclass(frozen=True)
+class NarrowTolerantTrim(Tolerant[Update]):
+    combine = trim_with_numpy
+
+
+@pytest.mark.parametrize("stage", [hs.nnm(2), hs.bucketing(2), hs.clip(1.0), hs.quantize(8)])
+@pytest.mark.parametrize(("kind", "base"), [(NarrowTrim, "Rule"), (NarrowTolerantTrim, "Tolerant")])
+def test_rule_that_is_declared_for_plain_updates_is_told_to_drop_the_type_argument(stage, kind, base):
+    with pytest.raises(ConfigError, match=rf"derive {kind.__name__} from {base}, without the type argument"):
+        simulate(stage | kind(1))
+
+    assert simulate(stage | PlainTrim(1)).status == "completed"
+
+
+def test_type_argument_is_not_blamed_if_no_rule_accepts_the_input():
+    with pytest.raises(ConfigError, match=r"a robust rule compares individual updates$"):
+        compose([hs.mean(), NarrowTrim(1)])
