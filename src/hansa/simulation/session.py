@@ -82,6 +82,7 @@ from hansa.simulation.recording.build import Determinants
 from hansa.simulation.resume import Resumption
 from hansa.simulation.run import Run
 from hansa.simulation.secure_sums import accept_plaintext
+from hansa.simulation.server_devices import warn_of_drawn_servers
 from hansa.simulation.settings import Simulation
 from hansa.simulation.sites import SitedData, Sites, open_sites
 from hansa.simulation.workers.pool import WorkerPool
@@ -286,6 +287,7 @@ class Session:
                 raise ConfigError(f"{argument}: no party is named {name!r}")
 
         _check_names(settings, parties.rosters, roles)
+        warn_of_drawn_servers(settings.devices, parties.rosters, roles)
 
         # The clocks record which parties responded in each round and when, which would reveal a secret cohort.
         if network is not None and not self.is_sampling_secret:

@@ -27,7 +27,7 @@ class Device:
     """A party's device profile.
 
     Args:
-        examples_per_second: training throughput; infinity takes no virtual time.
+        examples_per_second: throughput of training and evaluation; infinity takes no virtual time.
         up, down: upload and download bandwidth in bytes per second; infinity takes no time.
         latency: seconds added to every message.
         available: (from, until) windows, in seconds within each ``period``, during which the party is reachable; empty
@@ -76,6 +76,9 @@ class Device:
 @dataclass(frozen=True)
 class Devices:
     """A device fleet: a weighted mix of profiles, from which each party's is drawn, keyed by its name.
+
+    The draws are independent, so the weights give the expected shares, and each seed has other slow parties. The server
+    draws a profile too, unless it is named: ``named={"server": Device()}`` gives it one that takes no time.
 
     Args:
         kinds: (weight, device) pairs; weights are positive and need not sum to 1.
