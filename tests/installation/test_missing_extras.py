@@ -95,6 +95,40 @@ def test_every_command_names_all_missing_extras_at_once(tmp_path):
     assert not (tmp_path / "runs").exists()
 
 
+def test_readers_of_all_data_files_are_named_at_once(tmp_path):
+    exports = tmp_path / "study" / "exports"
+    exports.mkdir(parents=True)
+    (exports / "north.xls").write_bytes(b"\xd0\xcf\x11\xe0")
+    (exports / "south.dat").write_bytes(b"<stata_dta>")
+    (exports / "west.xls").write_text("age\tsex\n61\tf\n")  # text, despite its name
+
+    analysis = '[protocol]\nname = "analysis"\nquery = { name = "statistics", columns = ["age"] }\n'
+    data_tables = {
+        "sites": 'source = "csv:"\nsites.north.path = "exports/north.xls"\nsites.south.path = "exports/south.dat"',
+        "pattern": 'source = "csv:exports/*"',
+        "text": 'source = "csv:"\nsites.west.path = "exports/west.xls"\nsites.south.path = "exports/south.dat"',
+        "databases": 'source = "sql:"\nsites.north.path = "postgresql://127.0.0.1:1/clinic"',
+    }
+    for name, data in data_tables.items():
+        (tmp_path / "study" / f"{name}.toml").write_text(f"{analysis}{SECURE}[data]\n{data}\n")
+
+    expected = {
+        "analyze study/sites.toml": "privacy excel readstat",
+        "simulate study/sites.toml": "privacy excel readstat",
+        "explain study/sites.toml": "privacy excel readstat",
+        "analyze study/pattern.toml": "privacy excel readstat",
+        "analyze study/text.toml": "privacy readstat",
+        "analyze study/databases.toml": "privacy parquet sql",
+    }
+    results = run_without(OPTIONAL, list(expected), tmp_path)
+    assert {line: named(errors) for line, (_, errors) in results.items()} == expected
+
+    # With the plan's own libraries, only the readers are missing.
+    lines = ["analyze study/sites.toml", "partition study/sites.toml out"]
+    results = run_without({"python_calamine", "pyreadstat"}, lines, tmp_path)
+    assert [named(errors) for _, errors in results.values()] == ["excel readstat"] * len(lines)
+
+
 @pytest.mark.slow
 def test_first_steps_need_no_extra(tmp_path):
     lines = ["init", "explain plan.toml", "simulate plan.toml --set protocol.rounds=2", "list", "explain wine.toml"]

@@ -10,6 +10,7 @@ from hansa.config.extras import (
     CRYPTOGRAPHY,
     MODULES,
     Need,
+    list_sources,
     optional,
     part_needs,
     plan_needs,
@@ -17,9 +18,12 @@ from hansa.config.extras import (
     source_needs,
     subtable,
 )
+from hansa.config.file_patterns import match_tables
+from hansa.config.plan_files import resolve_source_paths
 from hansa.config.respell import to_standard
+from hansa.config.source_strings import TABLE_SCHEMES, split_path, split_source
 from hansa.config.toml import read_toml_text, tables_of
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, DataError
 
 NET: Final = Need("net", ("grpc", "cryptography"))
 
@@ -38,12 +42,50 @@ def require_for_plan(file: Path, *needs: Need) -> None:
     Raises:
         MissingExtra: some are missing.
     """
-    require(str(file), [*plan_needs(read_tables(file)), *needs])
+    require(str(file), [*local_plan_needs(read_tables(file), file.parent), *needs])
 
 
-def simulation_needs(table: Mapping[str, Any], backend: str, trackers: Sequence[str], console: bool) -> Iterator[Need]:
-    """Yield the extras that ``hansa simulate`` requires for a plan and its options."""
+def local_plan_needs(table: Mapping[str, Any], folder: Path) -> Iterator[Need]:
+    """Yield the extras that a plan requires on this machine, including the readers of its data files.
+
+    A table's format is recognized by its content, so the scheme of a source does not say which readers its files need.
+
+    Args:
+        table: the plan's tables.
+        folder: the plan's folder, in which relative paths are looked up first.
+    """
     yield from plan_needs(table)
+
+    # Opening every file takes time, and finds nothing if all readers are installed.
+    if all(Need(scheme.extra).met for scheme in TABLE_SCHEMES.values() if scheme.extra):
+        return
+
+    for source in list_sources(table):
+        if split_source(str(source))[0] in TABLE_SCHEMES:
+            yield from _file_needs(resolve_source_paths(str(source), folder))
+
+
+def _file_needs(source: str) -> Iterator[Need]:
+    """Yield the extras that read the files of a table source. An unreadable file is left for its reader to report."""
+    from hansa.data.readers.formats.sniffing import sniff_scheme
+
+    scheme, location, _ = split_source(source)
+    _, pattern = split_path(scheme, location)
+    for path in match_tables(pattern):
+        try:
+            file_format = sniff_scheme(path)
+        except DataError:
+            continue
+
+        if file_format:
+            yield from source_needs(f"{file_format}:")
+
+
+def simulation_needs(
+    table: Mapping[str, Any], folder: Path, backend: str, trackers: Sequence[str], console: bool
+) -> Iterator[Need]:
+    """Yield the extras that ``hansa simulate`` requires for a plan in ``folder``, and for its options."""
+    yield from local_plan_needs(table, folder)
 
     chosen_backend = str(backend or subtable(to_standard(table), "simulation").get("backend"))
     if chosen_backend.partition(":")[0] == "ray":

@@ -149,7 +149,7 @@ def plan_needs(table: Mapping[str, Any]) -> Iterator[Need]:
     if "privacy" in table:
         yield from (CRYPTOGRAPHY, _ACCOUNTANT)
 
-    for source in _list_sources(table):
+    for source in list_sources(table):
         yield from source_needs(source)
 
 
@@ -176,13 +176,18 @@ def _vertical_needs(protocol: Mapping[str, Any], inputs: Mapping[str, Any]) -> I
     yield Need("vertical", ("rbcl",), optional=skips_psi)
 
 
-def _list_sources(table: Mapping[str, Any]) -> list[object]:
-    """Return the values in a plan that may be source strings."""
+def list_sources(table: Mapping[str, Any]) -> list[object]:
+    """Return the values in a plan that may be source strings, and the source of each site that has its own path."""
     data = subtable(table, "data")
     simulation = subtable(table, "simulation")
     sources = [data.get("source"), simulation.get("server"), simulation.get("public")]
     for roles in _walk_tables(data.get("roles")):
         sources += roles.values()
+
+    scheme, _, _ = split_source(str(data.get("source")))
+    for options in subtable(data, "sites").values():
+        if isinstance(options, Mapping) and "path" in options:
+            sources.append(f"{scheme}:{options['path']}")
     return sources
 
 

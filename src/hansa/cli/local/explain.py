@@ -8,11 +8,10 @@ from typing import Annotated
 import typer
 
 from hansa.cli.home import hint
-from hansa.cli.needs import read_tables
+from hansa.cli.needs import local_plan_needs, read_tables
 from hansa.cli.output import Json, emit, show
 from hansa.cli.plan_file import load_plan
 from hansa.cli.plan_summary import explanation
-from hansa.config.extras import plan_needs
 from hansa.errors import MissingExtra
 from hansa.plan import load
 from hansa.simulation.settings import TABLES, build_settings
@@ -38,7 +37,8 @@ def explain(
             " [simulation] sets emulate_secure_sums"
         )
 
-    missing = [need.extra for need in plan_needs(read_tables(file)) if not (need.optional or need.met)]
+    needs = local_plan_needs(read_tables(file), file.parent)
+    missing = [need.extra for need in needs if not (need.optional or need.met)]
     if missing:
         hint(str(MissingExtra(f"hansa simulate {file}", *dict.fromkeys(missing))))
 

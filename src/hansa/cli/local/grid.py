@@ -50,7 +50,7 @@ def grid(
 ) -> None:
     """Run methods x settings x seeds, for a table and a figure."""
     _, tables, source = read_plan(file, overrides or [])
-    require(source, simulation_needs(tables, backend, (), console=False))
+    require(source, simulation_needs(tables, file.parent, backend, (), console=False))
 
     template, table = read_template(file, overrides=overrides or [])
     table = replace(

@@ -9,8 +9,10 @@ from typing import Annotated
 
 import typer
 
+from hansa.cli.needs import local_plan_needs, read_tables
 from hansa.cli.output import show
 from hansa.cli.plan_file import load_plan
+from hansa.config.extras import require
 from hansa.core.plurals import format_count
 from hansa.data import write
 from hansa.simulation.plan_data import load_data
@@ -25,6 +27,11 @@ def partition(
     Runs memory-map the folder, and so read only the parties that they sample.
     """
     plan = load_plan(file)
+
+    # Nothing is trained, so only the libraries that read the data are needed.
+    data_only = {"data": read_tables(file).get("data")}
+    require(str(file), local_plan_needs(data_only, file.parent))
+
     out.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix=".partition-", dir=out.parent, ignore_cleanup_errors=True) as scratch:
         data = write(load_data(plan, Path(scratch, "x.npy")), out)

@@ -236,7 +236,7 @@ def _load_plan(
     """Load a plan, after checking the extras that it and the command's options need."""
     text, table, source = read_plan(file, overrides)
     with pause_collection():  # both steps import the plan's components
-        require(source, simulation_needs(table, backend, trackers, console))
+        require(source, simulation_needs(table, file.parent, backend, trackers, console))
         plan, simulation_tables = planning.parse(text, TABLES, source, file.parent)
 
     if plan.bundle is not None:
