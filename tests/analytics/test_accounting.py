@@ -131,7 +131,7 @@ def test_rows_are_left_out_for_the_first_reason_that_applies():
 
     answer = ask(SUBJECTS["comparison"][0], hs.data.load(sites, weight="weight"), 5, hs.mean())
     assert answer.accounting.left_out == [
-        Exclusion("a weight of zero", len(pooled) - len(weighted)),
+        Exclusion("a missing or zero weight", len(pooled) - len(weighted)),
         Exclusion("a missing value in x or arm", len(weighted) - len(complete)),
         Exclusion("an unlisted or rare value of arm", (complete.arm == "other").sum()),
     ]

@@ -211,7 +211,10 @@ def test_separation_names_the_column_and_ridge_resolves_it(ask, family, directio
         (Regression(("age", "bmi", "months"), "pressure"), "the columns age, months are collinear"),
         (Cox(("age", "bmi", "months"), "days", event="died"), "the columns age, months are collinear"),
         (Regression(("age",), "died", "logistic", event_value=7), "no row has the event"),
-        (Regression(("arm",), "pressure", reference={"arm": "Drugs"}), "'Drugs' of 'arm' has too few rows"),
+        (
+            Regression(("arm",), "pressure", reference={"arm": "Drugs"}),
+            "'Drugs' of 'arm' has too few rows or does not occur",
+        ),
     ],
 )
 def test_fit_without_a_maximum_says_why(ask, query, message):

@@ -121,7 +121,7 @@ def test_latex_has_every_table_and_note(tmp_path: Path) -> None:
     assert all(rf"\caption{{{' / '.join(path)}}}" in latex for path in TABLES)
     assert r"sex=male & 3.48 (2.11 to 5.75) & \textless{}0.001 \\" in latex
     assert r"p\_value: 0.001665" in latex
-    assert "-- marks a value that is suppressed" in latex
+    assert "-- marks a value that is suppressed or undefined. A large value is suppressed if" in latex
 
 
 def test_latex_escapes_every_special_character() -> None:

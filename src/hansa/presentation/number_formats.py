@@ -11,7 +11,10 @@ DASH: Final = "–"
 
 def explain_mark(mark: str) -> str:
     """Return the footnote of a table in which ``mark`` stands for NaN."""
-    return f"{mark} marks a value that is suppressed as a small cell, or undefined."
+    return (
+        f"{mark} marks a value that is suppressed or undefined."
+        " A large value is suppressed if it would reveal a small cell."
+    )
 
 
 def format_cell(cell: float | str, digits: int = 6) -> str:

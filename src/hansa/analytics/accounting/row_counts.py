@@ -2,7 +2,7 @@
 
 The counts form one vector, in the order of a flow diagram::
 
-    read | one per criterion | a weight of zero | one per filter of the query | used
+    read | one per criterion | a missing or zero weight | one per filter of the query | used
 
 The first is the sum of the others, so hiding a small count alone would achieve nothing. The size of the cohort may be known
 from another query, so the criteria and the query's own reasons each get their complementary suppression. Where one of these
@@ -28,7 +28,7 @@ from hansa.errors import DataError
 READ: Final = 0
 USED: Final = -1
 """The positions of the two totals among the counts."""
-ZERO_WEIGHT: Final = "a weight of zero"
+ZERO_WEIGHT: Final = "a missing or zero weight"
 
 
 class RowCounts(NamedTuple):

@@ -142,8 +142,8 @@ def run_independence_test(count: Array, labels: Sequence[str]) -> tuple[dict[str
     small = int((expected < _MIN_EXPECTED_COUNT).sum())
     if np.isnan(count).any():
         remarks.append(
-            "Small cells are suppressed, and so is the test, which would reveal them. Expected counts may be small too;"
-            " leave out rare categories, or lower min_rows."
+            "Small cells are suppressed, and so are the test and any larger cells that would reveal them."
+            " Expected counts may be small too; merge or leave out rare categories, or lower min_rows."
         )
     elif small:
         remarks.append(

@@ -390,7 +390,7 @@ class RegressionQuery(Groupable, FactorQuery):
             if reference is None:
                 label = format_level(self._get_reference(variable) or 0.0)
                 raise RunError(
-                    f"the reference level {label!r} of '{name}' has too few rows",
+                    f"the reference level {label!r} of '{name}' has too few rows or does not occur",
                     remedy=f"choose one of {', '.join(labels[:10])}",
                 )
 
