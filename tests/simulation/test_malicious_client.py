@@ -91,6 +91,7 @@ def test_malicious_client_cannot_stop_run_or_read_updates(program: Any, refused:
     assert all(record.metrics["contributors"] == PARTIES - 1 for record in run.history[1:])
     assert run.refused == refused
     assert [failure.party for failure in run.failures] == [first] * failures
+    assert (f"1 party failed {ROUNDS} times in all" in run.summary()) == (failures > 0)
     assert {type(message) for _, message in run.view(first).messages} == {TrainTask}
     for _, kind, to in refused:
         assert f"{kind} from client to {to} were dropped: add the class to Role.receives of {to}" in run.summary()
