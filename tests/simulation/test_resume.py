@@ -15,6 +15,7 @@ import pytest
 import hansa as hs
 from hansa.artifacts.records import RoundRecord
 from hansa.errors import ConfigError, ResumeError
+from hansa.privacy import PrivacyBudget
 from hansa.simulation import FaultPlan
 from tests.simulation.cases import CASES, CallbackTracker, Case, every_case, federation, get_history, get_model_bytes
 
@@ -52,6 +53,20 @@ def test_worker_count_may_change_on_resume(tmp_path: Path) -> None:
     case = CASES[3]
     run_until_interrupted(case, tmp_path / "run", 3, workers=2)
     assert get_model_bytes(run(case, tmp_path / "run", resume=True)) == get_model_bytes(run(case, None))
+
+
+@pytest.mark.parametrize("unit", ["example", "client"])
+def test_adding_rounds_to_a_private_run_is_rejected_because_of_its_budget(unit: Any, tmp_path: Path) -> None:
+    def make_plan(rounds: int) -> hs.Plan:
+        budget = PrivacyBudget(3.0, unit=unit)
+        return hs.Plan(hs.FedAvg(rounds=rounds, cohort=3), hs.learners.Softmax(), privacy=budget)
+
+    data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=3)
+    hs.simulate(make_plan(1), data, folder=tmp_path / "first").raise_if_failed()
+
+    expected = r'privacy budget that is divided among its original rounds,.*model = "run:first" under \[inputs\].*budget then adds'
+    with pytest.raises(ResumeError, match=expected):
+        hs.simulate(make_plan(2), data, folder=tmp_path / "first", resume=True)
 
 
 def test_resume_with_sparse_or_disabled_checkpoints(tmp_path: Path) -> None:

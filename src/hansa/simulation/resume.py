@@ -87,7 +87,14 @@ class Resumption:
 
     @property
     def _start_again(self) -> str:
-        return f"start a new run from its model: inputs={{'model': 'run:{self.folder.path.name}'}}"
+        reference = f"run:{self.folder.path.name}"
+        remedy = (
+            f'start a new run from its model, with model = "{reference}" under [inputs] in a plan file,'
+            f" or inputs={{'model': '{reference}'}} in Python"
+        )
+        if self.plan.privacy is not None:
+            remedy += ". The new run's privacy budget then adds to what this run has spent"
+        return remedy
 
     @cached_property
     def manifest(self) -> Manifest:
@@ -102,11 +109,17 @@ class Resumption:
             return structs.replace(current, unverified=current.unverified | {_EARLIER_ROUNDS: _NO_MANIFEST})
 
         current = self._carry_over(recorded, current)
-        mismatches = [path for path in find_mismatches(recorded, current) if path not in STOPPING]
+        changed_paths = find_mismatches(recorded, current)
+        mismatches = [path for path in changed_paths if path not in STOPPING]
         despite = self.determinants.settings.resume_despite
         rejected = [path for path in mismatches if path.partition(".")[0] not in despite]
         if rejected:
-            raise ResumeError(self._describe_rejection(recorded.explain(current, rejected), rejected))
+            difference = recorded.explain(current, rejected)
+
+            # The user changed only the rounds, and would not recognize the noise settings that the budget derives from them.
+            if self.plan.privacy is not None and "protocol.rounds" in changed_paths and _is_noise(rejected):
+                difference = f"a privacy budget that is divided among its original rounds, and so {difference}"
+            raise ResumeError(self._describe_rejection(difference, rejected))
 
         changed = dict(recorded.changed)
         recorded_values = recorded.values()
@@ -263,6 +276,11 @@ def read_removed_parties(folder: Path) -> tuple[str, ...]:
     """Return the parties that were unlearned from the run in a folder, and that stay removed when it resumes."""
     manifest = _read_manifest(folder)
     return () if manifest is None else manifest.removed
+
+
+def _is_noise(paths: Sequence[str]) -> bool:
+    """Return whether all of a manifest's ``paths`` lie in the parts of a plan to which a privacy budget adds noise."""
+    return all(path.startswith(("learner.dp_sgd", "aggregation")) for path in paths)
 
 
 def _read_manifest(folder: Path) -> Manifest | None:
