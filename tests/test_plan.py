@@ -244,7 +244,7 @@ workers = -1
         ("learning_rate = 0.05", "learning_rate = nan", r"line 11.*learning_rate"),
         ("learning_rate = 0.05", "learning_rate = 'fast'", r"line 11.*learning_rate"),
         ('[[aggregation]]\nname = "mean"', 'aggregation = "mean"', r"line 13: \[.*aggregation"),
-        ('[[aggregation]]\nname = "mean"', "[[aggregation]]\nweights = 'examples'", r"a stage needs a name"),
+        ('[[aggregation]]\nname = "mean"', "[[aggregation]]\nweights = 'examples'", r"a stage needs a name; write"),
         ('[[aggregation]]\nname = "mean"', "[[aggregation]]\nname = 'mean'\nweights = 'size'", r"weights"),
         (
             '[learner]\nname = "softmax"\n',

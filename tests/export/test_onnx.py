@@ -116,6 +116,8 @@ def test_unknown_extension_and_missing_shape_are_rejected(tmp_path: Path) -> Non
     run = hs.read_run(tmp_path / "run")
     with pytest.raises(ConfigError, match=r"must end in .onnx"):
         export(run, tmp_path / "model.onx")
+    with pytest.raises(ConfigError, match=r"for PyTorch, export to \.safetensors"):
+        export(run, tmp_path / "model.pt")
     (tmp_path / "run" / "features.json").unlink()
     with pytest.raises(ConfigError, match="shape of one example"):
         export(run, tmp_path / "model.onnx")

@@ -124,12 +124,14 @@ def test_rejects_cross_row_preprocessing(option: str, tmp_path: Path, monkeypatc
     spec = DataSpec(f"csv:t.csv?target=ill&party=place&{option}", hs.data.ByColumn("place"))
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Softmax(private=NEGLIGIBLE_NOISE), data=spec)
     shard = load_data(plan).shard(0)
+    remedies = {"standardize=party": "remove it, and give each", "missing=mean": "give every numeric column a fill"}
+    remedy = remedies.get(option, "remove it, or take the")
     for use in (
         lambda: hs.simulate(plan).raise_if_failed(),
         lambda: explanation(plan),
         lambda: fit_key(FakeParty("0", data=shard), plan.learner, 1),
     ):
-        with nullcontext() if "codebook" in option else pytest.raises(ConfigError, match="remove it, or take the"):
+        with nullcontext() if "codebook" in option else pytest.raises(ConfigError, match=remedy):
             use()
 
 

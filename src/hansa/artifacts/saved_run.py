@@ -91,7 +91,10 @@ class SavedRun:
 
     @property
     def metrics(self) -> dict[str, float]:
-        """The last known value of every metric."""
+        """The last known value of every metric.
+
+        ``epsilon`` covers this run alone. The total that includes earlier runs is in ``statement.model_guarantees``.
+        """
         return {name: value for record in self.records for name, value in record.metrics.items()}
 
     @property

@@ -502,5 +502,9 @@ def suggest_remedy(step: str) -> str:
         return "list the classes in classes=, or as the target's categories in a codebook"
     if step.startswith(fitted_steps.INFERRED_CATEGORIES):
         return "list the column's categories in a codebook"
+    if step.startswith(fitted_steps.MEAN_IMPUTATION):
+        return "give every numeric column a fill in a codebook, even one without missing values, or use missing=drop"
+    if step.startswith(fitted_steps.STANDARDIZATION):
+        return "remove it, and give each numeric column a mean and a std in a codebook instead"
 
     return "remove it, or take the columns' scales and fill values from a codebook"

@@ -13,7 +13,7 @@ from hansa.artifacts import model_file
 from hansa.artifacts.model_artifact import ModelArtifact
 from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.data.signature.affine import Affine
-from hansa.errors import ConfigError, nearest
+from hansa.errors import ConfigError, find_closest
 from hansa.export.model_card import model_card
 from hansa.export.onnx_model import to_onnx
 from hansa.export.skops_model import to_skops
@@ -76,7 +76,15 @@ def export(
 def check_extension(file: Path) -> None:
     """Raise :class:`~hansa.errors.ConfigError` unless a file's extension names a format."""
     if file.suffix not in EXTENSIONS:
-        raise ConfigError(f"{file} must end in {', '.join(EXTENSIONS)}; {nearest(file.suffix, EXTENSIONS)}")
+        message = f"{file} must end in {', '.join(EXTENSIONS)}"
+        closest = find_closest(file.suffix, EXTENSIONS)
+        if file.suffix in (".pt", ".pth"):
+            message += (
+                "; for PyTorch, export to .safetensors and pass safetensors.torch.load_file(FILE) to load_state_dict"
+            )
+        elif closest is not None:
+            message += f"; did you mean '{closest}'?"
+        raise ConfigError(message)
 
 
 def _read_folder(run: Run | SavedRun) -> SavedRun:

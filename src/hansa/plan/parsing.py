@@ -190,7 +190,7 @@ def _parse_aggregation(tables: Any, note: schema.Note) -> Any:
 
 def _parse_stage(table: Any, location: str, note: schema.Note) -> Any:
     if not isinstance(table, Mapping) or not isinstance(table.get("name"), str):
-        note(location, "a stage needs a name")
+        note(location, 'a stage needs a name; write each stage as a table [[aggregation]] with a line name = "STAGE"')
         return schema.MISSING
     return schema.read_entry("stages", table, location, note)
 
