@@ -192,6 +192,15 @@ def test_true_differences_are_named(alter, message, tmp_path):
         hs.simulate(make_plan(4), data, folder=first.folder, resume=True)
 
 
+def test_warm_start_with_a_new_category_suggests_a_new_model():
+    first = hs.simulate(make_plan(), load(make_table()))
+    table = make_table()
+    table.loc[:30, "town"] = "new"
+
+    with pytest.raises(ConfigError, match=r"remove \[inputs\] model to train a new model.*whose shape is unchanged"):
+        hs.simulate(make_plan(inputs={"model": "run:first"}), load(table), inputs={"model": first})
+
+
 def test_warm_start_ignores_the_case_of_names():
     first = hs.simulate(make_plan(), load(make_table(), **GLOBAL))
     table = make_table().rename(columns={"age": "AGE"}).replace({"x": "X", "top": "Top"})

@@ -122,7 +122,7 @@ def test_invalid_labels_are_the_developers_mistake(network: Any, labels: list[An
 
 
 def test_divergence_is_an_error(network: Any) -> None:
-    with pytest.raises(ComputationFailed):
+    with pytest.raises(ComputationFailed, match="scaled like the plan's data"):
         network[1].fine_tune(LABELS.x, LABELS.y, learning_rate=1e39)
 
 

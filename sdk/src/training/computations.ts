@@ -33,7 +33,10 @@ export async function train(run: RunGraph, job: Jobs["train"]["input"]): Promise
   }
 
   if (!isFiniteVector(job.parameters)) {
-    throw new Error("the trained parameters are not finite; check the examples for NaN, or lower the learning rate");
+    throw new Error(
+      "the trained parameters are not finite; check that the examples have no NaN and are scaled like the plan's " +
+        "data, or lower the learning rate",
+    );
   }
   return job.parameters;
 }

@@ -32,9 +32,11 @@ class CodebookEntry:
     """The encoding of one column.
 
     Args:
-        categories: all categories that the column may contain, in code order; empty for a numeric column.
+        categories: all categories that the column may contain, in code order; empty for a numeric column. An
+            empty cell has the category ``missing``.
         fill: the imputation value, used when the table is read with ``missing=mean``.
-        mean, std: a value ``v`` is standardized to ``(v - mean) / std``.
+        mean, std: a value ``v`` is standardized to ``(v - mean) / std``. A date's value is its number of days since
+            1970-01-01.
 
     Raises:
         DataError: a number is not finite, ``std`` is not positive, or a category is duplicated.

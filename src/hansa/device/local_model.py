@@ -129,7 +129,9 @@ class LocalModel:
         with np.errstate(all="ignore"):  # the result is checked instead
             parameters = self._train(examples, training, Key(shuffle_key))
         if not np.isfinite(parameters).all():
-            remedy = "check the examples for NaN, or lower the learning rate"
+            remedy = (
+                "check that the examples have no NaN and are scaled like the plan's data, or lower the learning rate"
+            )
             raise ComputationFailed(f"the trained parameters are not finite; {remedy}")
 
         return LocalModel(self.graphs, parameters, self.training, self.run, self.round)

@@ -136,8 +136,9 @@ def align_to_earlier(
         if name == "layers":
             return role_data
         raise ConfigError(
-            f"[inputs] {name}: the earlier model does not fit this data: {error}. Rename them, or copy its weights"
-            " regardless of their meaning with [inputs] layers"
+            f"[inputs] {name}: the earlier model does not fit this data: {error}. If only the names differ, rename"
+            f" them. Otherwise remove [inputs] {name} to train a new model. [inputs] layers would copy only the tensors"
+            " whose shape is unchanged, regardless of their meaning"
         ) from None
 
     if aligned is not data:

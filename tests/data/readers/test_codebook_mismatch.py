@@ -46,6 +46,12 @@ def test_unlisted_category_is_zero(tmp_path, encoding, expected):
         hs.data.load(source, codebook=WARDS)  # the owner's own codebook stays strict
 
 
+def test_warning_explains_the_category_of_an_empty_cell(tmp_path):
+    source = write_table(tmp_path, "50,,no") + "&missing=mean"
+    with pytest.warns(UserWarning, match="An empty cell counts as the category 'missing'"):
+        load_with_plan_codebook(source, WARDS)
+
+
 def test_row_of_an_unlisted_class_is_left_out(tmp_path):
     with pytest.warns(UserWarning, match="first 'unsure'.*left out"):
         dataset = load_with_plan_codebook(write_table(tmp_path, "97,a,unsure"), CLASSES)

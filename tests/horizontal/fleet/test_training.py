@@ -250,3 +250,15 @@ def test_no_schedule_deadlocks_it_or_breaks_the_masks():
 
     plan = hs.Plan(make_fleet(quorum=0.5, over_selection=1.5, differential_privacy=False), LEARNER)
     laws.never_deadlocks(plan, make_devices(6), errors=(hs.errors.RunError,), right=check_bounded, examples=25)
+
+
+@pytest.mark.parametrize(
+    ("separation", "message"),
+    [
+        (1, "a round needs 4 reports, which takes 4 devices; the data has 3. Lower cohort$"),
+        (2, "once in 2 rounds, which takes 8 devices; the data has 3. Lower cohort or min_separation$"),
+    ],
+)
+def test_error_for_too_few_devices_names_only_settings_that_help(separation, message):
+    with pytest.raises(ConfigError, match=message):
+        make_fleet(min_separation=separation).forecast(3)

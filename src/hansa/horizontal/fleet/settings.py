@@ -155,10 +155,14 @@ class FleetProtocol(Protocol):
         """Check that a simulation with this many devices can fill its rounds."""
         needed = self.min_reports * min(self.separation, self.most_rounds)
         if parties < needed:
+            requirement = f"a round needs {self.min_reports} reports"
+            remedy = "Lower cohort"
+            if needed > self.min_reports:
+                requirement += f", and a device reports once in {self.separation} rounds"
+                remedy += " or min_separation"
+
             raise ConfigError(
-                f"{type(self).__name__}: a round needs {self.min_reports} reports, and a device reports once in"
-                f" {self.separation} rounds, which takes {needed} devices; the data has {parties}. Lower cohort or"
-                " min_separation"
+                f"{type(self).__name__}: {requirement}, which takes {needed} devices; the data has {parties}. {remedy}"
             )
         return ""
 

@@ -183,7 +183,11 @@ def _index_leniently(
     """Return each cell's code, such that the features of a category that is not among ``categories`` are all zero."""
     codes = index_listed(cells, categories)
     is_unlisted = codes == len(categories)  # no indicator has this code
-    warn_of_unlisted(name, cells, is_unlisted, origins, "it is encoded as zero")
+
+    outcome = "it is encoded as zero"
+    if MISSING_CATEGORY in cells.distinct and MISSING_CATEGORY not in categories:
+        outcome += f". An empty cell counts as the category '{MISSING_CATEGORY}', which the codebook can list too"
+    warn_of_unlisted(name, cells, is_unlisted, origins, outcome)
 
     if options.categories == "ordinal":
         codes[is_unlisted] = 0
