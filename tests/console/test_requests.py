@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -18,8 +19,10 @@ from hansa.console.member import Member
 from hansa.console.sessions import Sessions
 from hansa.deployment.node import owner_messages
 from hansa.deployment.node.owner_messages import PendingList, PendingRun
+from hansa.deployment.node.run_facts import DataFacts
 from tests.console.test_app import HOST, Browser
 from tests.deployment.node.test_owner_socket import running
+from tests.deployment.node.test_review import make_facts
 
 RUN = "00ff00ff00ff00ff"
 
@@ -60,6 +63,37 @@ def test_owner_approves_and_refuses(tmp_path: Path) -> None:
 
     asyncio.run(trial())
     assert "hansa node --home" in owner.ask("/requests")[2]
+
+
+@pytest.mark.parametrize("answer", ["approve", "approve-definitions"])
+def test_outdated_page_cannot_approve_changed_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str
+) -> None:
+    node = cast(Any, SimpleNamespace(identity=SimpleNamespace(kind="node", name="lund", federation="hearts")))
+    owner = log_in(Member(tmp_path, lambda: node), tmp_path)
+
+    approved: list[str] = []
+    monkeypatch.setattr(Member, "answer", lambda _, run, *details: approved.append(run))
+    monkeypatch.setattr(Member, "approve_with_definitions", lambda _, run: approved.append(run))
+
+    def offer(version: str) -> bytes:
+        """Make the run pending on a version of the data, and return the form that its page would send."""
+        facts = make_facts(DataFacts("csv:table.csv", "", 200, (), 0, {}, version=version))
+        pending = PendingList((PendingRun(RUN, "trial", "ada", "hearts", "", facts=facts),))
+        monkeypatch.setattr(Member, "list_requests", lambda _: pending)
+
+        (review,) = re.findall(r'name="review" value="(\w+)"', render_requests("", pending))
+        return f"answer={answer}&review={review}".encode()
+
+    outdated_form = offer("before")
+    current_form = offer("after")
+
+    status, _, page = owner.ask(f"/requests/{RUN}", "POST", outdated_form)
+    assert status == 409 and "review it again" in page
+    assert approved == []
+
+    assert owner.ask(f"/requests/{RUN}", "POST", current_form)[0] == 303
+    assert approved == [RUN]
 
 
 def test_homoglyphs_are_escaped() -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
+import msgspec
 from starlette.responses import Response
 
 from hansa.console import pages
@@ -58,6 +60,10 @@ def _answer(context: Context) -> Response:
     if answer == "refuse":  # the former spelling
         answer = "reject"
 
+    if answer in ("approve", "approve-definitions") and _has_changed_since_shown(context):
+        message = "this request has changed since it was shown, so it is not approved; review it again under Requests"
+        return context.error(message, 409)
+
     if answer == "approve-definitions":
         context.view.member.approve_with_definitions(context.path["run"])
     elif answer in ("approve", "reject"):
@@ -65,6 +71,25 @@ def _answer(context: Context) -> Response:
     else:
         return context.error("the answer must be 'approve' or 'reject'", 400)
     return redirect(f"/requests?done={answer}")
+
+
+def _has_changed_since_shown(context: Context) -> bool:
+    """Return whether an approval comes from an outdated page, such as an old tab or a form that a reload sends again."""
+    shown_digest = context.form.get("review")
+    if shown_digest is None:  # a program that posts its answer has seen no page
+        return False
+
+    for request in context.view.member.list_requests().runs:
+        if request.run == context.path["run"]:
+            return _digest_review(request) != shown_digest
+    return False  # The node itself answers that the run is not pending.
+
+
+def _digest_review(request: PendingRun) -> str:
+    """Return a digest of what an approval covers. It omits the budget, which other runs change and the node enforces."""
+    facts = request.facts
+    covered = None if facts is None else (facts.digest, facts.attempt, facts.data, facts.definitions)
+    return hashlib.sha256(msgspec.json.encode(covered, order="sorted")).hexdigest()
 
 
 def render_requests(
@@ -235,11 +260,12 @@ def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_toke
             f"<p>This node requires signed approvals: <code>hansa approve {text(request.run)} --key FILE</code></p>"
         )
     else:
+        review = f'<input type="hidden" name="review" value="{_digest_review(request)}">'
         button = '<button class="primary" name="answer" value="approve">Approve</button>'
-        approve = pages.form(action, csrf_token, button)
+        approve = pages.form(action, csrf_token, review, button)
         if request.facts and request.facts.definitions and not request.problem:
             button = '<button name="answer" value="approve-definitions">Approve, and keep the definitions</button>'
-            approve += pages.form(action, csrf_token, button)
+            approve += pages.form(action, csrf_token, review, button)
 
     reject = render_refusal_form(action, csrf_token, "reject")
     return pages.panel("Your decision", recap, digest, approve, reject, kind="decision", level=3)
