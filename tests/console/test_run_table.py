@@ -16,9 +16,10 @@ from msgspec.structs import replace as replace_view
 from hansa.artifacts.saved_run import IncrementalReader, read_run
 from hansa.console.folders import Folders
 from hansa.console.run_rows import make_row
-from hansa.console.runs.hub_rows import HubRows
+from hansa.console.runs.hub_rows import HubRows, _make_row
 from hansa.deployment import client, fetching
 from hansa.deployment.wire import api
+from hansa.deployment.wire.releases import Hold
 from hansa.deployment.wire.summaries import RunSummaries, SummarizeRuns
 from tests.console.test_app import INJECTION, Browser, browser, clock  # noqa: F401 - fixtures
 from tests.monitoring.folders import PLAN, record, write
@@ -82,6 +83,13 @@ def test_comparison_has_curves_of_every_metric_and_no_lone_dots(browser: Browser
     assert {*titles} == {"train loss", "test roc auc", "epsilon", "party accuracy, evaluated once"}
     assert page.count("<polyline") == 3 and "<circle" not in page
     assert ">seed</th><td>7</td><td>8</td>" in page and "hearts" in page and "unused" not in page
+
+
+def test_completed_run_says_that_it_waits_for_release() -> None:
+    ended = api.RunView("", "sweep", "ada", "completed", "", "", "", 3, 3, 0.0, 0.0, 1.0, "", ())
+    row = _make_row(replace_view(ended, holds=(Hold("north"),)), None)
+
+    assert (row.status, row.note) == ("completed", "waiting for release by the owner of north")
 
 
 class FakeHub:

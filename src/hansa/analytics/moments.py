@@ -60,6 +60,7 @@ from hansa.errors import ConfigError, RunError
 THREAT_MODEL: Final = ThreatModel(
     "If values are missing, the sums for a pair of columns cover fewer rows than those for either column. Their"
     " difference is the sum over the incomplete rows, even over one, as it would be between two queries."
+    " ``record_level_dp`` protects each row."
 )
 _DYNAMIC_RANGE: Final = 160
 """Enough for the squares of values from 1e-18 to 1e19."""

@@ -48,7 +48,7 @@ def read_preview(credentials: Credentials, run: str) -> Preview:
         rounds = max((record.round for record in saved.records), default=0)
         facts["model"] = f"{parameters:,} parameters, trained for {format_count(rounds, 'round')}"
     if saved.statement is not None:
-        facts["privacy"] = "; ".join(saved.statement.summarize())
+        facts["privacy"] = "; ".join(line.removeprefix("privacy: ") for line in saved.statement.summarize())
 
     evaluated = sorted({party for record in saved.records for party in record.parties})
     if evaluated:

@@ -235,6 +235,20 @@ def test_owner_sees_the_answer_and_approvers_sign_its_release(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+def test_preview_states_the_guarantee_under_one_label(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with federation(tmp_path, TWO) as fed:
+            set_policy(fed, "node-0", MANUAL)
+            run = await fed.submit(TRAINING + '\n[privacy]\nunit = "example"\nepsilon = 1.0\ndelta = 1e-5\n')
+            assert (await wait_for_end(fed, run)).status == "completed"
+
+            preview = await asyncio.to_thread(read_preview, fed.nodes["node-0"].credentials, run)
+            assert preview.facts["privacy"].startswith("epsilon ")
+
+    drive(scenario())
+
+
+@pytest.mark.slow
 def test_owner_sees_every_table_of_a_study(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import re
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace as replace_struct
 
 pytest.importorskip("grpc")
 
@@ -68,6 +71,15 @@ def test_only_moderate_dp_is_good_and_the_threat_model_is_stated(tmp_path: Path,
     assert declared.threats[0] in flatten(section) and "that of the threat model" not in flatten(section, True)
 
 
+@pytest.mark.parametrize(("text", "is_exact"), [(ANALYSIS, True), (NOISY_ANALYSIS, False)])
+def test_only_an_exact_query_has_the_caveats_of_exact_answers(tmp_path: Path, text: str, is_exact: bool) -> None:
+    shown = flatten(describe_guarantee(statement(parse(tmp_path, text + SECURE)), None))
+
+    assert "Semi-honest parties" in shown
+    assert ("differencing attacks" in shown) == is_exact
+    assert ("pooled number of rows" in shown) == is_exact
+
+
 def test_remaining_budget_names_runs_that_it_does_not_count() -> None:
     counted = describe_cost(BudgetFacts(1.5, 3.0, 4.5, 5.0, "", 0), "hearts")
     assert "0.5 then remains" in counted.lead and "without" not in flatten(counted)
@@ -117,6 +129,34 @@ def test_owner_is_warned_if_noise_admits_fewer_rows_than_min_rows(
     warnings = [item.text for item in section.items if item.label == "Below min_rows" and item.tone == "open"]
     assert len(warnings) == bool(size)
     assert all(f"uses {size} of this site, fewer than min_rows = 10." in warning for warning in warnings)
+
+
+@pytest.mark.parametrize(
+    ("text", "min_rows", "is_stated"), [(NOISY_ANALYSIS, 10, True), (NOISY_ANALYSIS, 1, False), (ANALYSIS, 10, False)]
+)
+def test_owner_reads_that_noise_replaces_min_rows(tmp_path: Path, text: str, min_rows: int, is_stated: bool) -> None:
+    facts = make_facts(DataFacts("csv:table.csv", "", 1000, (), 0, {}), min_rows)
+    section = describe_guarantee(statement(parse(tmp_path, text)), replace_struct(facts, is_query=True))
+
+    assert ("Noise replaces this site's min_rows" in flatten(section)) == is_stated
+
+
+@pytest.mark.parametrize("epsilon", [0.001, 0.3, 1.0, 2.0, 3.0, 5.0, 10.0])
+def test_stated_factor_is_a_tight_upper_bound(tmp_path: Path, epsilon: float) -> None:
+    text = NOISY_ANALYSIS.replace("epsilon = 1.0", f"epsilon = {epsilon}")
+    section = describe_guarantee(statement(parse(tmp_path, text)), None)
+
+    (stated,) = re.findall(r"more than ([\d,.]+) times", flatten(section))
+    assert math.exp(epsilon) <= float(stated.replace(",", "")) <= 1.01 * math.exp(epsilon)
+
+
+@pytest.mark.parametrize("requires_release", [True, False])
+def test_owner_reads_whether_the_result_waits_for_release(tmp_path: Path, requires_release: bool) -> None:
+    facts = make_facts(DataFacts("csv:table.csv", "", 10, (), 0, {}))
+    facts = replace_struct(facts, requires_release=requires_release)
+    section = flows.describe_audience(statement(parse(tmp_path, ANALYSIS)), facts, "ada")
+
+    assert ("until you release" in flatten(section)) == requires_release
 
 
 @pytest.mark.parametrize("aggregator", [mean(), secure_sum()])
@@ -173,7 +213,10 @@ async def review_and_run(fed: Federation, text: str, **fields):
     for record in records(home / "audit.log"):
         index.add(record.kind, record.time, record.fields)
     (terms,) = index.get_label(run).terms
-    assert (terms.columns, terms.rows) == (request.facts.data.columns, request.facts.data.rows)
+    shown_columns = [name for item in sections["data"].items if item.label != "Names shared" for name in item.names]
+    table_columns = [name for name in shown_columns if name in ("id", "age", "ldl", "sick")]
+    assert (list(terms.columns), terms.rows) == (table_columns, request.facts.data.rows)
+    assert not request.facts.requires_release
     assert (terms.question or request.statement.method) in flatten(sections["who"])
     assert terms.approvers == ("owner",)
     assert terms.epsilon == next((claim.epsilon for claim in request.statement.dp), None)

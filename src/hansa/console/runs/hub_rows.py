@@ -118,7 +118,11 @@ class HubRows:
 def _make_row(view: api.RunView, summary: RunSummary | None) -> RunRow:
     """Return a run's row. Without a summary, it has no data, settings or metrics."""
     status = "waiting" if view.status == "joining" else view.status
-    note = view.cause or describe_wait(view).removeprefix("waiting ")
+    wait = describe_wait(view)
+    if status == "waiting":  # The note continues the status.
+        wait = wait.removeprefix("waiting ")
+
+    note = view.cause or wait
     row = RunRow(
         key=view.run,
         name=view.name or view.run,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import final
 
 
@@ -14,7 +14,9 @@ class ThreatModel:
     Args:
         text: one paragraph, which may use the inline markup of docstrings.
         extends: the module whose threat model also applies.
+        if_exact: further sentences, which are omitted for a protocol that has ``record_level_dp``.
     """
 
     text: str = ""
     extends: str = ""
+    if_exact: str = field(default="", kw_only=True)

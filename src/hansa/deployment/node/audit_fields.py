@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from hansa.core.table.run_schema import RunSchema
+from hansa.deployment.node.run_facts import find_column_options, reads_option
 from hansa.deployment.node.shared_names import list_shared
 from hansa.deployment.wire.definitions import Definitions
 from hansa.deployment.wire.worker_messages import Described
+from hansa.deployment.worker.binding import Binding
 from hansa.privacy.query_text import format_driver_queries, format_query, format_study
 
 _MAX_LIST_BYTES: Final = 8000
@@ -61,7 +63,7 @@ def describe_definitions(definitions: Definitions | None) -> dict[str, object]:
     return {"definitions": definitions.digest, "expressions": _share_record(definitions.list_lines())}
 
 
-def describe_data_use(described: Described | None) -> dict[str, object]:
+def describe_data_use(described: Described | None, binding: Binding | None) -> dict[str, object]:
     """Return the fields that say which columns and how many rows a run reads; none if its data was not loaded."""
     if described is None or not described.data_use:
         return {}
@@ -70,7 +72,15 @@ def describe_data_use(described: Described | None) -> dict[str, object]:
     queried = {name for columns in use.columns_by_query or () for name in columns}
     definitions = described.summary.definitions
     defined_from = definitions.columns if definitions else ()
-    columns = [*use.columns, *sorted({*queried, *defined_from} - set(use.columns))]
+
+    # Besides its features, a run reads columns that the binding names, such as the target.
+    bound: set[str] = set()
+    column_options = {} if binding is None else find_column_options(binding)
+    for option, names in column_options.items():
+        if reads_option(option, is_query=described.summary.only_queries, is_vertical="guest" in described.roles):
+            bound.update(names)
+
+    columns = [*use.columns, *sorted({*queried, *defined_from, *bound} - set(use.columns))]
     return {"columns": _fit_to_record(columns), "rows": use.rows}
 
 

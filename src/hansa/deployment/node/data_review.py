@@ -221,7 +221,7 @@ class DataReviewer:
             usable=not review.problem,
             data_version=str(review.version or ""),
             shape=None if review.problem else str(shape),
-            **describe_data_use(self._runs.described(offer.run)),
+            **describe_data_use(self._runs.described(offer.run), self._settings().data.get(offer.data)),
             **describe_sharing(None if review.problem else review.shared),
         )
 

@@ -156,6 +156,7 @@ class RunFacts(msgspec.Struct, frozen=True):
         coordinator_key: the key fingerprint of the machine that runs it, unless that is this node.
         definitions: None if the plan has none, or no party on this node owns data.
         min_rows: the threshold of the policy for this run; 0 if unknown.
+        requires_release: whether the result waits until this node's owner releases it.
     """
 
     node: str
@@ -180,6 +181,7 @@ class RunFacts(msgspec.Struct, frozen=True):
     coordinator_key: str = ""
     definitions: DefinitionFacts | None = None
     min_rows: int = 0
+    requires_release: bool = False
 
 
 def collect_facts(
@@ -225,6 +227,7 @@ def collect_facts(
         driver=plan.driver,
         definitions=_describe_definitions(offer, summary.definitions, runs) if owns_data else None,
         min_rows=policy.min_rows,
+        requires_release=policy.release == "manual" and owns_data,
     )
 
 
@@ -304,8 +307,8 @@ def _locate_role(node: str, role: str, offer: Offer, plan: Described) -> RoleFac
     )
 
 
-def _describe_binding(binding: Binding, use: DataUse, review: DataReview | None) -> DataFacts:
-    """Describe a dataset from its settings in ``node.toml``, and from what a worker found that the run reads of it."""
+def find_column_options(binding: Binding) -> dict[str, list[str]]:
+    """Return the columns that a binding names besides its features, by option: ``target``, ``ids`` and so on."""
     _, _, query = split_source(binding.source)
     options: dict[str, Any] = dict(parse_qsl(query))
     options.update(binding.options)
@@ -316,7 +319,22 @@ def _describe_binding(binding: Binding, use: DataUse, review: DataReview | None)
         if not value:
             continue
         columns = value if isinstance(value, list | tuple) else [value]
-        column_options[key] = ", ".join(str(column) for column in columns)
+        column_options[key] = [str(column) for column in columns]
+    return column_options
+
+
+def reads_option(option: str, *, is_query: bool, is_vertical: bool) -> bool:
+    """Return whether a run reads the columns that an option of the binding names."""
+    if is_query:
+        return option == "weight"
+    if option == "ids":
+        return is_vertical
+    return True
+
+
+def _describe_binding(binding: Binding, use: DataUse, review: DataReview | None) -> DataFacts:
+    """Describe a dataset from its settings in ``node.toml``, and from what a worker found that the run reads of it."""
+    column_options = {key: ", ".join(columns) for key, columns in find_column_options(binding).items()}
 
     return DataFacts(
         source=redact(binding.source),

@@ -147,6 +147,13 @@ def describe_audience(statement: Statement, facts: RunFacts, submitter: str) -> 
     readers = f"{submitter}, the federation's operators and observers, and the sites that take part"
     items.append(Item("Metrics and report", f"Stored on the hub, for {readers}."))
 
+    if facts.requires_release:
+        text = (
+            "The hub holds back the result and the metrics until you release them. "
+            "That does not hold back the messages above."
+        )
+        items.append(Item("Your release", text))
+
     local_roles = _list_local_roles(facts)
     incoming = [each.discloses for each in _list_run_disclosures(statement, facts) if each.receiver in local_roles]
     items.append(Item("This site receives", points=tuple(dict.fromkeys(incoming)), is_detail=True))

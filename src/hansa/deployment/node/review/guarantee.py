@@ -58,6 +58,7 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
         items += _explain_claim(claim, reports_metrics, contributor)
         items += _explain_for_person(claim, facts)
     if statement.dp and facts is not None:
+        items += _explain_min_rows(facts)
         items += _warn_of_few_rows(facts)
 
     if statement.visibility:
@@ -152,6 +153,13 @@ def _explain_for_person(claim: DPClaim, facts: RunFacts | None) -> Iterator[Item
         yield Item("For one person", f"{text}, with a larger δ." if claim.delta else f"{text}.", tone="open")
 
 
+def _explain_min_rows(facts: RunFacts) -> Iterator[Item]:
+    """Say that the policy's threshold does not bind a query with DP, since an owner would expect it to."""
+    if facts.is_query and facts.min_rows > 1:
+        text = f"Noise replaces this site's min_rows = {facts.min_rows}, so a noisy value can rest on fewer people."
+        yield Item("Small groups", text)
+
+
 def _warn_of_few_rows(facts: RunFacts) -> Iterator[Item]:
     """Warn if a run with DP uses fewer rows than ``min_rows``, since an owner would expect the node to refuse it."""
     data = facts.data
@@ -172,8 +180,7 @@ def _explain_epsilon(claim: DPClaim, epsilon: float, contributor: str) -> str:
     """Restate a claim's epsilon as a bound on how much more likely an outcome can become."""
     change = _CHANGES.get((claim.unit, claim.adjacency), f"Changing one {claim.unit}").format(contributor)
     if epsilon <= MAX_STRONG_EPSILON:
-        decimals = 2 if epsilon < 2 else 0
-        factor = f"{math.exp(epsilon):,.{decimals}f}"
+        factor = _format_upper_bound(math.exp(epsilon))
         exception = f", except with probability {claim.delta:g}" if claim.delta else ""
         text = f"{change} makes no outcome of the run more than {factor} times as likely (e^ε){exception}."
     else:
@@ -182,6 +189,13 @@ def _explain_epsilon(claim: DPClaim, epsilon: float, contributor: str) -> str:
     if claim.replace_epsilon is not None:
         text += f" For one record of a {contributor} that is known to take part, ε is {claim.replace_epsilon:.3g}."
     return text
+
+
+def _format_upper_bound(bound: float) -> str:
+    """Format a bound rounded up, because one that is rounded down does not hold."""
+    decimals = 2 if bound < 100 else 0
+    scale = 10**decimals
+    return f"{math.ceil(bound * scale) / scale:,.{decimals}f}"
 
 
 def _name_aggregator(visibility: str, facts: RunFacts | None) -> str:

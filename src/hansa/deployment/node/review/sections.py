@@ -23,7 +23,7 @@ from hansa.deployment.node.review.data_version import describe_version
 from hansa.deployment.node.review.definitions import describe_definitions
 from hansa.deployment.node.review.history import describe_history
 from hansa.deployment.node.review.model import Item, Section, as_sentence
-from hansa.deployment.node.run_facts import RunFacts
+from hansa.deployment.node.run_facts import RunFacts, reads_option
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.privacy.query_text import format_driver_queries, format_query, format_study
 from hansa.privacy.statement import Statement
@@ -205,7 +205,7 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
         items.append(Item("Columns", "Not listed: the run can read everything in this source.", tone="open"))
 
     for option, columns in data.options.items():
-        if _uses_option(option, facts):
+        if option in _OPTIONS and reads_option(option, is_query=facts.is_query, is_vertical=facts.is_vertical):
             items.append(Item(_OPTIONS[option], names=(columns,)))
     if data.shared and not data.problem:
         receivers = "The hub, the submitter and the other sites learn these once you approve."
@@ -231,15 +231,6 @@ def _describe_output_per_site(facts: RunFacts) -> Item:
     return Item(
         "Output per site", "The run asks for it, and gets none, because the policy has per_site_output = false."
     )
-
-
-def _uses_option(option: str, facts: RunFacts) -> bool:
-    """Return whether the run reads the columns that an option of the binding names."""
-    if facts.is_query:
-        return option == "weight"
-    if option == "ids":
-        return facts.is_vertical
-    return option in _OPTIONS
 
 
 def _describe_without_facts(request: PendingRun, statement: Statement | None) -> list[Section]:
