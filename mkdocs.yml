@@ -228,6 +228,7 @@ nav:
           - tutorials/review-a-run.md
       - How-to guides:
           - how-to/review-a-cohort.md
+          - how-to/handle-a-withdrawal-of-consent.md
           - how-to/verify-the-audit-log.md
       - Explanations:
           - explanation/what-leaves-a-site.md
