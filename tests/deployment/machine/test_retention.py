@@ -492,7 +492,6 @@ def test_node_deletes_expired_runs_at_start(tmp_path: Path) -> None:
             node.mailbox.hold(body)
             node.runs.keep_result(run, "server", body)
             active_run = await start_long_run(fed)
-            node.retention.sweep()  # starts the retention period
             now[0] += 3599.0
             node.retention.sweep()
             assert node.runs.results(run) and not deleted_on_node(fed, "node-1")
@@ -506,6 +505,32 @@ def test_node_deletes_expired_runs_at_start(tmp_path: Path) -> None:
             await fed.until(lambda: (fed.hub.runs.run_events.get(active_run).round or 0) > before + 1, "and goes on")
             assert tables_with(fed.nodes["node-0"].database, run), "each node applies its own retention"
             await fed.caller.ask(api.StopRun(active_run), api.Done)
+
+    drive(scenario())
+
+
+@pytest.mark.parametrize("has_end_time", [True, False])
+def test_retention_that_is_set_later_counts_from_end_of_run(tmp_path: Path, has_end_time: bool) -> None:
+    """Earlier releases recorded no end time while retention was off, so their runs count from the first sweep."""
+    now = [time.time()]
+
+    async def scenario() -> None:
+        async with federation(tmp_path, iris(2), clock=lambda: now[0]) as fed:
+            node = fed.nodes["node-1"]
+            run = await fed.submit(FEDAVG)
+            await fed.end(run)
+            await fed.until(lambda: node.runs.state(run) == "ended", "the node receives the End")
+            if not has_end_time:
+                node.database.write("UPDATE node_runs SET ended = NULL")
+
+            now[0] += 3601.0
+            node.retention._keep = 3600.0
+            node.retention.sweep()
+            assert deleted_on_node(fed, "node-1") == ([run] if has_end_time else [])
+
+            now[0] += 3601.0
+            node.retention.sweep()
+            assert deleted_on_node(fed, "node-1") == [run]
 
     drive(scenario())
 

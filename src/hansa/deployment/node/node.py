@@ -193,7 +193,7 @@ class Node:
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=self.metrics.duplicates.add)
         self.power_loss = PowerLoss(self.database, self.spool)
         self.journal = Journal(self.database, self.mailbox)
-        self.runs = NodeRunTable(self.database)
+        self.runs = NodeRunTable(self.database, clock=self.clock)
         self.audit = AuditLog(home / "audit.log", self.clock, key=self.credentials.sealing.sign)
         on_failure.callback(self.audit.close)
         self._has_lost_database = bool(loss)

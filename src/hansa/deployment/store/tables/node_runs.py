@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, final
 
@@ -84,10 +85,11 @@ class DataReview(msgspec.Struct, frozen=True):
 
 @final
 class NodeRunTable:
-    """The runs that were offered to a node."""
+    """The runs that were offered to a node. ``clock`` returns the POSIX time, with which a run's end is recorded."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, *, clock: Callable[[], float] = time.time) -> None:
         self._db = database
+        self._clock = clock
         self.bundles = BundleTable(database)
         self.data_versions = DataVersionTable(database)
         self.holds = HoldTable(database)
@@ -187,12 +189,14 @@ class NodeRunTable:
         return bool(self._db.read(f"SELECT 1 FROM node_runs WHERE run = ? AND {COMPLETED}", run))  # noqa: S608
 
     def set_state(self, run: str, state: str, reason: str = "", *, code: Code | None = None) -> None:
-        """Set the state of a run; ``code`` is that of the reason."""
+        """Set the state of a run; ``code`` is that of the reason. A final state starts the run's retention period."""
+        end_time = None if state in UNDER_WAY else self._clock()
         self._db.write(
-            "UPDATE node_runs SET state = ?, reason = ?, detail = ? WHERE run = ?",
+            "UPDATE node_runs SET state = ?, reason = ?, detail = ?, ended = ? WHERE run = ?",
             state,
             reason,
             encode_code(code),
+            end_time,
             run,
         )
 
@@ -268,7 +272,7 @@ class NodeRunTable:
     def ended_before(self, now: float, until: float, most: int) -> list[str]:
         """Return up to ``most`` runs that had ended by ``until``, in order of end time.
 
-        As a side effect, runs that have ended since the previous call get ``now`` as their end time.
+        A run that ended under release 0.3.0 or earlier, or by a restore, may have no end time. It gets ``now``.
         """
         placeholders = ", ".join("?" for _ in UNDER_WAY)
         statement = f"UPDATE node_runs SET ended = ? WHERE ended IS NULL AND state NOT IN ({placeholders})"  # noqa: S608
