@@ -289,11 +289,12 @@ def test_invalid_input_prints_short_message(federation: Federation, arguments: t
 
 
 @pytest.mark.slow
-def test_node_cannot_invite_or_stop(federation: Federation) -> None:
+def test_node_cannot_invite_stop_or_delete(federation: Federation) -> None:
     assert "may not invite members" in federation.ask("invite", "friend", home="hospital-a", code=2)
     run = federation.ask("submit", "plan.toml").strip()
     assert "may not stop it" in federation.ask("stop", run, home="hospital-a", code=2)
     federation.ask("stop", run)
+    assert "set [limits] retention in" in federation.ask("delete", run, home="hospital-a", code=2)
 
 
 @pytest.mark.slow

@@ -249,7 +249,7 @@ def test_lost_or_damaged_pins_are_reported_and_not_backed_up(used: UsedHomes, tm
     file = home / "identity" / "pins.json"
 
     truncate(file)
-    with pytest.raises(StoreError, match=r"pins\.json are damaged"):
+    with pytest.raises(StoreError, match=r"pins\.json are damaged.*correct the file if you have edited it"):
         backup.take(home, tmp_path / "backup.tar", time.time())
 
     remove(file)

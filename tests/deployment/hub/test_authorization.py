@@ -279,6 +279,7 @@ def test_missing_and_forbidden_raise_the_same_message(kind: str) -> None:
         ("see", "member", "observer 'olga' may not see the members"),
         ("link", "link", "observer 'olga' may not take part as a node"),
         ("stop", "run", "this run does not exist, or observer 'olga' may not stop it"),
+        ("forget", "run", "this run does not exist, or observer 'olga' may not delete it"),
         ("watch", "run", "this run does not exist, or observer 'olga' may not watch it"),
         ("fetch", "metrics", "this run does not exist, or observer 'olga' may not fetch its metrics"),
         ("revoke", "invitation", "this invitation does not exist, or observer 'olga' may not revoke it"),

@@ -13,7 +13,7 @@ from hansa.cli.home import Home, date, hint, home_of, same_home, table, terminal
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
-from hansa.errors import HansaError
+from hansa.errors import HansaError, NotAuthorized
 
 if TYPE_CHECKING:
     from hansa.artifacts.saved_run import SavedRun
@@ -120,6 +120,12 @@ def delete(run: Run, home: Home = None, json: Json = False) -> None:
     from hansa.remote.coordinator import runs as coordinated_runs
 
     credentials = client.credentials_at(home_dir)
+    if credentials.identity.kind == "node":
+        raise NotAuthorized(
+            "hansa delete removes a run from the hub, which only its submitter or an operator may do; "
+            f"to delete this node's copies of finished runs, set [limits] retention in {home_dir / 'node.toml'}"
+        )
+
     view = client.find_run(credentials, run)
     client.ask(credentials, api.ForgetRun(view.run), api.Done)
     coordinated_runs.delete(credentials, view)

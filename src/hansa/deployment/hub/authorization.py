@@ -190,7 +190,9 @@ def refuse(kind: str, name: str, verb: str, thing: str) -> NoReturn:
 
     if thing in _RUN_RESOURCES:
         raise NotAuthorized(f"this run does not exist, or {caller} may not {verb} its {thing}")
-    raise NotAuthorized(f"this {thing} does not exist, or {caller} may not {verb} it")
+
+    command = "delete" if verb == "forget" else verb
+    raise NotAuthorized(f"this {thing} does not exist, or {caller} may not {command} it")
 
 
 _RUN_RESOURCES: Final = ("model", "metrics", "logs")

@@ -73,7 +73,8 @@ def _read(path: Path) -> dict[str, SealingPublic]:
         hex_keys = msgspec.json.decode(data, type=dict[str, str])
         pins = {_validate_name(name): SealingPublic.from_raw(bytes.fromhex(text)) for name, text in hex_keys.items()}
     except (msgspec.DecodeError, ValueError, IdentityError) as error:
-        raise StoreError(f"the pins in {path} are damaged ({error}); restore the file from its backup") from None
+        remedy = "correct the file if you have edited it, or else restore it from its backup"
+        raise StoreError(f"the pins in {path} are damaged ({error}); {remedy}") from None
 
     return pins
 
