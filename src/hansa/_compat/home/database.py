@@ -163,7 +163,7 @@ def _restart_active_runs(database: Database, mailbox: Mailbox, now: float) -> No
     """End the current attempt of each active run; the hub queues the next, and a node keeps its owner's approval."""
     journal = Journal(database, mailbox)
     hub_runs = RunTable(database, mailbox)
-    node_runs = NodeRunTable(database)
+    node_runs = NodeRunTable(database, clock=lambda: now)
     for run in journal.runs():
         journal.rewind(run)
 
