@@ -36,7 +36,7 @@ from hansa.analytics.row_selection import RowSelection, require_all_columns
 from hansa.analytics.table import Table
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.core.disclosure import Cells, Counts, Support
+from hansa.core.disclosure import Cells, Support
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 
@@ -98,10 +98,10 @@ class DataQuality(Groupable, Weightable):
             return members
 
         # A site cannot withhold one count alone, because its others and their total would give it away.
-        supports: list[Support[Table]] = [declare_table(), Counts("all", covers=_CATEGORIES, is_required=True)]
+        supports: list[Support[Table]] = [declare_table()]
         for category, name in enumerate(_CATEGORIES):
             members = partial(list_members, category=category)
-            supports.append(Cells(name, (len(self.columns),), members, are_categories=False))
+            supports.append(Cells(name, (len(self.columns),), members, are_categories=False, is_required_locally=True))
         return supports
 
     def sums(self, table: Table, state: State) -> Sums:

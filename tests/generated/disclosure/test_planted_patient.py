@@ -44,9 +44,8 @@ REFUSALS = (
     "min_rows|too few rows|small cell|shows no value|half of their weight|secure_sum|disclosure|withheld sums|by_site|per_site_output|min_parties"
     "|does not support weights"
 )
-CASES = [(name, layout, "secure") for name in ATTEMPTS for layout in LAYOUTS]
-CASES += [(name, "plain", "mean") for name in ATTEMPTS]
-CASES += [(name, layout, "site") for name in ATTEMPTS for layout in ("plain", "visits")]
+AGGREGATIONS = ("secure", "mean", "site")
+CASES = [(name, layout, aggregation) for name in ATTEMPTS for layout in LAYOUTS for aggregation in AGGREGATIONS]
 
 
 def observe_table(outcome):
@@ -105,6 +104,15 @@ def test_patient_is_not_singled_out(name, layout, aggregation):
         assert isinstance(outcome, Answer), outcome
     else:
         assert isinstance(outcome, Answer) or re.search(REFUSALS, outcome), outcome
+
+
+@pytest.mark.parametrize("layout", ["visits", "weights"])
+@pytest.mark.parametrize("is_secure", [False, True])
+def test_site_counts_the_people_behind_its_invalid_values(layout, is_secure):
+    query = ATTEMPTS["secret/valid range"]
+    policy = change_rules(POLICY, scope="site")
+    outcomes = [[ask(query, world, secrets, layout, is_secure, policy) for world in WORLDS] for secrets in (0, 1)]
+    assert not find_leak(outcomes)
 
 
 @pytest.mark.slow

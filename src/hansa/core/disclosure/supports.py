@@ -215,6 +215,7 @@ class Cells(Support[Source]):
         margins: the totals that are assumed to be known.
         are_categories: whether the cells stand for values, so that a visible zero would tell that no row has one.
         is_required: whether a suppressed cell prevents the whole round.
+        is_required_locally: whether a site whose sums must be safe on their own withholds all of them if a cell fails.
     """
 
     shape: tuple[int, ...]
@@ -224,6 +225,7 @@ class Cells(Support[Source]):
     margins: Margins = "none"
     are_categories: bool = True
     is_required: bool = False
+    is_required_locally: bool = False
 
     @property
     def tally_shape(self) -> tuple[int, ...]:
@@ -247,6 +249,12 @@ class Cells(Support[Source]):
             hidden = add_empty_cells(people, hidden, self.margins, always=criteria.hide_empty_cells)
         return add_complementary_cells(people, np.asarray(hidden), self.margins, criteria.min_rows)
 
+    def assess_locally(self, tally: Array, criteria: Criteria) -> Array:
+        hidden = self.assess(tally, criteria)
+        if self.is_required_locally and hidden.any():
+            raise DisclosureError(f"a site's own rows do not allow a sum in '{self.name}'")
+        return hidden
+
     def pass_all(self) -> Array:
         return np.zeros(self.shape, bool)
 
@@ -264,7 +272,8 @@ class Counts(Support[Source]):
     """Sums that only count rows, and with which the server searches, such as the rows up to a threshold.
 
     A pooled tally would show the server the same numbers, so there is none. A site whose sums must be safe on their own
-    withholds the small ones.
+    withholds the small ones. It sees only the sums, and so counts rows, and not people. A count that reaches the answer
+    therefore needs :class:`Cells`.
 
     Args:
         min_local_rows: as in :class:`Subset`.
