@@ -25,6 +25,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Literal, TypeAlias, TypeVar, final
+from urllib.parse import parse_qsl
 
 import numpy as np
 import numpy.typing as npt
@@ -45,6 +46,7 @@ from hansa.data.raw import RawData, SeparateTables, skip_features
 from hansa.data.vertical import Columns
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import Plan
+from hansa.plan.preparation import resolve_options
 from hansa.plan.queries import list_driver_queries, only_queries
 
 Form: TypeAlias = Literal["features", "float64", "table", "source"]
@@ -241,6 +243,14 @@ def add_plan_study(source: str, options: Mapping[str, Any], study: Study) -> dic
     """Add a plan's study to the options of a table source. Any other source fails :func:`prepare_for` later."""
     if study and add_scheme(source).partition(":")[0] in TABLE_SCHEMES:
         return {**options, "study": study.to_dict()}
+    return dict(options)
+
+
+def add_plan_options(source: str, options: Mapping[str, Any], plan: Plan) -> dict[str, Any]:
+    """Add the modelling options of a plan with a ``[preparation]`` table to the options of a table source."""
+    if plan.preparation and add_scheme(source).partition(":")[0] in TABLE_SCHEMES:
+        in_address = dict(parse_qsl(source.partition("?")[2]))
+        return {**options, **{key: value for key, value in resolve_options(plan).items() if key not in in_address}}
     return dict(options)
 
 

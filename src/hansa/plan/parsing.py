@@ -25,6 +25,7 @@ from hansa.core.study import STUDY_KEYS, parse_study
 from hansa.errors import ConfigError, PlanError
 from hansa.plan.bundled_code import names_user_code, wrap_learner
 from hansa.plan.data_spec import DataSpec
+from hansa.plan.editions import apply_edition
 
 BESIDE: Final = frozenset({"simulation", "deployment", "search", "grid"})
 """Tables that may appear in a plan file but are not part of the plan."""
@@ -33,7 +34,7 @@ ATTACK: Final = "attack"
 
 _PLAN_KEYS: Final = frozenset(
     {"name", "seed", "protocol", "learner", "aggregation", "data", "inputs", "codebook", "privacy", "code"}
-    | {"published_constructions_only", *STUDY_KEYS}
+    | {"published_constructions_only", "defaults", "preparation", *STUDY_KEYS}
 )
 
 
@@ -78,6 +79,8 @@ def parse_file(text: str, tables: Mapping[str, Any], source: str, folder: Path |
     if errors:
         raise PlanError([message for _, message in sorted(errors)], source)
 
+    if "defaults" in values:
+        values |= apply_edition(values.pop("defaults"), values, document)
     return ParsedFile(values, extra_tables)
 
 
@@ -98,7 +101,7 @@ def _check_keys(document: Mapping[str, Any], tables: Mapping[str, Any], note: sc
 def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema.Note) -> dict[str, Any]:
     """Return the keyword arguments of :class:`~hansa.plan.Plan`."""
     values: dict[str, Any] = {}
-    scalar_types = {"name": str, "seed": int, "published_constructions_only": bool}
+    scalar_types = {"name": str, "seed": int, "published_constructions_only": bool, "defaults": str}
     for key, value in document.items():
         setting = renames_in(PLAN).standard(key)
         if setting in scalar_types:
@@ -115,6 +118,8 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
         values |= _parse_inputs(document["inputs"], folder, note)
     if "codebook" in document:
         values["codebook"] = schema.read(dict[str, dict[str, Any]], document["codebook"], "codebook", note)
+    if "preparation" in document:
+        values["preparation"] = schema.read(dict[str, Any], document["preparation"], "preparation", note)
     if "privacy" in document:
         values["privacy"] = schema.read(registry.find("budgets", "privacy"), document["privacy"], "privacy", note)
 

@@ -39,8 +39,10 @@ from hansa.plan import checks, digests
 from hansa.plan.bundled_code import bind_learner, names_user_code, resolve_code
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults import NoLearner, make_plain_mean
+from hansa.plan.editions import apply_edition
 from hansa.plan.parsing import parse_file
 from hansa.plan.party_counts import list_shares, resolve_shares
+from hansa.plan.preparation import check_preparation
 from hansa.plan.study_outline import outline_study
 
 _ADAPTABLE_PARTS: Final = ("protocol", "learner", "aggregation", "privacy")
@@ -89,6 +91,10 @@ class Plan:
         variables: derived columns by name, each a SQL expression or a recoding; see :class:`~hansa.core.study.Study`.
         target: the column or variable to predict, in place of the one that each party's source names.
         features: the columns and variables from which a model predicts; empty for all that the target does not depend on.
+        preparation: how each site turns its table's rows into examples, in a simulation and at a node alike. It takes
+            the modelling options of a table source, such as ``{"drop": ["notes"], "missing": "drop"}``.
+        defaults: the edition of the defaults, ``"0.5"``; empty for those of earlier releases. The plan takes the edition's
+            value for each setting that has its class's default, and this field is then empty.
         adapted_parts: each part that a plan may adapt, such as an aggregation that gains noise, as it was passed
             and as it is now. The plan fills this in itself; see :meth:`get_original`.
 
@@ -116,15 +122,21 @@ class Plan:
     variables: Mapping[str, str | Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
     target: str = field(default="", kw_only=True)
     features: Sequence[str] = field(default=(), kw_only=True)
+    preparation: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    defaults: str = field(default="", kw_only=True)
     adapted_parts: Mapping[str, tuple[Any, Any]] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
     study: Study = field(default=Study(), init=False, repr=False)
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "name", "seed", "data", "published_constructions_only")
+        coerce_fields(self, "name", "seed", "data", "published_constructions_only", "defaults")
         if self.codebook:  # it is plain data, so it needs one spelling for equal plans to have equal digests
             self._set(codebook=to_canonical({"codebook": self.codebook})["codebook"])
 
         originals = {name: self.get_original(name) for name in _ADAPTABLE_PARTS}
+        if self.defaults and not self._check_types():
+            self._set(**originals)
+            self._set(**apply_edition(self.defaults, vars(self)), defaults="", adapted_parts={})
+            originals = {name: getattr(self, name) for name in _ADAPTABLE_PARTS}
 
         # Each of these checks relies on the ones before it.
         errors = self._check_types()
@@ -135,6 +147,7 @@ class Plan:
         if not errors:
             errors = self._attach_study()
         errors += checks.check_inputs(self.inputs)
+        errors += check_preparation(self.preparation)
         if errors:
             raise PlanError(errors)
 
@@ -500,6 +513,8 @@ def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
     if plan.inputs:
         table["inputs"] = dict(plan.inputs)
     table |= plan.study.to_dict()
+    if plan.preparation:
+        table["preparation"] = dict(plan.preparation)
     if plan.codebook:
         table["codebook"] = {column: dict(code) for column, code in plan.codebook.items()}
     if plan.privacy is not None:

@@ -21,6 +21,7 @@ from hansa.data.codebook import add_plan_codebook
 from hansa.data.folds import hold_out
 from hansa.data.forms import (
     Tables,
+    add_plan_options,
     add_plan_study,
     check_shard,
     choose_form,
@@ -94,6 +95,15 @@ def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
     data = _read_data(plan, scratch)
     data.spec = plan.data
     return data
+
+
+def is_rehearsal(plan: Plan, data: FederatedData) -> bool:
+    """Return whether a simulation stands for a run on nodes, because each of a few parties has a table of its own."""
+    partition = data.origin.partition
+    is_drawn = partition is not None and partition.is_drawn
+    return (
+        bool(plan.preparation) and data.origin.tables is not None and not is_drawn and len(data) <= _MAX_CHECKED_PARTIES
+    )
 
 
 def count_parties(plan: Plan) -> int | None:
@@ -360,6 +370,7 @@ def read_source(
     """Read a data source, resolving relative paths against the plan's folder."""
     options = add_plan_codebook(source, options, plan.codebook)
     options = add_plan_study(source, options, plan.study)
+    options = add_plan_options(source, options, plan)
     folder = None if plan.data is None else plan.data.folder
     if folder is not None:
         source, options = resolve_source_paths(source, folder), resolve_option_paths(source, options, folder)

@@ -175,7 +175,9 @@ def _adapt_options(options: TableOptions, study_table: RawTable, extended: Table
         spelling=restrict_format(options.spelling, file_columns),
         codebook=codebook,
     )
-    if options.study.replaces_target(options.target):  # these options describe the source's own target
+    if options.target and options.study.replaces_target(
+        options.target
+    ):  # these options describe the source's own target
         return replace(adapted, threshold=None, task="auto", event="", event_value=(), exposure="")
     return adapted
 

@@ -1,0 +1,118 @@
+"""Editions of a plan's defaults.
+
+A better default would change what an existing plan means. So the defaults come in editions, each named after the release
+that introduced it, and a plan selects one with ``defaults = "0.5"``. An edition is only a table of values. They are written
+into the plan as it is read, so its text and digest show them, and no other code knows which edition they came from.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+from hansa.config import schema
+from hansa.config.spellings import renames_of
+from hansa.errors import PlanError
+from hansa.plan.preparation import AUTO
+
+
+class Default(NamedTuple):
+    """Values for the settings of some components.
+
+    Args:
+        part: the plan's ``"protocol"``, ``"learner"`` or ``"privacy"``.
+        names: the components that get them; empty for any that has the setting.
+        values: the values as TOML would give them. A dotted key, such as ``evaluation.every``, is a nested setting.
+        is_private: whether they are only for plans with ``[privacy]``, or only for those without; None for both.
+    """
+
+    part: str
+    names: tuple[str, ...]
+    values: Mapping[str, Any]
+    is_private: bool | None = None
+
+
+class Edition(NamedTuple):
+    """The defaults of a plan's ``[preparation]`` table, and of its components. Of two for one setting, the later applies."""
+
+    preparation: Mapping[str, Any]
+    components: tuple[Default, ...]
+
+
+LATEST: Final = "0.5"
+EDITIONS: Final[Mapping[str, Edition]] = {
+    "0.5": Edition(
+        preparation={"missing": AUTO, "standardize": AUTO},
+        components=(
+            # Rounds and their participants
+            # Evaluation
+            # Boosted trees
+            # Linear models and MLPs
+            # Differential privacy
+        ),
+    ),
+}
+
+
+def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the fields of a plan that an edition changes.
+
+    Args:
+        name: the edition.
+        fields: the arguments of :class:`~hansa.plan.Plan`.
+        document: the plan file's tables, whose settings always win. An object does not record which arguments it was
+            given, so without a file, a setting wins if it differs from its class's default.
+
+    Raises:
+        PlanError: the edition is unknown.
+    """
+    if name not in EDITIONS:
+        raise PlanError([f'defaults must be "{LATEST}", not {name!r}; remove it for the defaults of earlier releases'])
+
+    edition = EDITIONS[name]
+    is_private = fields.get("privacy") is not None
+    changes: dict[str, Any] = {"preparation": {**edition.preparation, **fields.get("preparation", {})}}
+
+    for default in edition.components:
+        original = fields.get(default.part)
+        is_named = not default.names or schema.display_name(type(original)) in default.names
+        if original is None or not is_named or default.is_private not in (None, is_private):
+            continue
+
+        for path, value in default.values.items():
+            given = original if document is None else document[default.part]
+            changes[default.part] = _fill(changes.get(default.part, original), path, value, given)
+
+    return changes
+
+
+def _fill(component: Any, path: str, value: Any, given: Any) -> Any:
+    """Return a component with a value at a dotted path, unless ``given``, its table or original object, sets that."""
+    setting, _, inner_path = path.partition(".")
+    name = renames_of(type(component)).former(setting)
+    field = getattr(component, "__dataclass_fields__", {}).get(name)
+    if field is None:
+        return component
+
+    if isinstance(given, Mapping):
+        given_value = given.get(setting, given.get(name))
+        is_given = given_value is not None
+    elif isinstance(given, type(component)):
+        given_value = getattr(given, name)
+        is_given = given_value != (field.default_factory() if callable(field.default_factory) else field.default)
+    else:  # the file only names the component, or leaves it out
+        given_value = None
+        is_given = False
+
+    if inner_path:
+        return replace(component, **{name: _fill(getattr(component, name), inner_path, value, given_value)})
+    if is_given:
+        return component
+
+    hint = schema.resolve_hints(type(component))[name]
+    return replace(component, **{name: schema.read(hint, value, setting, _raise_mistake)})
+
+
+def _raise_mistake(place: str, message: str) -> None:
+    raise PlanError([f"[defaults] {place}: {message}; set it in the plan"])
