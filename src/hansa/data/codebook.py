@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
-from math import isfinite
+from dataclasses import dataclass, field
+from math import inf, isfinite
 from pathlib import Path
 from typing import Any, final
 from unicodedata import normalize
@@ -37,21 +37,26 @@ class CodebookEntry:
         fill: the imputation value, used when the table is read with ``missing=mean``.
         mean, std: a value ``v`` is standardized to ``(v - mean) / std``. A date's value is its number of days since
             1970-01-01.
+        range: the public (min, max) of a numeric column, in the table's units. Under differential privacy, it takes the
+            place of statistics of the rows.
 
     Raises:
-        DataError: a number is not finite, ``std`` is not positive, or a category is duplicated.
+        DataError: a number is not finite, ``std`` is not positive, the range is empty, or a category is duplicated.
     """
 
     categories: tuple[str, ...] = ()
     fill: float | None = None
     mean: float = 0.0
     std: float = 1.0
+    range: tuple[float, float] | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if not all(map(isfinite, (self.fill or 0.0, self.mean, self.std))) or self.std <= 0:
             raise DataError(
                 f"fill and mean must be finite, and std positive; got {self.fill}, {self.mean} and {self.std}"
             )
+        if self.range is not None and not -inf < self.range[0] < self.range[1] < inf:
+            raise DataError(f"range must be a finite [min, max] with min < max; got {list(self.range)}")
         if len(set(self.categories)) < len(self.categories):
             raise DataError("duplicate category; list each category once")
 
