@@ -29,6 +29,8 @@ Note = Callable[[str, str], None]
 
 ASIDE: Final = "aside"
 """The key in a field's metadata that excludes the field from reading and writing."""
+ONCE_REQUIRED: Final = "once required"
+"""The key in the metadata of a field that has gained a default. It is always written, so that plans keep their digests."""
 
 SHARED: Final = "shared"
 """The key in a field's metadata that marks a setting of a base class, which is listed after the component's own."""
@@ -144,7 +146,7 @@ def _write_dataclass(value: Any, defaults: bool, spelling: spellings.Spelling) -
         # A field has its former name, and its value is compared with the default in the former spelling too.
         key = field.name
         item = renames.former_value(key, getattr(value, key))
-        if not defaults and _is_default(field, item, renames):
+        if not defaults and _is_default(field, item, renames) and ONCE_REQUIRED not in field.metadata:
             continue
 
         if spelling == "standard":

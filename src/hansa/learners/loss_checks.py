@@ -21,6 +21,13 @@ def double_activation_error(setting: str, loss: str, activation: str) -> ConfigE
     )
 
 
+def are_regression_targets(targets: Array) -> bool:
+    """Return whether the targets are floats that cannot be zero-based labels."""
+    if targets.dtype.kind != "f":
+        return False
+    return bool(((targets != targets.round()) | (targets < 0) | (targets >= _MAX_FLOAT_CLASSES)).any())
+
+
 def infer_class_count(name: str, labels: Array, regression_hint: str) -> int:
     """Infer the number of classes, at least 2, from zero-based labels.
 

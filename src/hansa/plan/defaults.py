@@ -1,7 +1,8 @@
-"""The parts of a plan that names no learner or no aggregation."""
+"""The parts and settings that a plan may leave out, because they have only one sensible value."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, final
 
@@ -9,7 +10,7 @@ from hansa.config import registry
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics
 from hansa.core.params import Params
-from hansa.core.protocol import Aggregation
+from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.rng import Key
 from hansa.core.update import Update
 from hansa.errors import ConfigError
@@ -39,3 +40,15 @@ def make_plain_mean() -> Aggregation[Any, Any]:
     """Return the default aggregation. It comes from the registry, because stages are in a higher layer than plans."""
     aggregation: Aggregation[Any, Any] = registry.find("stages", "mean")()
     return aggregation
+
+
+def add_implied_clip(protocol: object, parts: Sequence[Any]) -> list[Any]:
+    """Return the stages, with the ``clip`` that a secure sum of histograms or counts does not need to state.
+
+    A secure sum takes its fixed-point scale from the clip norm. Exact sums are encoded to fit any norm, so it has no effect on
+    them. It does set the sensitivity of a noise stage, so a longer pipeline must state it.
+    """
+    is_bare_secure_sum = len(parts) == 1 and isinstance(parts[0], Aggregation) and parts[0].is_secure
+    if is_bare_secure_sum and isinstance(protocol, Protocol) and protocol.sums:
+        return [registry.find("stages", "clip")(1.0), *parts]
+    return list(parts)

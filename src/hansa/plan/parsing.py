@@ -25,6 +25,7 @@ from hansa.core.study import STUDY_KEYS, parse_study
 from hansa.errors import ConfigError, PlanError
 from hansa.plan.bundled_code import names_user_code, wrap_learner
 from hansa.plan.data_spec import DataSpec
+from hansa.plan.defaults import add_implied_clip
 from hansa.plan.editions import apply_edition
 
 BESIDE: Final = frozenset({"simulation", "deployment", "search", "grid"})
@@ -124,7 +125,9 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
         values["privacy"] = schema.read(registry.find("budgets", "privacy"), document["privacy"], "privacy", note)
 
     values |= parse_study(document, note).to_dict()
-    values["aggregation"] = _parse_aggregation(document.get("aggregation", [{"name": "mean"}]), note)
+    values["aggregation"] = _parse_aggregation(
+        document.get("aggregation", [{"name": "mean"}]), values.get("protocol"), note
+    )
     if "data" in document:
         values["data"] = _parse_data_spec(document["data"], folder, note)
     return values
@@ -175,7 +178,7 @@ def _parse_inputs(table: Any, folder: Path | None, note: schema.Note) -> dict[st
     return {"inputs": inputs, "files": files}
 
 
-def _parse_aggregation(tables: Any, note: schema.Note) -> Any:
+def _parse_aggregation(tables: Any, protocol: object, note: schema.Note) -> Any:
     """Return the pipeline of the ``[[aggregation]]`` tables, after checking the order of its stages."""
     if not isinstance(tables, list) or not tables:
         note("aggregation", "expected a list of stages: [[aggregation]] tables with a name each")
@@ -186,6 +189,8 @@ def _parse_aggregation(tables: Any, note: schema.Note) -> Any:
         return schema.MISSING
 
     names = [registry.standard_name("stages", table["name"]) for table in tables]
+    parts = add_implied_clip(protocol, parts)
+    names = ["clip"] * (len(parts) - len(names)) + names
     try:
         return compose(parts, names)
     except ConfigError as error:

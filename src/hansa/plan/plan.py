@@ -38,11 +38,11 @@ from hansa.errors import ConfigError, PlanError
 from hansa.plan import checks, digests
 from hansa.plan.bundled_code import bind_learner, names_user_code, resolve_code
 from hansa.plan.data_spec import DataSpec
-from hansa.plan.defaults import NoLearner, make_plain_mean
+from hansa.plan.defaults import NoLearner, add_implied_clip, make_plain_mean
 from hansa.plan.editions import apply_edition
 from hansa.plan.parsing import parse_file
 from hansa.plan.party_counts import list_shares, resolve_shares
-from hansa.plan.preparation import check_preparation
+from hansa.plan.preparation import adapt_to_outcome, check_preparation
 from hansa.plan.study_outline import outline_study
 
 _ADAPTABLE_PARTS: Final = ("protocol", "learner", "aggregation", "privacy")
@@ -261,7 +261,11 @@ class Plan:
 
     def _adapt_parts(self) -> None:
         """Change the protocol and the aggregation as the privacy budget, the constructions and the weights require."""
-        self._set(**self.protocol.fill_defaults(self.aggregation, self.privacy))
+        self._set(**self.protocol.fill_defaults(self.aggregation, self.privacy), learner=adapt_to_outcome(self))
+
+        parts = add_implied_clip(self.protocol, stages(self.aggregation))
+        if len(parts) > len(stages(self.aggregation)):
+            self._set(aggregation=_compose(parts))
 
         if self.published_constructions_only:  # before the budget, which depends on the accounting
             self._select_published()

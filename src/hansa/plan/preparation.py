@@ -8,11 +8,12 @@ are modelling choices, so they belong to the plan, and one binding serves every 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl
 
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, split_source
-from hansa.core.learner import TreeLearner
+from hansa.core.learner import Learner, TreeLearner
 from hansa.errors import nearest
 
 if TYPE_CHECKING:
@@ -58,3 +59,23 @@ def resolve_options(plan: Plan) -> dict[str, Any]:
     if options.get("standardize") == AUTO:
         options["standardize"] = "none"
     return options
+
+
+def adapt_to_outcome(plan: Plan) -> Learner:
+    """Return the plan's learner. Trees that have the default loss get the one for the outcome that the plan states."""
+    learner: Any = plan.learner
+    if not isinstance(plan.learner, TreeLearner) or not getattr(learner, "infers_loss", False):
+        return plan.learner
+
+    options = get_stated_options(plan)
+    if options.get("event"):
+        loss = "cox"
+    elif options.get("exposure"):
+        loss = "poisson"
+    elif plan.preparation and options.get("task") == "regression":  # earlier releases read 0 and 1 as classes even then
+        loss = "squared_error"
+    else:
+        return plan.learner
+
+    adapted: Learner = replace(learner, loss=loss)
+    return adapted

@@ -118,6 +118,8 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         y = np.zeros((rows, *self.targets), np.int64 if self.classes else np.float32)
         if self.classes:
             y.reshape(rows, -1)[:] = np.arange(rows)[:, None]  # Row i has class i, so that every class occurs.
+        elif self.names != _digest_encoding((), (), ())[0]:
+            y[:] = 0.5  # Floats in an array may be labels, but a table's reader would have made classes of those.
 
         no_rows = np.zeros(0, np.int64)
         return Examples(x, y, no_rows)

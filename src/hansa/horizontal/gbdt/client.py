@@ -9,6 +9,7 @@ current raw score, so the server sends only the trees that are new. A request's 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
@@ -35,7 +36,7 @@ from hansa.horizontal.gbdt.site_checks import SiteChecks
 from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask, SumTask, make_exact_sum
 from hansa.learners.boosting import grower
 from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
-from hansa.learners.boosting.encoding import encode_without_covers
+from hansa.learners.boosting.encoding import INFERRED_LOSS, encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.losses import LOSSES, compute_cox_grad_hess, compute_risk_terms
@@ -74,6 +75,9 @@ async def run_tree_client(learner: GrowsTrees, aggregation: Aggregation[Any, Any
         return
 
     try:
+        if isinstance(learner, BoostedTrees):
+            learner = learner.for_model(task.grown)
+
         state = await _update_scores(learner.form, me, task)
         rng = me.rng("rows", task.number)
         codes = state.codes.array
@@ -146,6 +150,8 @@ async def _compute_local_sums(
     """Return the client's contribution to the sum that a task requests."""
     data = _select_rows(me)
     if isinstance(task, BinTask):
+        if learner.infers_loss and not task.outputs:
+            learner = replace(learner, loss=INFERRED_LOSS)
         return await me.compute(count_for_binning, learner, data, task, checks)
 
     state = await _update_scores(learner, me, task)
@@ -156,7 +162,7 @@ async def _compute_local_sums(
     if isinstance(task, MedianTask):
         return await me.compute(_count_residuals, learner, data, state, task, rng, checks)
     if noise is None:
-        return await me.compute(build_histograms, learner, data, state, task, rng, checks)
+        return await me.compute(build_histograms, learner.for_model(task.growing), data, state, task, rng, checks)
 
     histograms = await me.compute(_build_bounded_histograms, learner, data, state, task, rng)
     return await _add_noise(noise, me, state, task, histograms)
@@ -282,6 +288,9 @@ def _build_bounded_histograms(
         ConfigError: the rows have sample weights, which would scale the sensitivity.
     """
     require_unweighted(data)
+    if learner.trees(task.growing).is_loss_inferred:
+        raise MessageError("the server asks for the gradients of another loss than the noise is calibrated for")
+
     outputs = len(learner.trees(task.growing).start)
     classes = np.arange(max(outputs, 2))  # a binary classifier has one output
     if data.y.ndim == 1:

@@ -27,6 +27,7 @@ from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import is_noisy, require_linear
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.config.schema import ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import TRAINING_OPTIONS, Requirements
 from hansa.core.learner import Learner
@@ -75,6 +76,7 @@ THREAT_MODEL: Final = ThreatModel(
     " A node with ``check_training`` has bins and leaves of fewer than its ``min_rows`` rows merged or removed."
 )
 
+_MAX_INFERRED_CLASSES: Final = 20
 _LOSS_TASKS: Final[Mapping[str, tuple[type[Message], ...]]] = {"cox": (RiskTask,), "absolute_error": (MedianTask,)}
 """The further requests that some losses need."""
 
@@ -109,7 +111,7 @@ class FederatedGBDT(Protocol):
     >>> x = np.random.default_rng(0).normal(size=(300, 2)).astype(np.float32)
     >>> data = hs.data.arrays(x, (x.sum(axis=1) > 0).astype(int)).partition(hs.data.IID(), parties=3)
     >>> trees = hs.learners.BoostedTrees(max_depth=3, learning_rate=0.5)
-    >>> plan = hs.Plan(hs.FederatedGBDT(rounds=5), trees, hs.clip(1.0) | hs.secure_sum())
+    >>> plan = hs.Plan(hs.FederatedGBDT(rounds=5), trees, hs.secure_sum())
     >>> hs.simulate(plan, data).metrics["test_accuracy"] > 0.8
     True
 
@@ -135,7 +137,7 @@ class FederatedGBDT(Protocol):
     sums = True
     reads_float64: ClassVar[bool] = True
 
-    rounds: int
+    rounds: int = field(default=100, metadata={ONCE_REQUIRED: True})
     bagging: bool = False
     cyclic: bool = False
     record_level_dp: RecordLevelDP | None = None
@@ -350,6 +352,10 @@ class _Server:
             require_unweighted(self.me.data.test)
 
         state = await self._start_or_resume()
+        return await replace(self, learner=self.learner.for_model(state.params))._train(state)
+
+    async def _train(self, state: GroveState) -> Params:
+        """Run the remaining steps from a checkpoint, and return the model."""
         if not state.binned:
             state = replaced(await self._compute_bins(state), binned=True)
             await self.me.save(state)
@@ -381,6 +387,12 @@ class _Server:
         """Report the initial model as round 0, and return the state before the setup."""
         me = self.me
         params = get_initial_model(me, self.learner, me.rng("init"), me.data.test)
+
+        # The learner takes whole numbers for labels, but the reader of a table has found that so many are none.
+        has_numeric_column = bool(me.data.features) and me.data.test.base[1].dtype.kind == "f"
+        if self.learner.infers_loss and has_numeric_column and len(params["start"]) > _MAX_INFERRED_CLASSES:
+            params = encode_trees(replace(self.learner.trees(params), start=np.zeros(1), is_loss_inferred=True))
+
         best = await report(
             settings=self.protocol,
             learner=self.learner,
@@ -462,7 +474,7 @@ class _Server:
         """Run the setup; return the state with the bin edges, the base score and the fixed-point units."""
         model = self.learner.trees(state.params)
         if self.noise is not None:  # the bins come from public ranges
-            bins = self.noise.bins(len(model.bins.edges))
+            bins = replace(self.noise, learner=self.learner).bins(len(model.bins.edges))
             return replaced(state, params=encode_trees(replace(model, bins=bins)))
 
         search = BinSearch(self.learner, model)

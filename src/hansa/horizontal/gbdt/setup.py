@@ -220,7 +220,7 @@ class BinSearch:
         return BinTaskFields(
             thresholds=Tensor(np.concatenate(self._thresholds)),
             ends=Tensor(self._ends),
-            outputs=len(self._model.start),
+            outputs=0 if self._model.is_loss_inferred else len(self._model.start),
             centre=self._centre,
             weight_step=self._weight_step,
         )

@@ -37,7 +37,7 @@ class BinTask(SumTask, frozen=True):
     Args:
         thresholds: those of all columns, concatenated. With the Cox and absolute-error losses the target comes last.
         ends: the end offset of each column's thresholds.
-        outputs: the number of model outputs.
+        outputs: the number of model outputs; 0 for a regression whose loss follows from the targets.
         centre: the value from which the targets' absolute deviations are summed.
         weight_step: the fixed-point unit in which weights are summed up to each threshold; 0 to count only rows.
     """

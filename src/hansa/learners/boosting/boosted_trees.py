@@ -23,13 +23,13 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
 from hansa.learners import metrics as measures
 from hansa.learners.boosting.binning import Bins
-from hansa.learners.boosting.encoding import decode_trees, encode_trees
+from hansa.learners.boosting.encoding import INFERRED_LOSS, decode_trees, encode_trees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize, refit_medians
 from hansa.learners.boosting.losses import LOSS_NAMES, LOSSES, LossName, check_numeric_targets, get_max_step
 from hansa.learners.boosting.packed_trees import PackedTrees, ScoreCache
 from hansa.learners.boosting.weighted_metrics import measure_weighted, require_weighted
-from hansa.learners.loss_checks import infer_class_count
+from hansa.learners.loss_checks import are_regression_targets, infer_class_count
 
 _SCORES: Final = ScoreCache()
 
@@ -51,7 +51,9 @@ class BoostedTrees:
 
     Args:
         loss: ``"log_loss"`` for classes numbered from 0, ``"squared_error"`` or ``"absolute_error"`` for regression,
-            ``"poisson"`` for counts and rates, or ``"cox"`` for survival times, which are negative if censored.
+            ``"poisson"`` for counts and rates, or ``"cox"`` for survival times, which are negative if censored. Without
+            ``classes``, the default follows the task: it becomes ``"squared_error"`` for numeric targets, ``"poisson"`` if
+            the plan has an ``exposure``, and ``"cox"`` if it has an ``event``.
         classes: the number of classes; None infers it as the largest label in the arrays that ``init`` reads, plus 1.
             With three or more classes, each round grows a tree per class.
         learning_rate: the shrinkage applied to each tree.
@@ -110,7 +112,9 @@ class BoostedTrees:
                 "BoostedTrees: the trees of a forest would be equal; set subsample or colsample_bynode below 1"
             )
 
-        self._resolve_metrics()
+        measures.resolved(
+            "BoostedTrees.metrics", self.metrics or (), numbers=None if self.infers_loss else self.numbers
+        )
 
     @property
     def grown_by(self) -> str:
@@ -121,6 +125,15 @@ class BoostedTrees:
     def numbers(self) -> bool:
         """Whether the task is regression rather than classification."""
         return self.loss != "log_loss"
+
+    @property
+    def infers_loss(self) -> bool:
+        """Whether the settings leave the task open, so that the loss follows from the targets."""
+        return not self.numbers and self.classes is None
+
+    def for_model(self, params: Params) -> BoostedTrees:
+        """Return the learner with the loss that a model's targets chose."""
+        return replace(self, loss=INFERRED_LOSS) if self.infers_loss and INFERRED_LOSS in params.layout.names else self
 
     @property
     def limits(self) -> Limits:
@@ -155,15 +168,17 @@ class BoostedTrees:
         if len(example.shape) != 1:
             raise DataError(f"boosting needs a table of numbers, rows by columns, not rows of shape {example.shape}")
 
-        classes = self.classes or 0
-        if not self.numbers and not classes:
-            classes = infer_class_count("BoostedTrees", example.base[1], "set loss = 'squared_error'")
-
         # The edges are placeholders, which the protocol replaces once it has computed the bins.
         bins = Bins(self.max_bins, (np.zeros(self.max_bins - 2),) * example.shape[0])
+
+        classes = self.classes or 0
+        if self.infers_loss:
+            if are_regression_targets(example.base[1]):
+                return encode_trees(Trees(INFERRED_LOSS, bins, np.zeros(1), (), is_loss_inferred=True))
+            classes = infer_class_count("BoostedTrees", example.base[1], "set loss = 'squared_error'")
+
         outputs = 1 if classes <= 2 else classes
-        start = np.zeros(outputs)
-        return encode_trees(Trees(self.loss_name(len(start)), bins, start, ()))
+        return encode_trees(Trees(self.loss_name(outputs), bins, np.zeros(outputs), ()))
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Raise ``ConfigError``: trees of different parties cannot be averaged."""
@@ -171,10 +186,14 @@ class BoostedTrees:
 
     def check_weights(self) -> None:
         """Check that the metrics support sample weights."""
-        require_weighted(self._resolve_metrics())
+        require_weighted(measures.resolved("BoostedTrees.metrics", self.metrics or (), numbers=None))
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return the mean ``loss``, and the metrics: by default ``accuracy``, ``mse`` and ``mae``, or ``c_index``."""
+        learner = self.for_model(params)
+        if learner is not self:
+            return learner.evaluate(params, data)
+
         trees = self.trees(params)
         weights = get_weights(data)
         y = self.targets(len(trees.start), data)
@@ -198,7 +217,7 @@ class BoostedTrees:
 
     def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale of the outputs, which follows from the loss."""
-        return "numbers" if self.numbers else "probabilities"
+        return "numbers" if self.for_model(params).numbers else "probabilities"
 
     def grow(
         self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None

@@ -24,6 +24,8 @@ from hansa.learners.boosting.packed_trees import PackedTrees
 _INVALID_PARAMS: Final = "these parameters do not encode a model of boosted trees"
 _TENSOR_NAMES: Final = ("edges", "start", "ends", "column", "child", "value", "gain", "left")
 """The tensors of every encoded ensemble, in order; see :func:`encode_trees`."""
+INFERRED_LOSS: Final = "squared_error"
+"""The loss for numeric targets if the learner names none. An empty tensor of this name marks such a model."""
 
 
 def encode_trees(trees: Trees) -> Params:
@@ -59,6 +61,8 @@ def encode_trees(trees: Trees) -> Params:
     if not trees.bins.float32:  # a model of 0.2.0 keeps its layout, which marks its inputs as float32
         covers = [np.zeros((len(tree.column), 2)) if tree.cover is None else tree.cover for tree in ensemble]
         tensors["cover"] = np.concatenate([np.zeros((0, 2)), *covers])
+    if trees.is_loss_inferred:
+        tensors[INFERRED_LOSS] = np.zeros(0)
 
     return Params.of(tensors, dtype="float64")
 
@@ -117,20 +121,23 @@ def decode_trees(params: Params, loss: LossName) -> Trees:
     if not trees.is_well_formed(len(edges)):
         raise ConfigError(_INVALID_PARAMS)
 
+    is_loss_inferred = INFERRED_LOSS in params.layout.names
     loss_name: str
-    if loss != "log_loss":
+    if is_loss_inferred:
+        loss_name = INFERRED_LOSS
+    elif loss != "log_loss":
         loss_name = loss
     elif len(start) == 1:
         loss_name = "logistic"
     else:
         loss_name = "softmax"
 
-    return Trees(loss_name, bins, start, trees)
+    return Trees(loss_name, bins, start, trees, is_loss_inferred=is_loss_inferred)
 
 
 def _has_valid_layout(layout: Layout) -> bool:
     """Return whether a layout has the names and shapes that :func:`encode_trees` writes."""
-    if layout.names not in (_TENSOR_NAMES, (*_TENSOR_NAMES, "cover")):
+    if layout.names not in (_TENSOR_NAMES, (*_TENSOR_NAMES, "cover"), (*_TENSOR_NAMES, "cover", INFERRED_LOSS)):
         return False
 
     shapes = dict(zip(layout.names, layout.shapes, strict=True))

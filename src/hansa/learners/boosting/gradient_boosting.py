@@ -38,6 +38,7 @@ class Trees:
         start: the base score of each output.
         trees: the trees; tree ``i`` adds to output ``i % len(start)``.
         history: the mean validation loss after each round; empty if no rows were held out.
+        is_loss_inferred: whether the targets chose the squared error, so that the model itself must record it.
     """
 
     loss: str
@@ -45,6 +46,7 @@ class Trees:
     start: Array
     trees: Sequence[Tree]
     history: Sequence[float] = field(default=())
+    is_loss_inferred: bool = field(default=False, kw_only=True)
 
     def scores(self, x: Array) -> Array:
         """Return the raw scores of rows, shape (rows, outputs)."""

@@ -1,0 +1,78 @@
+"""Settings of boosted trees that a plan may leave out."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import hansa as hs
+from hansa.core.rng import Key
+from hansa.deployment.wire.data_shape import shape_of
+from hansa.learners import BoostedTrees
+from hansa.plan import parse
+
+
+def write_sites(folder, sites=3, rows=120):
+    rng = np.random.default_rng(0)
+    for site in range(sites):
+        x = rng.uniform(-2, 2, rows)
+        columns = {
+            "x": x,
+            "kind": rng.choice(["a", "b", "c"], rows),
+            "price": 100 + 20 * x,
+            "age": np.rint(40 + 10 * x).astype(int),
+            "sign": np.where(x > 0, "yes", "no"),
+            "years": rng.uniform(1, 2, rows),
+        }
+        pd.DataFrame(columns).to_csv(folder / f"{site}.csv", index=False)
+
+
+def load_plan(folder, options, learner="", protocol="rounds = 3", rest=""):
+    text = f"""
+        [protocol]
+        name = "boosting"
+        {protocol}
+        [learner]
+        name = "boosted_trees"
+        {learner}
+        [[aggregation]]
+        name = "secure_sum"
+        [data]
+        source = "csv:{folder}/*.csv?{options}"
+    """
+    return parse(rest + text, {})[0]
+
+
+def test_a_secure_sum_of_histograms_needs_no_clip():
+    bare = hs.Plan(hs.FederatedGBDT(), BoostedTrees(), hs.secure_sum())
+    assert bare.digest == hs.Plan(hs.FederatedGBDT(), BoostedTrees(), hs.clip(1.0) | hs.secure_sum()).digest
+    assert "rounds = 100" in bare.to_toml()  # as earlier releases wrote it
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", ["rounds = 3", "rounds = 3\nbagging = true"])
+@pytest.mark.parametrize(
+    ("options", "loss"),
+    [
+        ("target=price", "squared_error"),
+        ("target=age", "squared_error"),
+        ("target=age&exposure=years", "poisson"),
+        ("target=age&event=sign", "cox"),
+    ],
+)
+def test_the_loss_follows_from_the_task(tmp_path, options, loss, protocol):
+    write_sites(tmp_path)
+    inferred = hs.simulate(load_plan(tmp_path, options, protocol=protocol))
+    stated = hs.simulate(load_plan(tmp_path, options, f'loss = "{loss}"', protocol))
+
+    assert inferred.metrics == stated.metrics
+    np.testing.assert_array_equal(inferred.params["value"], stated.params["value"])
+
+
+def test_a_server_without_rows_tells_a_numeric_column_from_float_labels(tmp_path):
+    write_sites(tmp_path)
+    table = hs.data.load(f"csv:{tmp_path}/0.csv?target=price")
+    arrays = hs.data.arrays(np.eye(20), np.arange(20.0) % 2)
+
+    for data, loss in ((table, "squared_error"), (arrays, "logistic")):
+        example = shape_of(data.partition(hs.data.IID(), parties=1)).example()
+        assert BoostedTrees().trees(BoostedTrees().init(Key.root(0), example)).loss == loss
