@@ -494,7 +494,7 @@ def check(policy, plan):
     [
         ("psi", 'protocols = ["<psi|align>"]\n<min_intersection|least_common> = 7', None),
         ("psi", 'protocols = ["<psi|align>"]\n<min_intersection|least_common> = 8', "line 3: .* min_intersection = 8"),
-        ("psi", 'protocols = ["<d_psgd|dpsgd>"]', r'line 2: .*\["d_psgd"\] does not allow psi'),
+        ("psi", 'protocols = ["<d_psgd|dpsgd>"]', r"line 2: .*protocols does not allow psi"),
         ("signsgd", 'protocols = ["*"]\nrequire = ["<signsgd|one_bit>"]', None),
         ("signsgd", 'protocols = ["*"]\nforbid = ["<signsgd|one_bit>"]', "line 3: .* the stage signsgd"),
         (

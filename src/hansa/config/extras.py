@@ -11,7 +11,7 @@ from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.errors import ConfigError, MissingExtra
 
 MODULES: Final[Mapping[str, tuple[str, ...]]] = {
-    "net": ("grpc", "cryptography", "prometheus_client", "requests", "h11", "websockets"),
+    "net": ("grpc", "cryptography", "prometheus_client", "requests", "h11", "tomlkit", "websockets"),
     "privacy": ("cryptography", "dp_accounting", "coincurve"),
     "vertical": ("cryptography", "gmpy2", "rbcl"),
     "analytics": ("scipy",),

@@ -105,6 +105,11 @@ def find_evidence(group: str, name: str) -> Evidence | None:
     return _index_by_canonical_name(group).get(registry.canonical_name(group, name))
 
 
+def list_stable(group: str) -> list[str]:
+    """Return the canonical names of a group's stable entries, which no plugin can take."""
+    return [name for name, evidence in _index_by_canonical_name(group).items() if evidence.maturity == "stable"]
+
+
 @cache
 def _index_by_canonical_name(group: str) -> dict[str, Evidence]:
     """Key a group's evidence by the former spelling, which an entry keeps if a plugin has taken its standard one."""

@@ -97,9 +97,7 @@ def test_uploaded_model_survives_hub_restart(tmp_path: Path) -> None:
             await fed.caller.ask(api.ForgetRun(run), api.Done)
             assert is_spool_empty(fed)
             view = await fed.end((await fed.caller.submit(make_request(unknown), {"model": unknown})).run)
-            assert (
-                view.status == "failed" and "allowed_models allows nothing, so it does not allow 'sha256:" in view.cause
-            )
+            assert view.status == "failed" and "allowed_models does not allow 'sha256:" in view.cause
 
     drive(scenario())
 

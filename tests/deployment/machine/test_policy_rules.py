@@ -86,7 +86,9 @@ def test_protocol_selects_among_the_rules_for_one_submitter_and_dataset():
 
 def test_refusal_cites_the_line_that_applies_and_names_no_other_submitter():
     policy = load(HEAD + RULES)
-    assert refusal(policy, "bob", "lungs", "fedavg").startswith('node.toml line 14: [policy] protocols = ["fedprox"]')
+    assert refusal(policy, "bob", "lungs", "fedavg").startswith(
+        "node.toml line 14: [policy] protocols does not allow fedavg"
+    )
     assert refusal(policy, "ada", "hearts", "fedprox").startswith('node.toml line 6: [policy] protocols = ["fedavg"]')
     assert refusal(policy, "bob", "hearts", "fedavg") == (
         "node.toml line 8: [policy] rules do not let 'bob' use the dataset 'hearts'"

@@ -102,7 +102,7 @@ def test_waiting_run_is_judged_by_the_new_terms(tmp_path):
             assert [offer.run for offer in node.offers.pending()] == [run]
             reload(node, policy=replace(MANUAL, rules=(replace(unrelated, submitters=("*",)),)))
             view = await fed.end(run)
-            assert view.status == "failed" and "protocols allows nothing" in view.cause
+            assert view.status == "failed" and "submitters does not allow" in view.cause
 
             reload(node, policy=MANUAL)
             run = await fed.submit(plan, parties=("node-0",))

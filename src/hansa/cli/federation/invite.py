@@ -71,11 +71,20 @@ def invite(
 
 def _explain_next_step(members: dict[str, str], files: dict[str, Path], validity: str) -> str:
     """Return how the invitees join, given each one's kind and token file by name."""
+    submitters = [name for name, kind in members.items() if kind == "submitter"] or ["SUBMITTER"]
+    options = "--data rows=FILE.csv " + " ".join(f"--allow {name}" for name in submitters)
     if len(members) > 1:
-        return f"single-use tokens, {validity}; a node runs: hansa node --join FILE, and a user: hansa join FILE"
+        return (
+            f"single-use tokens, {validity}\n"
+            f"a node runs: hansa node --join NAME{SUFFIX} {options}\n"
+            f"a user runs: hansa join NAME{SUFFIX}"
+        )
 
     ((name, kind),) = members.items()
-    next_step = f"hansa join {files[name].name}" if files else "hansa join - (then paste the token)"
+    token = files[name].name if files else "-"
+    next_step = f"hansa node --join {token} {options}" if kind == "node" else f"hansa join {token}"
+    if not files:
+        next_step += " (then paste the token)"
     return f"single-use token for {kind} '{name}', {validity}; the invitee runs: {next_step}"
 
 

@@ -79,18 +79,38 @@ def node(
     json: Json = False,
     *,
     invitation: InvitationFile = None,
+    data: Annotated[
+        list[str] | None, typer.Option(metavar="NAME=FILE", help="Offer this table under a name. Repeatable.")
+    ] = None,
+    allow: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="Let this member submit runs. Repeatable.")
+    ] = None,
 ) -> None:
     """Run a node, which joins the runs that its policy allows.
 
-    Its datasets and policy are in the home's node.toml; changes to them apply while it runs.
+    Its datasets and policy are in the home's node.toml, to which --data and --allow add. Changes to it apply while it runs.
     """
     home_dir = home_of(home, "hansa node", settings="node.toml")
     from hansa.deployment import daemon
+    from hansa.deployment.identity.files import write_private
+    from hansa.deployment.machine.granting import draft_node_file
 
+    # The options are checked first, so that a mistake in them does not use up the invitation.
+    file = home_dir / daemon.NODE_FILE
+    edited = draft_node_file(file, data or [], allow or []) if data or allow else ""
     if invitation is not None:
         _join_as_node(home_dir, invitation, json)
 
-    _run_node(home, home_dir, daemon.node_settings(home_dir), ready_file, json)
+    settings = daemon.node_settings(home_dir)
+    if edited:
+        write_private(file.resolve(), edited.encode(), replace=True)
+        settings = daemon.node_settings(home_dir)
+        policy = settings.policy
+        submitters = ", ".join(dict.fromkeys(name.removeprefix("operator/") for name in policy.submitters))
+        grant = f": {submitters} may submit runs on {', '.join(policy.data)}" if submitters and policy.data else ""
+        hint(f"updated {file}{grant}")
+
+    _run_node(home, home_dir, settings, ready_file, json)
 
 
 def gateway(
@@ -239,8 +259,8 @@ def join(
     show("the operator can verify it with: hansa members")
 
     if settings_file is not None:
-        show(f"next: configure your datasets and policy in {settings_file},")
-        show(f"      then hansa doctor{same_home(home)}, then hansa node{same_home(home)}")
+        show(f"next: hansa node --data rows=FILE.csv --allow SUBMITTER{same_home(home)}")
+        show(f"      or configure your datasets and policy in {settings_file}")
     else:
         show(f"next: hansa runs{same_home(home)}")
 

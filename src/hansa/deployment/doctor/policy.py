@@ -8,6 +8,7 @@ from hansa.config import registry
 from hansa.deployment.doctor.diagnostic import Diagnostic
 from hansa.deployment.machine.policy import ANY, Policy, describe_unbound, find_empty_allowlists
 from hansa.deployment.machine.policy.comparison import WeakerSetting, list_weaker_settings
+from hansa.deployment.machine.policy.table import STABLE
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.errors import MissingExtra
 
@@ -64,7 +65,9 @@ def _describe_approval(policy: Policy) -> str:
 
 def _check_learners_installed(policy: Policy) -> Iterator[Diagnostic]:
     """Yield a warning for each learner that the policy allows, but whose library is not installed."""
-    learners = dict.fromkeys(name for variant in policy.variants for name in variant.learners if name != ANY)
+    learners = dict.fromkeys(
+        name for variant in policy.variants for name in variant.learners if name not in (ANY, STABLE)
+    )
     for name in learners:
         try:
             registry.find("learners", name)

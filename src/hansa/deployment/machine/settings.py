@@ -26,7 +26,7 @@ from hansa.deployment.identity.credentials import read_defaults_edition
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.notification_settings import Notifications
-from hansa.deployment.machine.policy import HubPolicy, Policy
+from hansa.deployment.machine.policy import ANY, HubPolicy, Policy
 from hansa.deployment.machine.policy.defaults import fill_defaults
 from hansa.deployment.machine.policy.registered_names import (
     check_policy_table,
@@ -475,6 +475,12 @@ def load_hub(path: str | Path) -> HubSettings:
 def template_node() -> str:
     """Return a node's file with every setting and its meaning, for its owner to edit."""
     return Path(__file__).with_name("node.toml").read_text(encoding="utf-8")
+
+
+def load_new_node_policy() -> Policy:
+    """Return the policy that a node gets when it joins, once its owner has allowed a run's submitter and dataset."""
+    policy = load_node(Path(__file__).with_name("node.toml")).policy
+    return replace(policy, submitters=(ANY,), data=(ANY,))
 
 
 def template_gateway() -> str:

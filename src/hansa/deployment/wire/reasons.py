@@ -6,7 +6,8 @@ an owner who refuses a run, has only its sentence.
 
 from __future__ import annotations
 
-from typing import Final, final
+from collections.abc import Iterable, Mapping
+from typing import Final, TypeAlias, final
 
 from hansa.core.codes import Code
 from hansa.deployment.wire.events import join_names
@@ -90,6 +91,49 @@ class DatasetNotBound(Code, frozen=True, tag="dataset-not-bound"):
         return f"no dataset named {self.dataset!r} is bound in node.toml"
 
 
+Obstacle: TypeAlias = PolicyViolation | DatasetNotBound | str
+"""One reason for which a node refuses a plan, with the change that removes it."""
+
+
+@final
+class Obstacles(Code, frozen=True, tag="obstacles"):
+    """The node refuses the run for each of several `reasons`."""
+
+    reasons: tuple[Obstacle, ...]
+
+    def __str__(self) -> str:
+        return ". ".join(map(str, self.reasons))
+
+
+def split_refusal(code: object, sentence: str) -> tuple[Obstacle, ...]:
+    """Return the obstacles in a refusal. If its code names none, its sentence is the only one."""
+    if isinstance(code, Obstacles):
+        return code.reasons
+    return (code if isinstance(code, PolicyViolation | DatasetNotBound) else sentence,)
+
+
+def format_obstacles(obstacles_by_site: Mapping[str, Iterable[Obstacle]]) -> list[str]:
+    """Return a line for each distinct obstacle, which names its sites unless all that have obstacles share it.
+
+    >>> learner = PolicyViolation("node.toml line 9", "learners", "does not allow mlp")
+    >>> format_obstacles({"north": [learner], "south": [learner, "no program named 'train'"], "west": []})
+    ['[policy] learners does not allow mlp', "at south: no program named 'train'"]
+    """
+    sites_by_text: dict[str, set[str]] = {}
+    for site, obstacles in obstacles_by_site.items():
+        for obstacle in obstacles:
+            text = str(obstacle)
+            if isinstance(obstacle, PolicyViolation):  # its line differs between the sites' files
+                text = text.removeprefix(f"{obstacle.location}: ")
+            sites_by_text.setdefault(text, set()).add(site)
+
+    refusing = {site for sites in sites_by_text.values() for site in sites}
+    return [
+        text if sites == refusing else f"at {join_names(sorted(sites))}: {text}"
+        for text, sites in sites_by_text.items()
+    ]
+
+
 @final
 class DataUnusable(Code, frozen=True, tag="data-unusable"):
     """The approved plan cannot use the node's dataset. The cause may depend on the rows, so only the owner learns it."""
@@ -138,6 +182,7 @@ ANSWER_CODES: Final[tuple[type[Code], ...]] = (
     CalledUp,
     PolicyViolation,
     DatasetNotBound,
+    Obstacles,
     DataUnusable,
     DatasetFrozen,
     DataMismatch,

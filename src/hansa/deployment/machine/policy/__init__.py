@@ -6,6 +6,7 @@ from hansa.deployment.machine.policy.checks import check as check
 from hansa.deployment.machine.policy.checks import check_lazy_batches as check_lazy_batches
 from hansa.deployment.machine.policy.checks import check_local_data as check_local_data
 from hansa.deployment.machine.policy.checks import check_peers as check_peers
+from hansa.deployment.machine.policy.checks import list_obstacles as list_obstacles
 from hansa.deployment.machine.policy.rules import PolicyRule as PolicyRule
 from hansa.deployment.machine.policy.rules import Required as Required
 from hansa.deployment.machine.policy.table import ANY as ANY

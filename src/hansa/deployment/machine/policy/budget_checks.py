@@ -49,7 +49,11 @@ def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[
         delta = compose_deltas([run], policy.max_delta, relation)
     if delta > policy.max_delta:
         converted = "" if delta == plan.expense.delta else f", which the plan has under {relation.adjacency} adjacency"
-        refuse(policy, "max_delta", f"= {policy.max_delta:g} does not allow a delta of {delta:g}{converted}")
+        refuse(
+            policy,
+            "max_delta",
+            f"= {policy.max_delta:g} does not allow a delta of {delta:g}{converted}; lower the plan's delta",
+        )
 
     total = lifetime([*spent, run], policy.max_delta, relation=relation)
     if total > limit:

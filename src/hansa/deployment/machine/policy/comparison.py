@@ -175,7 +175,7 @@ def _pair_terms(old: Policy, new: Policy) -> Iterator[tuple[Policy, Policy]]:
 
     runs: set[tuple[str, str, str]] = set()
     for variant in (*old.variants, *new.variants):
-        runs.update(product(variant.data, variant.submitters, variant.protocols))
+        runs.update(product(variant.data, variant.submitters, variant.list_methods("protocols")))
 
     for run in runs:
         new_terms = new.select(*run)

@@ -8,17 +8,13 @@ from hansa.core.disclosure.outline import is_allowed_column
 from hansa.core.plurals import format_count
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.strength import MAX_STRONG_EPSILON
-from hansa.deployment.machine.policy.refusal import refuse
+from hansa.deployment.machine.policy.refusal import Violations, refuse
 from hansa.deployment.machine.policy.table import Policy
 from hansa.deployment.wire.plan_summary import PlanSummary
 
 
-def check_definitions(policy: Policy, plan: PlanSummary) -> None:
-    """Apply the rules for definitions that need no rows.
-
-    Raises:
-        PolicyRefused: the policy allows no definitions, or they read a column that it does not list.
-    """
+def check_definitions(policy: Policy, plan: PlanSummary) -> Violations:
+    """Apply the rules for definitions that need no rows."""
     if plan.definitions is None:
         return
 
@@ -27,12 +23,11 @@ def check_definitions(policy: Policy, plan: PlanSummary) -> None:
         kinds = "a cohort, variables, a target or features"
         if any(item.kind == "formula" for item in plan.definitions.items):
             kinds += ", nor arithmetic or splines in a formula"
-        refuse(policy, "expressions", f'= "none" does not allow {kinds}; {remedy}')
+        yield "expressions", f'= "none" does not allow {kinds}; {remedy}'
 
     for name in plan.definitions.columns:
         if not is_allowed_column(policy.disclosure, name):
-            refuse(
-                policy,
+            yield (
                 "disclosure.columns",
                 f"does not allow a definition to read {name!r}; remove it from the plan, or ask the owner to list it",
             )

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from hansa.config import registry
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.strength import MAX_STRONG_EPSILON
-from hansa.deployment.machine.policy.refusal import refuse
+from hansa.deployment.machine.policy.refusal import Violations
 from hansa.deployment.machine.policy.table import Policy
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.privacy.claims import has_central_noise, has_distributed_noise
@@ -27,24 +27,18 @@ def replaces_output_checker(policy: Policy, plan: PlanSummary, claims: Sequence[
     return is_boosting and bool(claims) and policy.disclosure.check_training
 
 
-def check_noise(policy: Policy, claims: Sequence[DPClaim]) -> None:
-    """Check that one of a plan's DP claims is strong enough to replace ``min_rows`` and the disclosure rules.
-
-    Raises:
-        PolicyRefused: none is.
-    """
+def check_noise(policy: Policy, claims: Sequence[DPClaim]) -> Violations:
+    """Check that one of a plan's DP claims is strong enough to replace ``min_rows`` and the disclosure rules."""
     allows_single_rows = policy.min_rows <= 1
     shortfalls = [_find_shortfall(policy, claim) for claim in claims]
     if allows_single_rows or not all(shortfalls):
         return
 
-    refuse(
-        policy,
-        "min_rows",
-        f"= {policy.min_rows} cannot be checked under noise, and does not allow {shortfalls[0]}; remove the noise, or "
-        f"set record_level_dp with an epsilon of at most {MAX_STRONG_EPSILON:g} and a delta of at most "
-        f"{policy.max_delta:g} (max_delta)",
+    remedy = (
+        f"remove the noise, or set record_level_dp with an epsilon of at most {MAX_STRONG_EPSILON:g} and a delta of at most "
+        f"{policy.max_delta:g} (max_delta)"
     )
+    yield "min_rows", f"= {policy.min_rows} cannot be checked under noise, and does not allow {shortfalls[0]}; {remedy}"
 
 
 def _find_shortfall(policy: Policy, claim: DPClaim) -> str:
@@ -67,12 +61,8 @@ def _find_shortfall(policy: Policy, claim: DPClaim) -> str:
     return ""
 
 
-def check_delta(policy: Policy, plan: PlanSummary) -> None:
-    """Under ``check_every_delta``, check the delta that a plan chooses, even if no budget is charged for it.
-
-    Raises:
-        PolicyRefused: it is above ``max_delta``.
-    """
+def check_delta(policy: Policy, plan: PlanSummary) -> Violations:
+    """Under ``check_every_delta``, check the delta that a plan chooses, even if no budget is charged for it."""
     if policy.check_every_delta and plan.expense is not None and plan.expense.delta > policy.max_delta:
         requested = f"a delta of {plan.expense.delta:g}"
-        refuse(policy, "max_delta", f"= {policy.max_delta:g} does not allow {requested}; lower the plan's delta")
+        yield "max_delta", f"= {policy.max_delta:g} does not allow {requested}; lower the plan's delta"

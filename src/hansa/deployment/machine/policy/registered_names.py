@@ -12,7 +12,7 @@ from typing import Any
 from hansa.config import registry, schema
 from hansa.config.spellings import renames_of
 from hansa.deployment.machine.policy.rules import NODE_WIDE, Required
-from hansa.deployment.machine.policy.table import ANY, Policy
+from hansa.deployment.machine.policy.table import ANY, STABLE, Policy
 
 
 def check_policy_table(policy: Mapping[str, Any], note: schema.Note) -> None:
@@ -47,7 +47,7 @@ def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note
 
         for entry in entries:
             name = entry.get("stage") if isinstance(entry, Mapping) else entry  # a required stage may have bounds
-            is_wildcard = name == ANY and component != "stage"
+            is_wildcard = name in (ANY, STABLE) and component != "stage"
             if not isinstance(name, str) or is_wildcard:
                 continue
 

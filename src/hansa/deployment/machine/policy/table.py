@@ -2,7 +2,7 @@
 
 The policy is the ``[policy]`` table of ``node.toml``. It is a default-deny allowlist: an empty or missing list allows
 nothing, and ``"*"`` allows everything. An empty policy therefore rejects every run, and a protocol added in a new
-Hansa release is rejected until it is listed.
+Hansa release never runs until the owner lists it, or approves its run under :data:`STABLE`.
 
 A policy may have *rules*, each of which grants datasets to submitters and overrides some settings for them. Applying a
 rule gives another :class:`Policy`, called a *variant*. The variants for one submitter and dataset are their *grants*.
@@ -21,6 +21,7 @@ from typing import Annotated, Final, Literal, final
 from hansa.config import registry, schema
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.built_in_entries import ENTRIES
+from hansa.config.stability import list_stable
 from hansa.config.toml import Lines
 from hansa.core.disclosure import DisclosureRules, OutputChecker
 from hansa.core.disclosure.rules import MIN_ROWS_ONLY
@@ -37,6 +38,8 @@ from hansa.errors import ConfigError, TrustError, nearest
 from hansa.privacy.renyi_filter import RELATIONS
 
 ANY: Final = registry.ANY
+STABLE: Final = "stable"
+"""The entry of ``protocols`` and ``learners`` for every stable built-in one. It counts only under manual approval."""
 HUB: Final = "hub"
 _WITHOUT_LEARNER: Final = (
     "hansa.analytics",
@@ -69,7 +72,8 @@ class Policy:
     The defaults are those of release 0.3.0. The ``node.toml`` of a newer home has safer ones; see :mod:`.defaults`.
 
     Args:
-        protocols, learners: the allowed protocols and learners, by registered name.
+        protocols, learners: the allowed protocols and learners, by registered name. Under manual approval, ``"stable"``
+            stands for every stable built-in one.
         submitters: the allowed submitters, as :func:`submitter_name` spells them: ``"ada"``, or ``"operator/ada"`` for
             an operator.
         data: the names of the data bindings that runs may use.
@@ -234,16 +238,24 @@ class Policy:
                 continue
 
             # A run is a triple of a dataset, a submitter and a protocol.
-            runs = list(product(variant.data, variant.submitters, variant.protocols))
+            runs = list(product(variant.data, variant.submitters, variant.list_methods("protocols")))
             if runs and all(_is_covered(run, earlier) for run in runs):
                 yield f"rules[{index}] never applies, because earlier rules match all of its runs; move it before them"
 
             earlier.append(variant)
 
+    def list_methods(self, setting: str) -> list[str]:
+        """Return the standard names that ``protocols`` or ``learners`` allows, with :data:`STABLE` spelled out."""
+        entries = getattr(self, setting)
+        names = [name for name in entries if name != STABLE]
+        if STABLE in entries and self.approval == "manual":
+            names += list_stable(setting)
+        return [registry.standard_name(setting, name) for name in names]
+
     def covers(self, data: str, submitter: str, protocol: str) -> bool:
         """Return whether the allowlists contain a run's dataset, submitter and protocol."""
         protocol = registry.standard_name("protocols", protocol)
-        protocols = [registry.standard_name("protocols", name) for name in self.protocols]
+        protocols = self.list_methods("protocols")
         return is_listed(data, self.data) and is_listed(submitter, self.submitters) and is_listed(protocol, protocols)
 
     def _make_variant(self, index: int) -> Policy:
@@ -449,7 +461,8 @@ def find_empty_allowlists(policy: Policy) -> list[str]:
         if all(_always_has(protocol, _WITHOUT_SERVER) for protocol in variant.protocols):
             required.append("aggregators")
 
-        empty_by_variant.append([setting for setting in required if not getattr(variant, setting)])
+        methods = {setting: variant.list_methods(setting) for setting in ("protocols", "learners")}
+        empty_by_variant.append([name for name in required if not methods.get(name, getattr(variant, name))])
 
     # One complete variant is enough to allow a run, so the one that lacks least is reported.
     return min(empty_by_variant, key=len)

@@ -1,0 +1,120 @@
+"""The edits of ``node.toml`` for ``hansa node --data`` and ``--allow``.
+
+The options are written into the file, so that it stays the only record of what a node allows. They keep the owner's other
+settings and comments, and change nothing when they are given again.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any
+
+import tomlkit
+
+from hansa.config import registry
+from hansa.config.source_strings import add_scheme, redact, split_source
+from hansa.config.toml import read_toml_text
+from hansa.deployment.machine.policy import ANY, PARTY, Policy
+from hansa.deployment.machine.policy.rules import is_listed
+from hansa.deployment.machine.settings import BINDING_NAME, NodeSettings, parse, template_node
+from hansa.deployment.worker.binding import Binding, missing_files, resolve_paths
+from hansa.errors import ConfigError
+
+
+def draft_node_file(file: Path, data: Sequence[str], allow: Sequence[str]) -> str:
+    """Return the text of ``node.toml`` with datasets bound and submitters allowed; empty if it has them already.
+
+    Args:
+        file: the node's file; if it does not exist yet, the text is that of a new node.
+        data: the datasets, each as ``NAME=SOURCE``, with paths relative to the working directory.
+        allow: the members' names, each with or without its kind.
+
+    Raises:
+        ConfigError: an option is invalid, a data file is missing, or the file has a setting that an option would undo.
+    """
+    text = read_toml_text(file) if file.exists() else template_node()
+    settings = parse(NodeSettings, text, file)
+    document: Any = tomlkit.parse(text)
+
+    bindings = dict(_parse_binding(entry) for entry in data)
+    if len(bindings) < len(data):
+        raise ConfigError("--data names a dataset twice; give each its own name, or match its files with one pattern")
+    for name, binding in bindings.items():
+        if _needs_binding(name, binding, settings.data.get(name), file):
+            document.setdefault("data", tomlkit.table(is_super_table=True)).setdefault(name, {})["source"] = (
+                binding.source
+            )
+
+    if settings.policy.rules:
+        _require_granted(settings.policy, bindings, allow, file)
+    else:
+        submitters = dict.fromkeys(name for member in allow for name in _list_policy_names(member))
+        for setting, names in (("data", list(bindings)), ("submitters", list(submitters))):
+            added = [name for name in names if not is_listed(name, getattr(settings.policy, setting))]
+            if added:
+                document.setdefault("policy", {}).setdefault(setting, []).extend(added)
+
+    edited = tomlkit.dumps(document)
+    parse(NodeSettings, edited, file)  # never replace a file by one with which the node cannot start
+    return "" if edited == text else edited
+
+
+def _parse_binding(entry: str) -> tuple[str, Binding]:
+    """Return the name and the binding, with absolute paths, of a value of ``--data``."""
+    name, _, source = entry.partition("=")
+    if not source or not BINDING_NAME.fullmatch(name):
+        rule = "a name of lower-case letters, digits, '-' and '_'"
+        raise ConfigError(f"--data takes NAME=FILE, such as rows=north.csv, with {rule}; got {redact(entry)!r}")
+
+    source = add_scheme(os.path.expanduser(source))
+    scheme, colon, _ = source.partition(":")
+    if not colon or scheme not in registry.names("sources"):
+        raise ConfigError(
+            f"--data {name}: the format of {redact(source)!r} is unknown; name it, as in {name}=csv:FILE (see: hansa list sources)"
+        )
+    return name, resolve_paths(Binding(source), Path.cwd())
+
+
+def _needs_binding(name: str, binding: Binding, current: Binding | None, file: Path) -> bool:
+    """Return whether a dataset's source must be written, after checking that it can be."""
+    if current is not None:
+        scheme, location, options = split_source(binding.source)
+        current_scheme, current_location, current_options = split_source(current.source)
+        is_same_place = (scheme, os.path.realpath(location)) == (current_scheme, os.path.realpath(current_location))
+        if is_same_place and options in ("", current_options):
+            return False
+        if current_options not in ("", options):  # they may hide columns or rows
+            raise ConfigError(
+                f"--data would discard the options in the source of [data.{name}]; change it in {file}, or use another name"
+            )
+
+    missing = missing_files(binding)
+    if missing:
+        raise ConfigError(f"--data {name}: no such file: {', '.join(missing)}")
+    return True
+
+
+def _list_policy_names(member: str) -> list[str]:
+    """Return the entries of ``submitters`` for a member. No two members share a name, so it may stand for either kind."""
+    kind, _, name = member.rpartition("/")
+    if member != ANY and (kind not in ("", "submitter", "operator") or not PARTY.fullmatch(name)):
+        raise ConfigError(f"--allow takes one member's name, such as ada, and can be repeated; got {member!r}")
+
+    if kind or member == ANY:
+        return [member.removeprefix("submitter/")]
+    return [name, f"operator/{name}"]
+
+
+def _require_granted(policy: Policy, datasets: Collection[str], members: Sequence[str], file: Path) -> None:
+    """Check that a policy with rules needs no edit, because a grant outside its rules would escape their terms."""
+    any_dataset = [name for variant in policy.variants for name in variant.data]
+    any_submitter = [name for variant in policy.variants for name in variant.submitters]
+
+    for submitters in [_list_policy_names(member) for member in members] or [any_submitter]:
+        granted = {data for data in datasets or any_dataset for name in submitters if policy.grants(data, name)}
+        if not granted or not granted.issuperset(datasets):
+            raise ConfigError(
+                f"{file} has [[policy.rules]], which --data and --allow do not change; add the grant there"
+            )
