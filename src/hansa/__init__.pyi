@@ -122,6 +122,7 @@ from hansa.search.experiment_grid import grid as grid
 from hansa.simulation.run import Run as Run
 from hansa.simulation.settings import Simulation as Simulation
 from hansa.simulation.simulate import simulate as simulate
+from hansa.starter import starter_plan as starter_plan
 from hansa.unlearning import unlearn_party as unlearn_party
 
 __version__: str

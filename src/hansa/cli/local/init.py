@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from hansa.cli.home import Home, home_of, same_home
 from hansa.cli.output import Json, emit, show, write
 from hansa.errors import ConfigError
+
+if TYPE_CHECKING:
+    from hansa.starter.draft import Draft
 
 PROJECTS = Path(__file__).with_name("templates")
 """Each folder in it is a template. Its files end in ``.tmpl``, so that no tool takes a script for a module of Hansa."""
@@ -96,7 +101,8 @@ def list_templates() -> list[str]:
 
 def init(
     file: Annotated[
-        Path, typer.Argument(metavar="PLAN", help="The plan file to create. With --template, it may be a folder.")
+        Path,
+        typer.Argument(metavar="PLAN", help="The plan file to create. With --data or --template, it may be a folder."),
     ] = Path(_PLAN_NAME),
     private: Annotated[bool, typer.Option("--private", help="Write a plan with differential privacy.")] = False,
     json: Json = False,
@@ -105,32 +111,97 @@ def init(
         str | None,
         typer.Option("--template", metavar="NAME", help=f"Write a plan with its code: {', '.join(list_templates())}."),
     ] = None,
+    data: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--data",
+            metavar="TABLES",
+            help="The sites' tables, such as 'sites/*.csv', one of them, or a published dataset.",
+        ),
+    ] = None,
+    target: Annotated[str, typer.Option("--target", metavar="COLUMN", help="The column to predict.")] = "",
+    home: Home = None,
+    expanded: Annotated[
+        list[Path] | None, typer.Argument(metavar="[TABLE]...", help="Further tables for --data.")
+    ] = None,
 ) -> None:
-    """Create a commented starter plan."""
-    if template is None:
-        files = {file: (PRIVATE_TEMPLATE if private else TEMPLATE).format(name=file)}
-    elif private:
-        raise ConfigError("--private and --template each choose a plan; pass only one of them")
-    else:
-        if file.suffix != ".toml":
-            file = file / _PLAN_NAME
+    """Create a starter plan, for your own tables or an example.
+
+    With --data, the plan trains boosted trees at all sites, behind a secure sum. It holds no value of any row.
+    """
+    tables = data or []
+    if data or target or expanded:
+        file, tables = _separate_arguments([file, *(expanded or [])], tables)
+    if template is not None and (private or tables):
+        raise ConfigError(
+            f"{'--private' if private else '--data'} and --template each choose a plan; pass only one of them"
+        )
+    if (tables or template is not None) and file.suffix != ".toml":
+        file = file / _PLAN_NAME
+
+    draft = _draft_plan(tables, target, file.parent, home) if tables else None
+    if draft is not None:
+        files = {file: draft.to_toml(private=private)}
+    elif template is not None:
         files = _read_project(template, file)
+    else:
+        files = {file: (PRIVATE_TEMPLATE if private else TEMPLATE).format(name=file)}
 
     # All files are checked first, so that a conflict leaves no half-written project.
     for path in files:
         if path.exists():
             raise ConfigError(f"{path} already exists; choose another {'folder' if template else 'file name'}")
 
-    if template is not None:
+    if tables or template is not None:
         _create_folder(file.parent)
     for path, text in files.items():
         write(path, text)
 
     names = [str(path) for path in files]
     if json:
-        emit({"plan": str(file), "files": names})
-    else:
+        chosen = {} if draft is None else {"target": draft.target.name, "preparation": draft.preparation}
+        emit({"plan": str(file), "files": names, **chosen})
+    elif draft is None:
         show(f"wrote {', '.join(names)}; next: hansa explain {file}, hansa simulate {file}")
+    else:
+        show("\n".join(draft.summarize()))
+        show(
+            f"Wrote {file}: boosted trees behind a secure sum, {'with' if private else 'without'} differential privacy"
+        )
+        step = (
+            f"hansa simulate {file}"
+            if draft.data
+            else f"hansa submit {file} --data {tables[0]} --fetch{same_home(home)}"
+        )
+        if private:
+            step = f"fill in the public categories and ranges that [codebook] lists, then {step}"
+        show(f"Next: {step}")
+
+
+def _separate_arguments(arguments: list[Path], tables: list[str]) -> tuple[Path, list[str]]:
+    """Return the plan's path and all tables. A shell expands ``--data sites/*.csv`` into an option and further arguments."""
+    plans = [path for path in arguments if path.suffix == ".toml" or not (path.suffix or path.is_file())]
+    tables = [*tables, *(str(path) for path in arguments if path not in plans)]
+    if len(plans) > 1 or not tables:
+        raise ConfigError(
+            "name one plan and the sites' tables, as in: hansa init plan.toml --data 'sites/*.csv' --target COLUMN"
+        )
+    return plans[0] if plans else Path(_PLAN_NAME), tables
+
+
+def _draft_plan(tables: list[str], target: str, folder: Path, home: Path | None) -> Draft:
+    """Draft a plan from files, or from the catalogue if ``tables`` is a name that no file has."""
+    from hansa.starter.draft import draft_from_catalogue, draft_from_tables
+
+    name = tables[0]
+    is_local = Path(name).is_file() or (home is None and Path(name).exists())
+    if is_local or not re.fullmatch(r"[\w-]+", name):
+        return draft_from_tables(tables, target, folder)
+
+    home_dir = home_of(home, "hansa init --data NAME")
+    from hansa.deployment import client
+
+    return draft_from_catalogue(client.list_nodes(client.credentials_at(home_dir)), name, target)
 
 
 def _read_project(template: str, plan: Path) -> dict[Path, str]:

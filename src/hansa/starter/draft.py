@@ -1,0 +1,209 @@
+"""The text of a starter plan, and a summary of its choices.
+
+A plan is sent to every site, so it holds the names of columns but no value of a row: no level, class or range.
+"""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from hansa.config.toml import inline, to_toml
+from hansa.core.plurals import format_count
+from hansa.core.table.spelling import fold
+from hansa.data.option_values import parse_list
+from hansa.data.train_test_split import get_split_column
+from hansa.errors import DataError, join_names, nearest
+from hansa.plan.editions import LATEST
+from hansa.plan.plan import Plan, parse
+from hansa.starter.choices import Choice, choose_task, choose_uses, warn_of_rare_classes
+from hansa.starter.data_table import STAND_IN_SITES, Located, locate_tables
+from hansa.starter.site_columns import SiteColumn, list_published_columns, read_columns
+
+if TYPE_CHECKING:
+    from hansa.deployment.wire.catalogue import NodeEntry
+
+_METHOD: Final = """\
+[protocol]
+name = "boosting"         # for a linear model or an MLP: "fedavg"
+
+[learner]
+name = "boosted_trees"    # with "fedavg": "{linear}" or "mlp"
+
+[[aggregation]]
+name = "secure_sum"       # the server sees only sums over the sites
+"""
+_PRIVACY: Final = """\
+[privacy]
+epsilon = 3.0             # the budget of the whole run
+unit = "example"          # protects a person, not a whole site
+"""
+_VERBS: Final = {"drop": "Left out", "encode": "Categorical", "group": "Split by", "keep": "Kept"}
+_MAX_LISTED: Final = 8
+
+
+@dataclass(frozen=True)
+class Draft:
+    """A starter plan.
+
+    Args:
+        target: the column to predict.
+        columns: the other columns.
+        choices: what becomes of each of those.
+        preparation, data: the plan's tables; ``data`` is empty if the submitter has no file.
+    """
+
+    target: SiteColumn
+    columns: Sequence[SiteColumn]
+    choices: Mapping[str, Choice]
+    preparation: Mapping[str, Any]
+    data: Mapping[str, Any]
+
+    @property
+    def features(self) -> list[SiteColumn]:
+        """The columns from which the model predicts."""
+        return [column for column in self.columns if self.choices[column.name].action in ("keep", "encode")]
+
+    def to_toml(self, *, private: bool = False, codebook: Mapping[str, Any] | None = None) -> str:
+        """Return the plan's text. A private plan without a codebook lists the entries to fill in."""
+        name = "-".join(re.findall(r"[a-z0-9]+", self.target.name.lower()))[:40].rstrip("-") or "model"
+        blocks = [
+            to_toml({"defaults": LATEST, "name": name, "target": self.target.name}),
+            _METHOD.format(linear="linear" if self.preparation["task"] == "regression" else "softmax"),
+            to_toml({"preparation": self.preparation}),
+        ]
+
+        if self.data:
+            header = "[data]                    # for hansa simulate; at a node, the owner names the file"
+            blocks.append(to_toml({"data": self.data}).replace("[data]", header, 1))
+        if private:
+            blocks.append(_PRIVACY)
+        if codebook:
+            blocks.append(to_toml({"codebook": codebook}))
+        elif private:
+            blocks.append(self._outline_codebook())
+        return "\n".join(blocks)
+
+    def _outline_codebook(self) -> str:
+        lines = ["[codebook]                # complete and uncomment these from public knowledge, not from the rows"]
+        for column in (self.target, *self.features):
+            has_classes = column is self.target and self.preparation["task"] == "classification"
+            has_levels = has_classes or "string" in column.kinds or column.name in self.preparation.get("encode", ())
+            entry = '{ categories = ["...", "..."] }' if has_levels else "{ range = [MIN, MAX] }"
+            unit = "  # in days since 1970" if "date" in column.kinds else ""
+            lines.append(f"# {inline(column.name)} = {entry}{unit}")
+        return "\n".join(lines) + "\n"
+
+    def summarize(self) -> list[str]:
+        """Return one line for each thing that was read or chosen."""
+        sites = format_count(len(self.target.parts), "table")
+        rows = sum(map(len, self.target.parts))
+        read = f"Read {sites} with {format_count(rows, 'row')}" if rows else f"Read the published columns of {sites}"
+        if "parties" in self.data:
+            read += f"; a simulation divides it among {STAND_IN_SITES} parties, and a submitted run uses all sites"
+
+        task = self.preparation["task"]
+        lines = [read, f"Predicts {self.target.name} ({task}) from {format_count(len(self.features), 'column')}"]
+        for choice in sorted(set(self.choices.values())):
+            if choice.reason:
+                names = [name for name, other in self.choices.items() if other == choice]
+                lines.append(f"{_VERBS[choice.action]}: {join_names(names, _MAX_LISTED)} ({choice.reason})")
+        return lines
+
+
+def starter_plan(
+    data: Any, target: str = "", *, private: bool = False, codebook: Mapping[str, Any] | None = None
+) -> Plan:
+    """Return the plan that ``hansa init --data`` writes: boosted trees behind a secure sum, at all sites.
+
+    Its ``preparation`` shows the task that was recognized, and the columns that are left out, such as identifiers.
+
+    Args:
+        data: the sites' tables, or just one of them: a source such as ``"sites/*.csv"``, a list of paths, a data frame,
+            or a mapping from site names to frames. A plan cannot hold frames, so pass those to :func:`~hansa.simulate` too.
+        target: the column to predict.
+        private: whether to protect each person by differential privacy, with an epsilon of 3.
+        codebook: the columns' public categories and ranges, which a private plan needs.
+
+    Raises:
+        ConfigError: a table cannot be read, or has no such target or no feature.
+    """
+    text = draft_from_tables(data, target, Path()).to_toml(private=private, codebook=codebook)
+    plan, _ = parse(text, {}, "the starter plan", Path())
+    return plan
+
+
+def draft_from_tables(data: Any, target: str, folder: Path) -> Draft:
+    """Draft a plan that is to be written into ``folder``; see :func:`starter_plan`."""
+    tables = list(data.values()) if isinstance(data, Mapping) else data if isinstance(data, list | tuple) else [data]
+    if not tables:
+        raise DataError("a starter plan needs at least one site's table, such as 'sites/*.csv'")
+
+    if isinstance(tables[0], str | Path):
+        located = locate_tables([str(table) for table in tables], folder)
+    else:
+        located = Located(tables, {}, {})
+
+    stated_target = located.options.pop("target", "")
+    target = target or stated_target
+    return _draft(read_columns(located.sources, target), target, located)
+
+
+def draft_from_catalogue(nodes: Sequence[NodeEntry], name: str, target: str) -> Draft:
+    """Draft a plan from the names and types of the columns that the nodes publish of a dataset."""
+    datasets = [dataset for node in nodes for dataset in node.datasets if dataset.name == name and dataset.columns]
+    if not datasets:
+        raise DataError(
+            f"{name!r} is no file, and no node publishes the columns of such a dataset to you; an owner does so with"
+            f" publish = true in [data.{name}] of node.toml"
+        )
+    return _draft(list_published_columns(datasets), target or datasets[0].target, Located(datasets, {}, {}))
+
+
+def _draft(columns: dict[str, SiteColumn], target_name: str, located: Located) -> Draft:
+    """Make the choices that the options of the user's source leave open."""
+    sites = len(located.sources)
+    shared = [column.name for column in columns.values() if len(column.parts) >= sites]
+    if not target_name:
+        raise DataError(f"name the column to predict with --target; columns: {join_names(shared)}")
+    if fold(target_name) not in map(fold, shared):
+        raise DataError(f"the target '{target_name}' is not a column of every site; {nearest(target_name, shared)}")
+
+    target = columns.pop(fold(target_name))
+    stated = located.options
+    task = stated.get("task") or ("classification" if "threshold" in stated else choose_task(target))
+    if task == "classification" and "threshold" not in stated:
+        warn_of_rare_classes(target)
+    if task == "auto":
+        warnings.warn(
+            f"the catalogue does not say whether the numbers of '{target.name}' are classes; set task under [preparation]"
+            ' to "classification" or "regression", so that no site has to guess',
+            stacklevel=2,
+        )
+
+    reserved = [get_split_column(stated.get("split_by", "random")), *parse_list(stated.get("drop", ""))]
+    for name in (*reserved, *(stated.get(option, "") for option in ("weight", "event", "exposure"))):
+        columns.pop(fold(name), None)
+
+    choices = choose_uses(columns, sites) | dict.fromkeys(parse_list(stated.get("encode", "")), Choice("encode"))
+    choices |= dict.fromkeys(parse_list(stated.get("drop", "")), Choice("drop"))
+
+    preparation: dict[str, Any] = {"task": task, **stated, "drop": [], "encode": []}
+    for name, choice in choices.items():
+        if choice.action == "group" and "split_by" in stated:
+            choices[name] = Choice("drop", "identifier")
+            preparation["drop"].append(name)
+        elif choice.action == "group":
+            preparation["split_by"] = f"group:{name}"
+        elif choice.action != "keep":
+            preparation[choice.action].append(name)
+
+    preparation = {option: value for option, value in preparation.items() if value}
+    draft = Draft(target, list(columns.values()), choices, preparation, located.data)
+    if not draft.features:
+        raise DataError(". ".join(["no column is left to predict from", *draft.summarize()[2:]]))
+    return draft

@@ -1,0 +1,124 @@
+"""The columns of the sites' tables, from their files, their data frames or the published catalogue.
+
+Each table is read by itself, as its node would read it, so that differences between the sites show.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+
+from hansa.core.table.column import Column, ColumnKind
+from hansa.core.table.spelling import fold
+from hansa.core.tensor import Array
+from hansa.data.raw import skip_features
+from hansa.data.sources import load
+from hansa.errors import DataError
+
+if TYPE_CHECKING:
+    from hansa.deployment.wire.catalogue import DatasetEntry
+
+_PUBLISHED_KINDS: Final[Mapping[str, ColumnKind]] = {"number": "real", "date": "date"}
+
+
+@dataclass
+class SiteColumn:
+    """One column across the sites.
+
+    Args:
+        name: its name at the first site that has it.
+        parts: its cells at each site that has it. They have no rows if only the catalogue is known.
+        error: why some site cannot parse it as one type; that site's part then holds strings. This may quote a cell.
+    """
+
+    name: str
+    parts: list[Column] = field(default_factory=list)
+    error: str = ""
+
+    @property
+    def kinds(self) -> set[str]:
+        """Its types at the sites where it is not empty."""
+        return {part.kind for part in self.parts if part.valid.any() or not len(part)}
+
+    @cached_property
+    def values(self) -> list[Array]:
+        """The cells that are not missing, for each site that has any. Strings are codes of that site."""
+        return [part.values[part.valid] for part in self.parts if part.valid.any()]
+
+    @cached_property
+    def site_counts(self) -> list[Counter[str]]:
+        """The number of rows with each value, at each site."""
+        return [Counter(str(cell) for cell in part.to_list() if cell is not None) for part in self.parts]
+
+    @cached_property
+    def counts(self) -> Counter[str]:
+        """The number of rows with each value, at all sites together."""
+        return sum(self.site_counts, Counter())
+
+
+def read_columns(sources: Sequence[Any], target: str) -> dict[str, SiteColumn]:
+    """Read one source string or data frame per site, and return the columns by their folded names.
+
+    Raises:
+        DataError: a table cannot be read, or lacks the target or a header.
+    """
+    columns: dict[str, SiteColumn] = {}
+    for source in sources:
+        with skip_features():
+            table = load(source, target=target).raw.get_table()
+
+        failed = []
+        for name in table.names:
+            if name in table.auxiliary:
+                continue
+
+            column = columns.setdefault(fold(name), SiteColumn(name))
+            try:
+                column.parts.append(table[name])
+            except DataError as error:
+                column.error = str(error)
+                failed.append(name)
+
+        if failed:
+            with skip_features():
+                table = load(source, target=target, encode=failed).raw.get_table()
+            for name in failed:
+                columns[fold(name)].parts.append(table[name])
+
+    # The names are written into the plan, so a first row that was taken for the header would be disclosed.
+    if target and target in columns[fold(target)].counts and _has_cells_as_names(columns):
+        raise DataError(
+            f"'{target}' is also a value of its column, so the table seems to have no header; add one, or name the"
+            " columns as in 'sites/*.csv?header=age,sex,outcome'"
+        )
+    return columns
+
+
+def _has_cells_as_names(columns: Mapping[str, SiteColumn]) -> bool:
+    """Return whether most names could be cells of their columns, other than the positions 0, 1, 2 and so on."""
+    names = [column.name for column in columns.values()]
+    are_cells = [name[-1:].isdigit() or name in columns[fold(name)].parts[0].categories for name in names]
+    return 2 * sum(are_cells) >= len(names) and names != [str(position) for position in range(len(names))]
+
+
+def list_published_columns(datasets: Sequence[DatasetEntry]) -> dict[str, SiteColumn]:
+    """Return the columns of the nodes' published datasets by their folded names."""
+    columns: dict[str, SiteColumn] = {}
+    for dataset in datasets:
+        for entry in dataset.columns:
+            if entry.role not in ("feature", "target"):
+                continue
+
+            has_classes = entry.role == "target" and (dataset.classes or entry.categories)
+            kind = "string" if has_classes else _PUBLISHED_KINDS.get(entry.type, "string")
+            column = columns.setdefault(fold(entry.name), SiteColumn(entry.name))
+            column.parts.append(Column(kind, np.zeros(0, np.int64), np.zeros(0, bool)))
+            if entry.type == "unknown":
+                column.error = f"a node cannot parse column '{entry.name}'; hansa doctor shows its owner why"
+
+    return columns
