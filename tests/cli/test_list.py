@@ -110,7 +110,7 @@ def test_listing_imports_no_component():
 def test_single_name_shows_its_settings(listed):
     text = listed("Fed-Adam")
     assert re.search(r"^  tau = 0.001 +.*adaptivity", text, re.MULTILINE)
-    assert re.search(r"^  cohort +[^ =]", text, re.MULTILINE), "a required setting has no value"
+    assert re.search(r"^  server_learning_rate +[^ =]", text, re.MULTILINE), "a required setting has no value"
     assert listed("protocols", "fedadam") == text
 
 

@@ -45,7 +45,10 @@ EDITIONS: Final[Mapping[str, Edition]] = {
     "0.5": Edition(
         preparation={"missing": AUTO, "standardize": AUTO},
         components=(
-            # Rounds and their participants
+            # Rounds and their participants. A quorum of two thirds is never one site of several, which a node refuses.
+            # Boosting, queries and drivers already wait for every site.
+            Default("protocol", ("fedavg", "fedsgd", "fedprox", "qfedavg", "scaffold", "fednova"), {"quorum": 0.66}),
+            Default("protocol", ("fedavgm", "fedadagrad", "fedadam", "fedyogi"), {"quorum": 0.66}),
             # Evaluation
             # Boosted trees
             # Linear models and MLPs

@@ -7,6 +7,7 @@ settings and comments, and change nothing when they are given again.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
@@ -43,9 +44,12 @@ def draft_node_file(file: Path, data: Sequence[str], allow: Sequence[str]) -> st
         raise ConfigError("--data names a dataset twice; give each its own name, or match its files with one pattern")
     for name, binding in bindings.items():
         if _needs_binding(name, binding, settings.data.get(name), file):
-            document.setdefault("data", tomlkit.table(is_super_table=True)).setdefault(name, {})["source"] = (
-                binding.source
-            )
+            document.setdefault("data", tomlkit.table(is_super_table=True))
+
+            # A header in the middle of dotted keys would capture those after it.
+            has_dotted_keys = re.search(r"(?m)^\s*data\.", text)
+            document["data"].setdefault(name, tomlkit.inline_table() if has_dotted_keys else {})
+            document["data"][name]["source"] = binding.source
 
     if settings.policy.rules:
         _require_granted(settings.policy, bindings, allow, file)
@@ -54,11 +58,11 @@ def draft_node_file(file: Path, data: Sequence[str], allow: Sequence[str]) -> st
         for setting, names in (("data", list(bindings)), ("submitters", list(submitters))):
             added = [name for name in names if not is_listed(name, getattr(settings.policy, setting))]
             if added:
-                document.setdefault("policy", {}).setdefault(setting, []).extend(added)
+                document.setdefault("policy", {}).setdefault(setting, [])
+                document["policy"][setting].extend(added)  # for a split table, setdefault returns a copy
 
     edited = tomlkit.dumps(document)
-    parse(NodeSettings, edited, file)  # never replace a file by one with which the node cannot start
-    return "" if edited == text else edited
+    return "" if parse(NodeSettings, edited, file) == settings else edited
 
 
 def _parse_binding(entry: str) -> tuple[str, Binding]:

@@ -88,7 +88,7 @@ class Synchronous(Protocol):
 
     Args:
         rounds: the maximum number of rounds.
-        cohort: the number of clients per round.
+        cohort: the number of clients per round; all of them by default.
         sampling: the client sampling scheme.
         over_selection: invite this multiple of ``cohort`` and aggregate the first ``cohort`` that answer; at least 1.
         deadline: the round timeout in seconds, after which the server proceeds with the contributions that have
@@ -113,7 +113,7 @@ class Synchronous(Protocol):
     """
 
     rounds: int
-    cohort: int
+    cohort: int = PartyShare()
     sampling: Sampling = field(default_factory=Uniform)
     over_selection: float = 1.0
     deadline: float = 600.0

@@ -1,0 +1,35 @@
+"""A plan that names neither a cohort nor a quorum uses all sites, and new nodes admit it."""
+
+import pytest
+
+from hansa.deployment.machine.policy import RunRequest, list_obstacles
+from hansa.deployment.machine.settings import load_new_node_policy
+from hansa.plan import parse
+
+NEW = load_new_node_policy()
+REQUIRED_SETTINGS = {
+    **dict.fromkeys(("fedavg", "fedsgd", "qfedavg", "fedavgm"), ""),
+    **dict.fromkeys(("fedadagrad", "fedadam", "fedyogi"), "server_learning_rate = 0.1"),
+    "fedprox": "mu = 0.1",
+    "boosting": '[[aggregation]]\nname = "secure_sum"',
+}
+
+
+def read_plan(protocol, settings="", edition='defaults = "0.5"'):
+    learner = "boosted_trees" if protocol == "boosting" else "softmax"
+    return parse(f'{edition}\nlearner = "{learner}"\n[protocol]\nname = "{protocol}"\nrounds = 3\n{settings}', {})[0]
+
+
+@pytest.mark.parametrize("protocol", REQUIRED_SETTINGS)
+@pytest.mark.parametrize("n_sites", [2, 3, 10])
+def test_new_nodes_admit_the_default_cohort_and_quorum(protocol, n_sites):
+    sites = tuple(f"site-{number}" for number in range(n_sites))
+    plan = read_plan(protocol, REQUIRED_SETTINGS[protocol]).for_parties(n_sites)
+
+    assert plan.protocol.terms().target_contributions(sites) == n_sites
+    assert list_obstacles(NEW, plan, RunRequest("run", plan.digest, "ada", "rows", sites)) == []
+
+
+def test_stated_quorum_and_plans_without_the_edition_are_unchanged():
+    assert read_plan("fedavg", "quorum = 0.5").for_parties(2).protocol.quorum == 0.5
+    assert read_plan("fedavg", 'cohort = "all"', edition="").for_parties(2).protocol.quorum == 0.5
