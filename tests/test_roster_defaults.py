@@ -2,6 +2,7 @@
 
 import pytest
 
+import hansa as hs
 from hansa.deployment.machine.policy import RunRequest, list_obstacles
 from hansa.deployment.machine.settings import load_new_node_policy
 from hansa.plan import parse
@@ -33,3 +34,7 @@ def test_new_nodes_admit_the_default_cohort_and_quorum(protocol, n_sites):
 def test_stated_quorum_and_plans_without_the_edition_are_unchanged():
     assert read_plan("fedavg", "quorum = 0.5").for_parties(2).protocol.quorum == 0.5
     assert read_plan("fedavg", 'cohort = "all"', edition="").for_parties(2).protocol.quorum == 0.5
+
+
+def test_cohort_of_all_keeps_the_digest_of_release_0_4():
+    assert hs.Plan(hs.FedAvg(rounds=2, cohort="all"), hs.learners.Softmax()).digest.startswith("a0a795c8")

@@ -17,7 +17,7 @@ from msgspec.structs import replace as replaced
 
 from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
-from hansa.config.schema import ASIDE
+from hansa.config.schema import ASIDE, ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import (
     TRAINING_OPTIONS,
@@ -113,7 +113,7 @@ class Synchronous(Protocol):
     """
 
     rounds: int
-    cohort: int = PartyShare()
+    cohort: int = field(default_factory=PartyShare, metadata={ONCE_REQUIRED: True})
     sampling: Sampling = field(default_factory=Uniform)
     over_selection: float = 1.0
     deadline: float = 600.0
