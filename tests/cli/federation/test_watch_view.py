@@ -81,15 +81,15 @@ def test_refusal_reason_is_printed_once(
         monkeypatch.setenv("COLUMNS", "400")
     output = render_failed_run(EVENTS, capfd)
     assert output.count(REASON) == 1 and output.count("are required") == 1 and output.count("failed") == 1
-    assert f"lund refused: {REASON}" in output
-    last = output.splitlines()[-1].removeprefix("\x1b[?25h")  # the "show cursor" escape
+    assert output.endswith(f"\n  {REASON}\n")
+    last = output.splitlines()[-2].removeprefix("\x1b[?25h")  # the "show cursor" escape
     assert last == "failed in 3.0 s; lund: 1 of 3 parties accepted and 3 are required: lund refused"
 
 
 def test_reason_is_printed_at_end_without_answer_events(capfd: pytest.CaptureFixture[str]) -> None:
     lines = render_failed_run([event for event in EVENTS if event.kind == "status"], capfd).splitlines()
-    assert lines[-1] == f"failed in 3.0 s; lund: {CAUSE}"
-    assert render_failed_run([], capfd).splitlines()[-1] == f"failed in 3.0 s; lund: {CAUSE}"
+    assert lines[-2].endswith("lund refused") and lines[-1] == f"  {REASON}"
+    assert render_failed_run([], capfd).splitlines()[-2:] == lines[-2:]
 
 
 def test_resumed_run_shows_earlier_failure(capfd: pytest.CaptureFixture[str]) -> None:

@@ -107,14 +107,14 @@ def test_refusal_by_min_parties_names_the_quorum_that_the_nodes_accept(tmp_path:
             half = FEDAVG.replace("cohort = 2", "cohort = 2\nquorum = 0.5")
             view = await fed.end(await fed.submit(half))
             assert view.status == "failed"
-            assert "may end with 1 of its 2 parties" in view.remedy and "write quorum = 1.0" in view.remedy
+            assert view.cause.count("write quorum = 1.0") == 1 and "--min-parties" not in view.remedy
 
             view = await fed.end(await fed.submit(half.replace("quorum = 0.5", "quorum = 1.0")))
             assert view.status == "completed"
 
             # No quorum helps a cohort of one.
             view = await fed.end(await fed.submit(with_cohort(FEDAVG, 1)))
-            assert view.remedy.startswith("change the plan as the refusal says")
+            assert view.remedy.startswith("change the plan as the refusal says") and "quorum = 1.0" not in view.cause
 
     drive(scenario())
 
@@ -198,7 +198,7 @@ def test_cause_lists_all_timely_refusals(tmp_path: Path, monkeypatch: pytest.Mon
             for name in TWO.names:
                 await refuse_all(fed, name)()
             view = await fed.end(await fed.submit(FEDAVG))
-            assert "node-0 refused (policy: " in view.cause and "node-1 refused (policy: " in view.cause
+            assert "node-0 and node-1 refused ([policy] " in view.cause
             # A connected but unresponsive machine delays the failure only by the grace period.
             monkeypatch.setattr(joining, "REFUSAL_GRACE", 0.01)
             monkeypatch.setattr(fed.nodes["node-1"].offers, "add", lambda _: None)

@@ -58,9 +58,19 @@ def list_runs(
             for view in runs
         ]
         show(table(rows, ("run", "name", "status", "round", "owner", "submitted", "cause"), terminal()))
+        if runs and terminal():  # there the table cuts a long cause short
+            _print_obstacles(runs[0])
 
     if older:
         hint(f"{older} older runs not shown; list them with: hansa runs --all{same_home(home)}")
+
+
+def _print_obstacles(run: RunView) -> None:
+    from hansa.deployment.wire.waiting import separate_obstacles
+
+    cause, obstacles = separate_obstacles(run, run.cause)
+    if obstacles:
+        hint("\n  ".join(printable(line, 4000) for line in (f"run {run.run}: {cause}", *obstacles)))
 
 
 def _format_round(run: RunView) -> str:

@@ -19,7 +19,7 @@ from hansa.core.protocol import Progress
 from hansa.deployment.wire import events
 from hansa.deployment.wire.api import Event, RunView
 from hansa.deployment.wire.reasons import format_aside
-from hansa.deployment.wire.waiting import describe_wait, name_party
+from hansa.deployment.wire.waiting import describe_wait, name_party, separate_obstacles
 from hansa.monitoring.progress import Lines, Live
 
 _MAX_LINE_CHARS = 4000
@@ -88,6 +88,9 @@ class WatchView:
         # The end of an attempt is held back. If it is the last event, `end` shows it together with the running time.
         self._held_end: Event | None = None
 
+        # The reasons for refusals are held back too, so that `end` can merge them if the run fails because of them.
+        self._held_refusals: list[Event] = []
+
         # The view begins with plain lines even on a terminal, because a bar would count the wait for approval.
         self._info = RunInfo(name=run.name, plan="", digest=run.digest, rounds=run.rounds, parties=0, parameters=0)
         self._tracker: Tracker = Lines(sys.stderr, epsilon=True)
@@ -110,6 +113,7 @@ class WatchView:
         if self._held_end is not None:  # another event follows it, so the run was resumed
             self.show_text(self._held_end.text)
             self._held_end = None
+            self._held_refusals.clear()
 
         if progress is not None:
             self._has_initial_model |= progress.round == 0
@@ -142,15 +146,26 @@ class WatchView:
 
     def _show_line(self, event: Event) -> None:
         """Show an event that is neither a round nor an end."""
+        code = event.code
+        if isinstance(code, events.Answered) and code.verdict == "refused":
+            self.show_text(f"{code.node} refused")
+            self._held_refusals.append(event)
+            return
+
+        if isinstance(code, events.Started):
+            self._show_held_refusals()
         self.show_text(format_event(event))
 
-        code = event.code
         if isinstance(code, events.Answered | events.Excluded):
             self._shown_reasons.add(code.reason)
         elif isinstance(code, events.Queued):
             is_current_attempt = event.time >= self._run.created
             if is_current_attempt and self._run.status == "queued":
                 self.show_text(describe_wait(self._run))
+
+    def _show_held_refusals(self) -> None:
+        while self._held_refusals:
+            self.show_text(format_event(self._held_refusals.pop(0)))
 
     def show_text(self, text: str) -> None:
         """Print a line without disturbing the progress bar."""
@@ -162,16 +177,22 @@ class WatchView:
         if self._json:
             return
 
+        cause, obstacles = separate_obstacles(run, self._find_cause(run))
+        if not obstacles:
+            self._show_held_refusals()
+
         end_time = run.ended or self._stopwatch.round_start
         end = RunEnd(
             status=_FINAL_STATUSES.get(run.status, "interrupted"),
-            cause=self._omit_shown_reasons(self._find_cause(run), run),
+            cause=self._omit_shown_reasons(cause, run),
             seconds=end_time - self._stopwatch.run_start,
             traffic={},
         )
         self._tracker.end(end)
         if isinstance(self._tracker, Live):  # the progress bar does not show the outcome
             Lines(sys.stderr).end(end)
+        for obstacle in obstacles:
+            self.show_text(f"  {obstacle}")
 
     def _find_cause(self, run: RunView) -> str:
         """Return why the run ended. Its last event is the better source, because only that has the round."""
@@ -189,6 +210,7 @@ class WatchView:
 
     def leave(self) -> None:
         """Close the view while the run continues."""
+        self._show_held_refusals()
         if isinstance(self._tracker, Live):
             self._tracker.end(RunEnd("interrupted", "", 0.0, {}))
 

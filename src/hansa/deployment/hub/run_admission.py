@@ -72,7 +72,7 @@ from hansa.errors import ConfigError, MessageRefused
 
 MAX_OFFER_BYTES: Final = MAX_PACKET - (1 << 18)
 """Maximum offer size in bytes: one packet, minus headroom for certificates that grow on renewal."""
-REFUSAL_GRACE: Final = 3.0
+REFUSAL_GRACE: Final = 10.0
 """Seconds that a run which can no longer start waits for connected nodes to answer, so its cause lists all refusals."""
 MAX_ANSWERS: Final = 100
 """Maximum answers per machine and attempt. A node may report "busy" or "pending" before it decides."""

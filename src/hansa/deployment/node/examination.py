@@ -6,19 +6,20 @@ therefore read a row, or depend on a row that was read before. The checks that n
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import final
 
 from msgspec.structs import replace
 
 from hansa.deployment.machine.policy import importable
+from hansa.deployment.machine.policy.refusal import collect_into, refuse_if_any
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.node.driver_runs import select_local_code
 from hansa.deployment.node.hub_attestation import AttestedHub
 from hansa.deployment.node.offer_checks import (
     find_data_owner,
-    require_allowed,
+    list_policy_obstacles,
     require_bundle_allowed,
     require_consistent,
     require_gateway,
@@ -32,9 +33,9 @@ from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import Offer, OfferWithLineage
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
-from hansa.deployment.wire.reasons import DatasetNotBound
+from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle
 from hansa.deployment.wire.worker_messages import Described
-from hansa.errors import ConfigError, VersionMismatch
+from hansa.errors import VersionMismatch
 
 
 @final
@@ -94,20 +95,8 @@ class Examiner:
             if outdated:
                 raise VersionMismatch(outdated)
 
-        # Check the plan against the policy.
-        settings = self._settings()
-        require_gateway(settings, offer, described, self._name)
-        require_bundle_allowed(settings, offer, described)
-        require_allowed(settings.policy, offer, plan=described, roster=offer, me=self._name)
-        require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
-
-        policy = select_policy(settings, offer, described)
-        if needs_hold(policy, offer, described, self._name):
-            require_holdable(policy, offer, described, (await self._hub_version()).protocol)
-
         owns_data = bool(find_data_owner(offer, described, self._name))
-        if owns_data:
-            _require_bindings(settings, offer, described)
+        refuse_if_any(await self._list_obstacles(offer, described, owns_data))
 
         # Check the other machines' keys, and the hub's attestation.
         self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))
@@ -116,6 +105,29 @@ class Examiner:
         if owns_data:
             await self._budgets.query_history.examine(offer, described.summary, self._have_members_changed)
             self._budgets.require_budget(offer, described.summary)
+
+    async def _list_obstacles(self, offer: Offer, described: Described, owns_data: bool) -> list[Obstacle]:
+        """Return all that the node's settings have against an offer, as far as its submitter may know it."""
+        settings = self._settings()
+        obstacles = list_policy_obstacles(settings.policy, offer, described, roster=offer, me=self._name)
+        if not settings.policy.grants(offer.data, offer.submitter):
+            return obstacles
+
+        with collect_into(obstacles):
+            require_gateway(settings, offer, described, self._name)
+        with collect_into(obstacles):
+            require_bundle_allowed(settings, offer, described)
+        with collect_into(obstacles):
+            require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
+
+        policy = select_policy(settings, offer, described)
+        if needs_hold(policy, offer, described, self._name):
+            with collect_into(obstacles):
+                require_holdable(policy, offer, described, (await self._hub_version()).protocol)
+
+        if owns_data:
+            obstacles += _find_missing_bindings(settings, offer, described)
+        return obstacles
 
     def read_coordinator_key(self, offer: Offer) -> str:
         """Return the key fingerprint of the machine that runs an examined offer's driver; empty if it is this node."""
@@ -152,16 +164,16 @@ class Examiner:
         return replace(described, statement=resolved.with_lineage(offer.data, earlier, recorded).statement)
 
 
-def _require_bindings(settings: NodeSettings, offer: Offer, described: Described) -> None:
-    """Raise ``ConfigError`` unless ``node.toml`` defines the run's dataset and the programs that its plan launches."""
+def _find_missing_bindings(settings: NodeSettings, offer: Offer, described: Described) -> Iterator[Obstacle]:
+    """Yield the run's dataset and the programs that its plan launches, unless ``node.toml`` defines them."""
     if offer.data not in settings.data:
-        raise ConfigError.from_code(DatasetNotBound(offer.data))
+        yield DatasetNotBound(offer.data)
 
     safeguards = described.summary.safeguards
     programs = safeguards.programs if safeguards else ()
     for program in programs:
         if program not in settings.programs:
-            raise ConfigError(
+            yield (
                 f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
                 " with a command"
             )

@@ -16,11 +16,13 @@ from typing import Final
 from hansa.deployment.bundles.admission import require_acceptable
 from hansa.deployment.identity.coordinator_names import to_policy_name
 from hansa.deployment.identity.names import HUB, party_name
-from hansa.deployment.machine.policy import Policy, RunRequest, check, check_peers
+from hansa.deployment.machine.policy import Policy, RunRequest, check_peers, list_obstacles
+from hansa.deployment.machine.policy.refusal import refuse_if_any
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.driver_runs import require_valid_coordinator
 from hansa.deployment.wire.charges import make_placeholders
 from hansa.deployment.wire.packets import Offer, Start
+from hansa.deployment.wire.reasons import Obstacle
 from hansa.deployment.wire.worker_messages import Described
 from hansa.device.task import HELPER
 from hansa.errors import IdentityError, MessageRefused, PolicyRefused
@@ -176,11 +178,14 @@ def select_policy(settings: NodeSettings, offer: Offer, plan: Described | None) 
 
 
 def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer | Start, me: str) -> None:
-    """Check that the policy of the node ``me`` allows a run with the data owners in ``roster``, an ``Offer`` or a ``Start``.
+    """Raise ``PolicyRefused`` if :func:`list_policy_obstacles` finds any."""
+    refuse_if_any(list_policy_obstacles(policy, offer, plan, roster, me))
 
-    Raises:
-        PolicyRefused: the policy forbids the run.
-    """
+
+def list_policy_obstacles(
+    policy: Policy, offer: Offer, plan: Described, roster: Offer | Start, me: str
+) -> list[Obstacle]:
+    """Return why the policy of the node ``me`` forbids a run with the data owners in ``roster``."""
     data_owners = (*_list_data_owners(plan, roster), *make_placeholders(roster))
 
     # The policy is checked for each machine that runs a server, or once without one if the plan has none.
@@ -189,11 +194,13 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
     if helper == me:  # a helper's owner need not list that node itself
         servers = servers - {me} or servers
 
-    for server in servers or {""}:
+    obstacles = []
+    for server in sorted(servers) or [""]:
         request = RunRequest(
             offer.run, offer.digest, offer.submitter, offer.data, data_owners, server, helper=helper, party=me
         )
-        check(policy, plan.summary, request, claims=plan.statement.dp if plan.statement else ())
+        obstacles += list_obstacles(policy, plan.summary, request, claims=plan.statement.dp if plan.statement else ())
+    return obstacles
 
 
 def _list_data_owners(plan: Described, roster: Offer | Start) -> list[str]:

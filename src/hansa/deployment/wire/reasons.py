@@ -134,6 +134,11 @@ def format_obstacles(obstacles_by_site: Mapping[str, Iterable[Obstacle]]) -> lis
     ]
 
 
+def omit_locations(code: object, sentence: str) -> str:
+    """Return a refusal without its line numbers, so that the refusals of several sites can be stated once."""
+    return ". ".join(format_obstacles({"": split_refusal(code, sentence)}))
+
+
 @final
 class DataUnusable(Code, frozen=True, tag="data-unusable"):
     """The approved plan cannot use the node's dataset. The cause may depend on the rows, so only the owner learns it."""

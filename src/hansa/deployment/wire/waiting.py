@@ -7,7 +7,19 @@ from typing import Final, Literal, NamedTuple
 
 from hansa.deployment.wire.api import Participant, RunView
 from hansa.deployment.wire.events import join_names
-from hansa.deployment.wire.reasons import Busy, CalledUp, LoadingData, OnStandby, ResultAwaitsRelease, ResultWithheld
+from hansa.deployment.wire.reasons import (
+    Busy,
+    CalledUp,
+    DataMismatch,
+    LoadingData,
+    OnStandby,
+    ResultAwaitsRelease,
+    ResultWithheld,
+    format_aside,
+    format_obstacles,
+    omit_locations,
+    split_refusal,
+)
 from hansa.deployment.wire.releases import Hold
 
 Reason = Literal["approval", "offline", "busy", "loading", "checking", "queued", "release"]
@@ -108,6 +120,19 @@ def find_hold_code(run: str, holds: Sequence[Hold]) -> ResultWithheld | ResultAw
 
     undecided = list_undecided(holds)
     return ResultAwaitsRelease(run, undecided) if undecided else None
+
+
+def separate_obstacles(view: RunView, cause: str) -> tuple[str, list[str]]:
+    """Return a failed run's cause without the refusals that it quotes, and a line for each obstacle of all its sites."""
+    summary = cause
+    obstacles = {}
+    for participant in view.participants:
+        code, reason = participant.code, participant.reason
+        if participant.answer == "refused" and not isinstance(code, DataMismatch):
+            obstacles[participant.host] = split_refusal(code, reason)
+            summary = summary.replace(format_aside(reason), "").replace(format_aside(omit_locations(code, reason)), "")
+
+    return summary, [] if summary == cause else format_obstacles(obstacles)
 
 
 def name_party(view: RunView, party: str) -> str:

@@ -9,15 +9,22 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
-import msgspec
-
 from hansa.deployment.hub.placement import resolve_dataset
 from hansa.deployment.hub.run_events import Ending, failed, request_of
 from hansa.deployment.process.metrics import ERRORS
 from hansa.deployment.store import Record, Seat
-from hansa.deployment.wire.events import MAX_LISTED
+from hansa.deployment.wire.events import MAX_LISTED, join_names
 from hansa.deployment.wire.packets import Trouble
-from hansa.deployment.wire.reasons import DataMismatch, DatasetNotBound, PolicyViolation, format_aside, is_occupied
+from hansa.deployment.wire.reasons import (
+    DataMismatch,
+    DatasetNotBound,
+    Obstacles,
+    PolicyViolation,
+    format_aside,
+    is_occupied,
+    omit_locations,
+    split_refusal,
+)
 from hansa.deployment.wire.worker_messages import Described
 
 SECONDARY_ERRORS: Final = ("QuorumNotReached", "DeadlineExpired")
@@ -106,8 +113,11 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
     if dataset is not None:
         option = "--data NAME" if dataset == request.data else "data in [deployment.roles]"
         remedy = f"the run asked for the dataset {dataset!r}; if the nodes call theirs otherwise, name it with {option}"
-    elif all(_requires_more_parties(seat) for seat in missing):
-        remedy = _advise_on_min_parties(plan, seats)
+    elif len(missing) >= sum(plan.is_one_of_several(seat.party) for seat in seats) and all(map(_cites_policy, missing)):
+        remedy = (
+            "change the plan as the refusal says and submit it again; or, once the owners have changed node.toml, "
+            f"run: hansa resume {record.run}"
+        )
     elif all(seat.answer != "refused" for seat in missing):
         remedy = f"once they are ready, ask them again with: hansa resume {record.run}; or {remedy}"
 
@@ -115,28 +125,8 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
     return failed("joining", cause, responsible, remedy)
 
 
-def _requires_more_parties(seat: Seat) -> bool:
-    """Return whether a node refused because the plan could reveal a result of fewer parties than its policy allows."""
-    return seat.answer == "refused" and isinstance(seat.code, PolicyViolation) and seat.code.setting == "min_parties"
-
-
-def _advise_on_min_parties(plan: Described, seats: Sequence[Seat]) -> str:
-    """Return the remedy for a plan that nodes refuse by their ``min_parties``.
-
-    The usual remedy would mislead, because the option ``--min-parties`` has the same name but another meaning.
-    """
-    terms = plan.summary.terms
-    clients = {seat.party for seat in seats if plan.is_one_of_several(seat.party)}
-    cohort_size = terms.target_contributions(clients)
-    smallest_aggregate = terms.min_contributions(clients)
-    aggregate_without_dropouts = msgspec.structs.replace(terms, quorum=1.0).min_contributions(clients)
-
-    if plan.summary.group_size is None and smallest_aggregate < aggregate_without_dropouts:
-        return (
-            f"a round of this plan may end with {smallest_aggregate} of its {cohort_size} parties; to wait for all of"
-            " them, write quorum = 1.0 under [protocol], and submit the plan again"
-        )
-    return "change the plan as the refusal says and submit it again, or ask the owners to lower their min_parties"
+def _cites_policy(seat: Seat) -> bool:
+    return isinstance(seat.code, PolicyViolation | Obstacles)
 
 
 def _find_rejected_dataset(record: Record, seats: Sequence[Seat], missing: Sequence[Seat]) -> str | None:
@@ -153,24 +143,31 @@ def _find_rejected_dataset(record: Record, seats: Sequence[Seat], missing: Seque
 
 def _rejects_dataset(seat: Seat) -> bool:
     """Return whether a node refused because it does not bind the dataset, or because its policy does not list it."""
-    if seat.answer != "refused":
-        return False
-    if isinstance(seat.code, PolicyViolation):
-        return seat.code.setting == "data"
-    return isinstance(seat.code, DatasetNotBound)
+    return any(
+        isinstance(obstacle, DatasetNotBound) or (isinstance(obstacle, PolicyViolation) and obstacle.setting == "data")
+        for obstacle in split_refusal(seat.code, seat.reason)
+    )
 
 
 def _describe_answers(seats: Sequence[Seat]) -> str:
-    """Describe the answers of the first few parties, and count the rest."""
-    description = "; ".join(_describe_answer(seat) for seat in seats[:MAX_LISTED])
-    if len(seats) > MAX_LISTED:
-        description += f"; and {len(seats) - MAX_LISTED} more"
+    """Describe the first few answers, and count the rest. The parties that refuse for the same reasons share a clause."""
+    seats_by_answer: dict[tuple[str, str], list[Seat]] = {}
+    for seat in seats:
+        is_refusal = seat.answer == "refused" and not isinstance(seat.code, DataMismatch)
+        answer = ("" if is_refusal else seat.party, omit_locations(seat.code, seat.reason))
+        seats_by_answer.setdefault(answer, []).append(seat)
+
+    groups = list(seats_by_answer.values())
+    description = "; ".join(_describe_answer(group) for group in groups[:MAX_LISTED])
+    if len(groups) > MAX_LISTED:
+        description += f"; and {sum(map(len, groups[MAX_LISTED:]))} more"
     return description
 
 
-def _describe_answer(seat: Seat) -> str:
-    """Say why an invited party is missing, as a clause that names its machine."""
-    name = seat.host if seat.party == seat.host else f"{seat.host} ({seat.party})"
+def _describe_answer(seats: Sequence[Seat]) -> str:
+    """Say why invited parties with the same answer are missing, as a clause that names their machines."""
+    name = join_names([seat.host if seat.party == seat.host else f"{seat.host} ({seat.party})" for seat in seats])
+    seat = seats[0]
     if seat.answer == "accepted":
         return f"{name} accepted, but then stopped answering"
     if seat.answer == "pending" and is_occupied(seat.code):
@@ -183,5 +180,5 @@ def _describe_answer(seat: Seat) -> str:
 
     description = f"{name} refused" if seat.answer else f"{name} did not answer"
     if seat.reason:
-        description += format_aside(seat.reason)
+        description += format_aside(omit_locations(seat.code, seat.reason) if len(seats) > 1 else seat.reason)
     return description

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from difflib import unified_diff
 from typing import Final
 
-from hansa.config.toml import respell_text
+from hansa.config.toml import inline, respell_text
 from hansa.core.escaping import unmistakable
 from hansa.core.initial_model import SCHEME
 from hansa.core.plurals import format_count
@@ -207,6 +207,9 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
     for option, columns in data.options.items():
         if option in _OPTIONS and reads_option(option, is_query=facts.is_query, is_vertical=facts.is_vertical):
             items.append(Item(_OPTIONS[option], names=(columns,)))
+    preparation = [f"{key} = {inline(value)}" for key, value in statement.settings.get("preparation", {}).items()]
+    if preparation and statement.model:
+        items.append(Item("Preparation", names=tuple(map(_escape, preparation))))
     if data.shared and not data.problem:
         receivers = "The hub, the submitter and the other sites learn these once you approve."
         items.append(Item("Names shared", receivers, names=tuple(map(_escape, data.shared))))
