@@ -160,7 +160,7 @@ def unlearn_party(
 
     whole_data, _ = split_off_removed(load_data(plan) if data is None else data)
     plan = resolve_for_data(plan, whole_data)
-    role_data = assign_for_plan(plan, whole_data)
+    role_data = assign_for_plan(plan, whole_data, recorded)
     full_data = next(iter(role_data.values()))
     _require_removable(party, full_data, recorded)
     if holds_run(out):

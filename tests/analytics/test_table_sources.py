@@ -9,6 +9,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, HeavyHitters, Histogram, RecordLevelDP, Statistics
 from hansa.data.memory_mapped import write
+from hansa.data.site.request import DataRequest
 from hansa.deployment.wire.plan_summary import resolve_columns
 from hansa.deployment.worker import binding, loading, setup
 from hansa.errors import DataError
@@ -31,9 +32,9 @@ def mean_of(column, data):
     return hs.simulate(make_plan(Statistics((column,))), data).raise_if_failed().results["server"]["mean"][column]
 
 
-def measure(file, query, options="", entries=None, **settings):
+def measure(file, query, options="", **settings):
     table = {"source": f"csv:{file}?target=ill{options}", binding.PLAN: [make_plan(query, **settings).to_toml(), []]}
-    return setup.measure_binding(table | (entries or {}))
+    return setup.measure_binding(table)
 
 
 @pytest.mark.parametrize("data", [
@@ -108,10 +109,12 @@ def test_one_row_changes_nothing_else_under_row_noise(tmp_path):
     frame.to_csv(file := tmp_path / "a.csv", index=False)
     noise, options = {"row_noise": RecordLevelDP(1.0)}, "&standardize=party&missing=mean&categories=ordinal"
     for column in ("age", "ill"):
-        measured = measure(file, Histogram(column, (1,)), options, {binding.SCREEN: "example"}, **noise)
+        measured = measure(file, Histogram(column, (1,)), options, **noise)
         assert (measured.train_rows, measured.mixed_by) == (ROWS, "")
     assert "categories=ordinal" in measure(file, Histogram("stage", (1,)), options, **noise).reason
-    table = loading.load(binding.Binding(f"csv:{file}?target=ill"), True, screen="example", form="table").table
+    table = loading.load(
+        binding.Binding(f"csv:{file}?target=ill"), True, DataRequest(dp_unit="example", form="table")
+    ).table
     table = table.take_all()
     assert table["age"].to_list()[:3] == [None, None, 22] and table["stage"].to_list()[1] == "IV"
     assert table["code"].to_list()[:3] == [2**60, None, 2**60 + 2]

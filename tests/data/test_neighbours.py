@@ -13,11 +13,12 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, RecordLevelDP, Statistics
 from hansa.data import IID, ByColumn, split_for_unit
+from hansa.data.site.request import DataRequest
 from hansa.deployment.worker import binding, loading, measuring
 from hansa.errors import ConfigError
 from hansa.learners import DPSGDConfig, Softmax
 from hansa.simulation.checks import check
-from hansa.simulation.plan_data import require_stable_preprocessing, split_for_plan
+from hansa.simulation.plan_data import prepare_data, require_stable_preprocessing
 
 DP_SGD = hs.Plan(hs.FedAvg(rounds=1, cohort=1), Softmax(batch_size=1000, private=DPSGDConfig(1.0)))
 CLIENT_DP = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Softmax(), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0))
@@ -56,12 +57,12 @@ def count_examples(examples):
 def train_in_simulation(source, options):
     data = hs.data.load(source, **options).partition(IID(), parties=1)
     require_stable_preprocessing(DP_SGD, data)
-    return count_examples(split_for_plan(DP_SGD, data).shard(0).train)
+    return count_examples(prepare_data(DP_SGD, data).shard(0).train)
 
 
 def train_by_site(source, options):
     options = options | {"party": "site", "drop": [name for name in options["drop"] if name != "site"]}
-    data = split_for_plan(DP_SGD, hs.data.load(source, **options).partition(ByColumn("site")))
+    data = prepare_data(DP_SGD, hs.data.load(source, **options).partition(ByColumn("site")))
     return Counter(
         {(party, row): n for party in range(3) for row, n in count_examples(data.shard(party).train).items()}
     )
@@ -70,18 +71,18 @@ def train_by_site(source, options):
 def train_from_parties(source, options):
     data = hs.data.from_parties({"one": hs.data.load(source, **options)})
     require_stable_preprocessing(DP_SGD, data)
-    return count_examples(split_for_plan(DP_SGD, data).shard(0).train)
+    return count_examples(prepare_data(DP_SGD, data).shard(0).train)
 
 
 def train_from_function(source, options):
     table = hs.data.load(source, **options)
     data = hs.data.from_function(lambda _: (table.x, table.y), parties=1)
-    return count_examples(split_for_plan(DP_SGD, data).shard(0).train)
+    return count_examples(prepare_data(DP_SGD, data).shard(0).train)
 
 
 def train_at_node(source, options, secret="ab"):
     table = binding.Binding(source, options=options).plain()
-    table |= {binding.DP_UNIT: "example", binding.SPLIT_SECRET: secret}
+    table |= {binding.REQUEST: DataRequest(dp_unit="example"), binding.SPLIT_SECRET: secret}
     return count_examples(loading.load_serialized(table, True).train)
 
 
@@ -135,7 +136,7 @@ def test_simulation_trains_and_evaluates_on_the_per_row_split():
 
 def test_plans_without_dp_keep_their_split():
     data = hs.data.load("sklearn:iris").partition(IID(), parties=3)
-    assert split_for_plan(hs.Plan(hs.FedAvg(rounds=1, cohort=3), Softmax()), data) is data
+    assert prepare_data(hs.Plan(hs.FedAvg(rounds=1, cohort=3), Softmax()), data) is data
 
 
 def test_small_parties_keep_a_training_row():
@@ -256,8 +257,12 @@ def test_node_skips_an_invalid_row(tmp_path, cells, missing, declared):
     def load(rows):
         codebook = CODEBOOK if declared else {name: CODEBOOK[name] for name in ("dose", "age")}
         bound = binding.Binding(write_csv(tmp_path, rows), options=make_options(missing=missing, codebook=codebook))
-        shard = loading.load(bound, True, unit="example", screen="example")
-        return measuring.measure(bound, screen="example"), count_examples(shard.train), count_examples(shard.test)
+        shard = loading.load(bound, True, DataRequest(dp_unit="example"))
+        return (
+            measuring.measure(bound, DataRequest(dp_unit="example")),
+            count_examples(shard.train),
+            count_examples(shard.test),
+        )
 
     rows = make_rows()
     row = [cells.get(index, cell) for index, cell in enumerate(("0.1", "1", "oslo", "a", "train", "n", "ill"))]
@@ -273,7 +278,9 @@ def test_node_skips_an_invalid_row_with_integer_labels(tmp_path, scheme, feature
         (tmp_path / "rows.csv").write_text("x,y\n" + "".join(f"{a},{b}\n" for a, b in zip(x, y, strict=True)))
         source = f"{scheme}:{tmp_path}/rows.{scheme}" + "?target=y" * (scheme == "csv")
         bound = binding.Binding(source, test=0.0, classes=classes)
-        return measuring.measure(bound, screen="example"), len(loading.load(bound, True, screen="example").train)
+        return measuring.measure(bound, DataRequest(dp_unit="example")), len(
+            loading.load(bound, True, DataRequest(dp_unit="example", trains=False)).train
+        )
 
     x, y = [0.5, 1.5, 2.5, 3.5], [0, 1, 0, 1]
     assert measure([*x, feature], [*y, label]) == measure(x, y)
@@ -283,7 +290,7 @@ def test_data_shape_hides_the_largest_token_label(tmp_path):
     def measure(largest):
         tokens = np.array([[0, 1], [2, largest]])
         np.savez(tmp_path / "text.npz", x=tokens, y=tokens)
-        return measuring.measure(binding.Binding(f"npz:{tmp_path}/text.npz"), screen="example")
+        return measuring.measure(binding.Binding(f"npz:{tmp_path}/text.npz"), DataRequest(dp_unit="example"))
 
     assert measure(3) == measure(999)
 
@@ -292,7 +299,7 @@ def test_screening_leaves_wrong_options_to_the_reader(tmp_path):
     source = write_csv(tmp_path, make_rows())
     bound = binding.Binding(source, options=make_options(codebook=drop_code("label")), classes=("no", "yes"))
     with pytest.raises(ConfigError, match="missing from the binding's classes"):
-        measuring.measure(bound, screen="example")
+        measuring.measure(bound, DataRequest(dp_unit="example"))
 
 
 def test_queries_accept_any_split(tmp_path):
@@ -313,7 +320,7 @@ def test_one_client_changes_no_other_clients_examples(tmp_path, standardize, com
             options = make_options(standardize=standardize)
             data = hs.data.from_parties({site: hs.data.load(write_csv(tmp_path, own), **options) for site, own in sites.items() if own})  # fmt: skip
         require_stable_preprocessing(CLIENT_DP, data)
-        split = split_for_plan(CLIENT_DP, data)
+        split = prepare_data(CLIENT_DP, data)
         assert split.sizes.tolist() == data.sizes.tolist()
         return [split.shard(list(split.names).index(site)).train.x.tolist() for site in "ns"]
 

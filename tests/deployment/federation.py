@@ -42,6 +42,7 @@ from hansa.core.message import decode
 from hansa.core.params import Params
 from hansa.data import Dirichlet, split_for_unit
 from hansa.data.federated import FederatedData
+from hansa.data.site.request import AS_BOUND
 from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.service import serving
@@ -63,7 +64,7 @@ from hansa.deployment.store.backends.sqlite import SQLite
 from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
 from hansa.deployment.wire.worker_messages import Result
-from hansa.deployment.worker.binding import DP_UNIT, Binding
+from hansa.deployment.worker.binding import REQUEST, Binding
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.deployment.worker.process import Workers
 from hansa.errors import MessageError, TrustError
@@ -441,7 +442,7 @@ async def federation(
 
 def _make_loader(data: FederatedData, name: str) -> Callable[[Mapping[str, Any], bool], Shard]:
     def load(table: Mapping[str, Any], many: bool) -> Shard:
-        split = split_for_unit(data, table.get(DP_UNIT, ""))
+        split = split_for_unit(data, table.get(REQUEST, AS_BOUND).dp_unit)
         if many:
             return split.shard(list(data.names).index(name))
         central = split.central_test

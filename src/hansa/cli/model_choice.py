@@ -11,7 +11,6 @@ from hansa.artifacts.model_artifact import ModelArtifact, read_model
 from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.cli.home import hint, home_of
 from hansa.config.toml import tables_of
-from hansa.data.forms import choose_form, convert_form
 from hansa.errors import ConfigError, nearest
 
 if TYPE_CHECKING:
@@ -52,8 +51,8 @@ def choose_model(
 def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedData, str]:
     """Return a node's named dataset, encoded as a run reads it, and its party if the source has several."""
     from hansa.deployment.machine.settings import load_node
-    from hansa.deployment.worker.binding import read
-    from hansa.deployment.worker.loading import population
+    from hansa.deployment.worker.loading import population, read_as_in_run
+    from hansa.deployment.worker.setup import add_plan_entries
     from hansa.deployment.worker.signatures import make_entries
 
     datasets = load_node(home / "node.toml").data
@@ -65,6 +64,4 @@ def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedD
     # The table may have been exported again since the run, so it is encoded with the signature that the node recorded.
     run_id = str(run.table("settings").get("run", ""))
     entries = make_entries(home, run_id, inputs={}) if run_id.isalnum() else {}
-    plan = run.parse_plan()
-    data, party = population(read(datasets[name].plain(codebook)).for_study(plan.study), entries)
-    return convert_form(data, choose_form(plan)), party
+    return read_as_in_run(add_plan_entries(datasets[name].plain(codebook) | entries, run.parse_plan()), population)

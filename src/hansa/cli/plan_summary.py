@@ -32,9 +32,8 @@ from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.plan_data import (
     count_parties,
     load_data,
+    prepare_data,
     require_stable_preprocessing,
-    select_form,
-    split_for_plan,
 )
 from hansa.simulation.provenance import fingerprint_data
 from hansa.simulation.unused_settings import list_size_warnings
@@ -202,7 +201,7 @@ def _measure(plan: Plan) -> _Measurements:
     # A plan is explained even if its data cannot be loaded here. What was measured before the error is kept.
     try:
         loaded = load_data(plan)
-        data = split_for_plan(plan, select_form(plan, loaded))
+        data = prepare_data(plan, loaded)
         measured.data = data
         measured.population = len(data)
         measured.party_sizes = data.sizes.tolist()

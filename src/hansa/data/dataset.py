@@ -34,7 +34,7 @@ from hansa.data.raw import (
     keep_source,
 )
 from hansa.data.standardization import build_recipe, standardize_features
-from hansa.data.train_test_split import count_test_rows, get_split_column, split_party_rows
+from hansa.data.train_test_split import count_test_rows, get_split_column, split_at_random, split_party_rows
 from hansa.errors import DataError, nearest
 
 Array = npt.NDArray[Any]
@@ -185,7 +185,7 @@ class Dataset:
         rng = Key.root(seed).child("partition")
         assignment = how.assign(self, parties, rng)
         sizes = _validate_assignment(assignment, self, parties, how)
-        rows, train = self._split_rows(assignment, sizes, test, rng)
+        rows, train = self._split_rows(assignment, sizes, test, seed, rng)
         rows = rows.astype(np.int32 if len(self) < 2**31 else np.int64, copy=False)
         x, central_test = standardize_features(self, rows, assignment, train)
 
@@ -195,6 +195,11 @@ class Dataset:
         if self.has_table and self.raw.read_again is not None:
             read_again = partial(_partition_again, self.raw.read_again, how, parties=parties, seed=seed, test=test)
             origin = replace(origin, read_again=read_again)
+        if self.has_table and tuple(self.raw.addresses) == assignment.names:
+            origin = replace(origin, addresses=self.raw.addresses)
+        if get_person_hashes(self) is not None:
+            split_by_row = partial(forget_persons(self).partition, how, parties=parties, seed=seed, test=test)
+            origin = replace(origin, groups=get_person_hashes(self), split_by_row=split_by_row)
 
         return Packed(
             x,
@@ -214,13 +219,18 @@ class Dataset:
             origin=origin,
         )
 
-    def _split_rows(self, assignment: Assignment, sizes: IntArray, test: float, rng: Key) -> tuple[Array, IntArray]:
+    def _split_rows(
+        self, assignment: Assignment, sizes: IntArray, test: float, seed: int, rng: Key
+    ) -> tuple[Array, IntArray]:
         """Return the rows with each party's training rows first, and each party's number of training rows."""
         if self.split_by == "random":
-            train = sizes - count_test_rows(sizes, test)
-            if assignment.drawn:
+            persons = get_person_hashes(self)
+            if assignment.drawn and persons is None:
+                train = sizes - count_test_rows(sizes, test)
                 return _resample_disjoint_splits(assignment, len(self), train, test, rng.child("test")), train
-            return shuffle_within_parties(assignment, rng.child("order")), train
+
+            shuffled = shuffle_within_parties(assignment, rng.child("order"))
+            return split_at_random(shuffled, assignment.offsets, persons, test, seed)
 
         if assignment.drawn:
             raise DataError(
@@ -255,6 +265,16 @@ class Dataset:
             study=self.raw.study,
             test_persons=None if self.test is None else self.test.persons,
         )
+
+
+def get_person_hashes(dataset: Dataset) -> Array | None:
+    """Return the persons whose rows a dataset's split keeps together; None if it has none, or is not split at random."""
+    return dataset.raw.person_hashes if dataset.has_table and dataset.split_by == "random" else None
+
+
+def forget_persons(dataset: Dataset) -> Dataset:
+    """Return a dataset whose split does not keep a person's rows together."""
+    return replace(dataset, raw=replace(dataset.raw, person_hashes=None))
 
 
 def _partition_again(read: Callable[[Study], Dataset], how: Partitioner, study: Study, **split: Any) -> FederatedData:

@@ -20,7 +20,7 @@ from hansa.core.examples import Examples, Shard
 from hansa.core.held_out import HeldOut
 from hansa.core.study import Study
 from hansa.core.table import Table
-from hansa.data.raw import RawData
+from hansa.data.raw import Address, RawData
 from hansa.errors import DataError
 
 Array = npt.NDArray[Any]
@@ -56,7 +56,7 @@ class Origin:
     Args:
         test, seed: the fraction and the seed of the train/test split; ``test`` is 0 if Hansa chose no test rows.
         fixed: the indices of the parties whose split is not random.
-        groups: with ``split_by="group:COLUMN"``, each source row's group.
+        groups: with ``split_by="group:COLUMN"`` or a ``person`` column, each source row's group.
         unstable_split: describes the split if it cannot be made to depend on each row alone.
         natural: whether the source defines the parties, rather than a partitioner, and their rows were split at random.
         pooled_by: the option that fits a statistic on the rows of several parties, if any.
@@ -73,6 +73,10 @@ class Origin:
         read_again: reads the same tables with a plan's study and divides them alike; None for data from other sources.
         held_out: the fold or party for which the rows were split again; None for the original split.
         partition: how the source was divided; None if ``test`` and ``seed`` say all that is known.
+        split_by_row: if the split keeps each person's rows together, returns the data with one that does not, as before 0.5.0.
+        addresses: if each party has a table of its own, where that is.
+        prepared_for: if those tables were prepared as at nodes, the plan's request and codebook, and the sites' ``min_rows``.
+        notes: in that case, sentences on what nodes would leave out or need to be told.
     """
 
     test: float = 0.0
@@ -97,6 +101,10 @@ class Origin:
     read_again: Callable[[Study], FederatedData] | None = field(default=None, kw_only=True)
     held_out: HeldOut | None = field(default=None, kw_only=True)
     partition: Partition | None = field(default=None, kw_only=True)
+    split_by_row: Callable[[], FederatedData] | None = field(default=None, kw_only=True)
+    addresses: Mapping[str, Address] = field(default_factory=dict, kw_only=True)
+    prepared_for: tuple[Any, Mapping[str, Any], int] | None = field(default=None, kw_only=True)
+    notes: tuple[str, ...] = field(default=(), kw_only=True)
 
 
 class FederatedData(ABC):
@@ -245,6 +253,16 @@ class Packed(FederatedData):
         """The source's predefined test set, or None."""
         return self._central
 
+    def with_changes(self, **changes: Any) -> Packed:
+        """Return the data with other values for some arguments of the constructor."""
+        arrays = ("x", "y", "rows", "offsets", "train", "weights")
+        description = ("names", "classes", "features", "codes", "standardize", "mixed_by", "recipe", "origin")
+        arguments = {name: getattr(self, name) for name in (*arrays, *description)}
+
+        changed = Packed(**{**arguments, "central": self._central, **changes})
+        changed.spec = self.spec
+        return changed
+
     def with_features(self, x: Array, test_x: Array | None, *, unround_targets: bool = False) -> Packed:
         """Return the same parties with other features.
 
@@ -262,23 +280,7 @@ class Packed(FederatedData):
             test_x = central.x if test_x is None else test_x
             central = Examples(test_x, raw.unround_targets(central.y, side=TEST), weights=central.weights)
 
-        return Packed(
-            x,
-            y,
-            self.rows,
-            self.offsets,
-            self.train,
-            names=self.names,
-            classes=self.classes,
-            features=self.features,
-            codes=self.codes,
-            standardize=self.standardize,
-            mixed_by=self.mixed_by,
-            central=central,
-            recipe=self.recipe,
-            weights=self.weights,
-            origin=self.origin,
-        )
+        return self.with_changes(x=x, y=y, central=central)
 
     def shard(self, party: int) -> Shard:
         if not 0 <= party < len(self.train):

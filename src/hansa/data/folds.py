@@ -6,6 +6,7 @@ and standardization are fitted again on the rows that remain for training.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 
@@ -45,13 +46,7 @@ def hold_out(data: FederatedData, held_out: HeldOut | None, *, is_whole: bool = 
         return data
 
     packed = _require_splittable(data, held_out)
-    is_site = np.array([name == held_out.site for name in packed.names])
-    needs_site = is_whole or packed.standardize == "global"
-    if held_out.site and needs_site and not is_site.any():
-        raise DataError(
-            f"{held_out.setting}: no party is named '{held_out.site}'; {nearest(held_out.site, packed.names)}"
-        )
-
+    is_site = find_held_out_site(packed.names, held_out, is_required=is_whole or packed.standardize == "global")
     rows, n_train = _order_rows(packed, held_out)
 
     # A held-out party imputes and standardizes with its own rows, as a new site would. It enters no pooled moments.
@@ -60,24 +55,22 @@ def hold_out(data: FederatedData, held_out: HeldOut | None, *, is_whole: bool = 
     if is_whole:
         n_train = np.where(is_site, 0, n_train)
 
-    result = Packed(
-        x,
-        packed.y,
-        rows,
-        packed.offsets,
-        n_train.astype(np.int32),
-        names=packed.names,
-        classes=packed.classes,
-        features=packed.features,
-        codes=packed.codes,
-        standardize=packed.standardize,
-        mixed_by=packed.mixed_by,
-        recipe=recipe,
-        weights=packed.weights,
-        origin=replace(packed.origin, held_out=held_out),
-    )
+    origin = replace(packed.origin, held_out=held_out)
+    train = n_train.astype(np.int32)
+    result = packed.with_changes(x=x, rows=rows, train=train, central=None, recipe=recipe, origin=origin)
     result.spec = data.spec
     return result
+
+
+def find_held_out_site(names: Sequence[str], held_out: HeldOut, *, is_required: bool = True) -> Array:
+    """Return the mask of the party that is held out; for a fold, it selects none.
+
+    Raises:
+        DataError: the party ``is_required``, but is not among the names.
+    """
+    if held_out.site and is_required and held_out.site not in names:
+        raise DataError(f"{held_out.setting}: no party is named '{held_out.site}'; {nearest(held_out.site, names)}")
+    return np.array([name == held_out.site for name in names])
 
 
 def _require_splittable(data: FederatedData, held_out: HeldOut) -> Packed:

@@ -25,7 +25,6 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Literal, TypeAlias, TypeVar, final
-from urllib.parse import parse_qsl
 
 import numpy as np
 import numpy.typing as npt
@@ -46,7 +45,6 @@ from hansa.data.raw import RawData, SeparateTables, skip_features
 from hansa.data.vertical import Columns
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import Plan
-from hansa.plan.preparation import resolve_options
 from hansa.plan.queries import list_driver_queries, only_queries
 
 Form: TypeAlias = Literal["features", "float64", "table", "source"]
@@ -241,16 +239,8 @@ def _attach_tables(data: FederatedData) -> FederatedData:
 
 def add_plan_study(source: str, options: Mapping[str, Any], study: Study) -> dict[str, Any]:
     """Add a plan's study to the options of a table source. Any other source fails :func:`prepare_for` later."""
-    if study and add_scheme(source).partition(":")[0] in TABLE_SCHEMES:
-        return {**options, "study": study.to_dict()}
-    return dict(options)
-
-
-def add_plan_options(source: str, options: Mapping[str, Any], plan: Plan) -> dict[str, Any]:
-    """Add the modelling options of a plan with a ``[preparation]`` table to the options of a table source."""
-    if plan.preparation and add_scheme(source).partition(":")[0] in TABLE_SCHEMES:
-        in_address = dict(parse_qsl(source.partition("?")[2]))
-        return {**options, **{key: value for key, value in resolve_options(plan).items() if key not in in_address}}
+    if study != Study() and add_scheme(source).partition(":")[0] in TABLE_SCHEMES:
+        return {**options, "study": study}
     return dict(options)
 
 
@@ -286,10 +276,12 @@ def prepare_for(data: FederatedData, study: Study) -> FederatedData:
     Raises:
         DataError: the data does not come from tables.
     """
-    if not study or data.origin.study == study:
+    if study in (Study(), data.origin.study):
         return data
 
     if data.origin.read_again is None:
+        if not study or data.origin.study.digest == study.digest:  # modelling options concern only a table
+            return data
         raise DataError(
             f"the plan sets {' and '.join(study.to_dict())}, so training needs the source's table, which these data lack;"
             " use a table source, such as csv: or a data frame"

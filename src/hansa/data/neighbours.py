@@ -27,8 +27,9 @@ from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
 from hansa.data.generated import LazyFederatedData
 from hansa.data.lazy.parties import LocalParties
 from hansa.data.memory_mapped import Stored
-from hansa.data.row_hash import derive_key, hash_names, score_groups, score_rows
+from hansa.data.row_hash import derive_key, hash_names, score_rows
 from hansa.data.standardization import build_recipe, standardize_features
+from hansa.data.train_test_split import choose_test_groups
 from hansa.errors import ConfigError, DataError
 
 Array = npt.NDArray[Any]
@@ -41,7 +42,7 @@ def split_for_unit(data: FederatedData, unit: str, *, secret: bytes = b"") -> Fe
     """Return ``data`` with the train/test split that a run with this DP unit uses. The function is idempotent.
 
     For ``"example"``, a row is held out if a keyed hash of its content falls below the test fraction; with
-    ``split_by="group:COLUMN"``, a hash of its group. For ``"client"``, parties that the data itself defines keep their
+    ``split_by="group:COLUMN"`` or ``person``, a hash of its group. For ``"client"``, parties that the data itself defines keep their
     number of test rows, but choose them by that hash, so that no other party affects the choice. Predefined splits are
     kept.
 
@@ -111,23 +112,9 @@ def _split_packed(data: Packed, unit: str, key: bytes) -> Packed:
         _, first_positions = np.unique(test_rows, return_index=True)
         central = Examples(x, data.y, test_rows[np.sort(first_positions)], weights=data.weights)
 
-    return Packed(
-        x,
-        data.y,
-        rows,
-        data.offsets,
-        n_train.astype(np.int32),
-        names=data.names,
-        classes=data.classes,
-        features=data.features,
-        codes=data.codes,
-        standardize=data.standardize,
-        mixed_by=data.mixed_by,
-        central=central,
-        recipe=recipe,
-        weights=data.weights,
-        origin=replace(origin, unit=unit, examples=data.source_examples),
-    )
+    origin = replace(origin, unit=unit, examples=data.source_examples)
+    train = n_train.astype(np.int32)
+    return data.with_changes(x=x, rows=rows, train=train, central=central, recipe=recipe, origin=origin)
 
 
 def _choose_split(data: Packed, unit: str, key: bytes) -> tuple[Array, Array]:
@@ -143,7 +130,7 @@ def _choose_split(data: Packed, unit: str, key: bytes) -> tuple[Array, Array]:
         score = score_rows(key, x, data.y, data.rows, owner, salts)
         is_test = score < origin.test
     else:  # duplicates are numbered per side, so that their order in storage does not matter
-        is_test = score_groups(key, origin.groups[data.rows]) < origin.test
+        is_test = choose_test_groups(origin.groups[data.rows], origin.test, key)
         party_and_side = 2 * owner + is_test
         score = score_rows(key, x, data.y, data.rows, party_and_side, salts)
 
@@ -154,11 +141,11 @@ def _choose_split(data: Packed, unit: str, key: bytes) -> tuple[Array, Array]:
     # Descending scores put the training rows first, in an order that does not depend on the other rows.
     order = np.lexsort((np.where(is_fixed, 0.0, -score), is_test, owner))
     rows = data.rows[order]
-    if unit != "example":  # each party keeps its number of training rows
+    if unit != "example" and origin.groups is None:  # each party keeps its number of training rows
         return rows, data.train.astype(np.int64)
 
     n_train = np.bincount(owner[~is_test], minlength=len(sizes))
-    if origin.groups is not None and not n_train.all():
+    if origin.groups is not None and origin.split_by_row is None and not n_train.all():
         raise DataError(
             f"split_by=group holds out every group of party '{data.names[int(n_train.argmin())]}'; lower test, "
             "or use split_by=column:COLUMN"

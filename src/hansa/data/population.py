@@ -28,8 +28,16 @@ from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.rng import Key
 from hansa.core.study import Study
 from hansa.data import conversion
-from hansa.data.dataset import Assignment, Dataset, arrays, check_test_fraction, shuffle_within_parties
-from hansa.data.federated import TEST, FederatedData, Origin, Packed
+from hansa.data.dataset import (
+    Assignment,
+    Dataset,
+    arrays,
+    check_test_fraction,
+    forget_persons,
+    get_person_hashes,
+    shuffle_within_parties,
+)
+from hansa.data.federated import TEST, FederatedData, Origin, Packed, Partition
 from hansa.data.imputation import pool_imputed
 from hansa.data.lazy.deferred import (
     DeferredDataset,
@@ -54,9 +62,10 @@ from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.detection.party_spellings import align_spellings
 from hansa.data.readers.detection.record import merge_recipes, merge_records
 from hansa.data.readers.torch_and_hf import convert_foreign
+from hansa.data.row_hash import hash_names
 from hansa.data.signature.pooling import pool_fills
 from hansa.data.standardization import build_recipe, standardize_features
-from hansa.data.train_test_split import count_test_rows, split_party_rows
+from hansa.data.train_test_split import split_at_random, split_party_rows
 from hansa.errors import DataError
 
 Array = npt.NDArray[Any]
@@ -133,6 +142,12 @@ def from_parties(
         read_again = partial(_federate_again, readers, federate_parties)
         federated.origin = replace(federated.origin, study=study, read_again=read_again)
 
+        # These arguments prepare the tables in a way that reading each one again would lose.
+        is_as_read = not (classes or features) and standardize == "none" and split_by == "random"
+        if is_as_read and all(len(raw.addresses) == 1 for raw in sources.values()):
+            addresses = {name: address for name, raw in sources.items() for address in raw.addresses.values()}
+            federated.origin = replace(federated.origin, addresses=addresses)
+
     return federated
 
 
@@ -158,7 +173,7 @@ def _federate_parties(
 ) -> FederatedData:
     """Choose between tables for queries, arrays and lazy data; the arguments are those of :func:`from_parties`."""
     if any(isinstance(value, Dataset) and value.raw.error for value in parties.values()):
-        return _federate_tables(parties)
+        return _federate_tables(parties, seed, test)
 
     # Reading into arrays is deferred, because lazy data may never need it.
     read = partial(
@@ -187,26 +202,34 @@ def _federate_parties(
     return DeferredParties(read, lazy_parties, in_memory, has_batches)
 
 
-def _federate_tables(parties: Mapping[str, Any]) -> FederatedData:
+def _federate_tables(parties: Mapping[str, Any], seed: int, test: float) -> FederatedData:
     """Federate tables of which some yield no features. They may differ in columns, since only a query can read them."""
     error = next(value.raw.error for value in parties.values() if isinstance(value, Dataset) and value.raw.error)
     if not all(isinstance(value, Dataset) and value.has_table for value in parties.values()):
         raise DataError(error)
 
     tables = SeparateTables([value.raw for value in parties.values()])
-    sizes = np.array([len(tables(party)) for party in range(len(parties))], np.int64)
+    recipes = {name: dataset.recipe for name, dataset in parties.items()}
+
+    # A query splits nothing, but a plan with a target reads the tables again, and then needs these settings.
+    origin = Origin(test=test, seed=seed, raw=RawData(error=error), tables=tables, partition=Partition(None, 0, 0.0))
+    return pack_tables(recipes, origin)
+
+
+def pack_tables(recipes: Mapping[str, Mapping[str, Any]], origin: Origin) -> Packed:
+    """Return data without features for the tables of ``origin``, given each party's recipe."""
+    assert origin.tables is not None
+    sizes = np.array([len(origin.tables(party)) for party in range(len(recipes))], np.int64)
     empty = np.zeros((sizes.sum(), 0), np.float32)
-    offsets = np.concatenate([[0], np.cumsum(sizes)])
-    origin = Origin(raw=RawData(error=error), tables=tables)
 
     return Packed(
         x=empty,
         y=empty,
         rows=np.arange(len(empty)),
-        offsets=offsets,
+        offsets=np.concatenate([[0], np.cumsum(sizes)]),
         train=sizes,
-        names=tuple(parties),
-        recipe=merge_records({name: dataset.recipe for name, dataset in parties.items()}),
+        names=tuple(recipes),
+        recipe=merge_records(recipes),
         origin=origin,
     )
 
@@ -318,11 +341,16 @@ def _read_parties(
         parties, splits, classes=classes, features=features, standardize=standardize, missing=missing
     )
 
-    assignment, rows, train, has_test = _lay_out_rows(splits, test, key)
+    persons = _pool_persons(parties, splits)
+    assignment, rows, train, has_test = _lay_out_rows(splits, persons, test, seed, key)
     x, _ = standardize_features(dataset, rows, assignment, train)
     origin = _describe_origin(
         parties, pooled=dataset, has_test=has_test, split_by=split_by, has_classes=bool(classes), seed=seed, test=test
     )
+    if persons is not None:
+        by_row = {name: forget_persons(each) if isinstance(each, Dataset) else each for name, each in parties.items()}
+        split_by_row = partial(_read_parties, by_row, seed, test, classes, features, standardize, split_by, missing)
+        origin = replace(origin, groups=persons, split_by_row=split_by_row)
 
     return Packed(
         x=x,
@@ -342,7 +370,28 @@ def _read_parties(
     )
 
 
-def _lay_out_rows(splits: Mapping[str, Sequence[Examples]], test: float, key: Key) -> _RowLayout:
+def _pool_persons(parties: Mapping[str, Any], splits: Mapping[str, Sequence[Examples]]) -> Array | None:
+    """Return the person of each pooled row; None if no party that is split at random has any."""
+    known = {
+        name: get_person_hashes(value)
+        for name, value in parties.items()
+        if isinstance(value, Dataset) and len(splits[name]) == 1
+    }
+    if all(hashes is None for hashes in known.values()):
+        return None
+
+    pooled = []
+    for name, parts in splits.items():
+        hashes = known.get(name)
+        if hashes is None:  # each row is a person
+            hashes = hash_names(b"row", (f"{name}/{row}" for row in range(sum(map(len, parts)))))
+        pooled.append(hashes)
+    return np.concatenate(pooled)
+
+
+def _lay_out_rows(
+    splits: Mapping[str, Sequence[Examples]], persons: Array | None, test: float, seed: int, key: Key
+) -> _RowLayout:
     """Order the pooled rows. A party with test rows keeps its order and split; the others are split at random."""
     has_test = [len(parts) == 2 for parts in splits.values()]
     sizes = np.array([sum(len(part) for part in parts) for parts in splits.values()], dtype=np.int64)
@@ -350,8 +399,9 @@ def _lay_out_rows(splits: Mapping[str, Sequence[Examples]], test: float, key: Ke
     assignment = Assignment(np.arange(int(offsets[-1])), offsets, tuple(splits))
 
     first_part_sizes = [len(parts[0]) for parts in splits.values()]
-    train = np.where(has_test, first_part_sizes, sizes - count_test_rows(sizes, test))
     shuffled_rows = shuffle_within_parties(assignment, key.child("order"))
+    shuffled_rows, random_train = split_at_random(shuffled_rows, offsets, persons, test, seed)
+    train = np.where(has_test, first_part_sizes, random_train)
     rows = np.where(np.repeat(has_test, sizes), assignment.rows, shuffled_rows)
     return _RowLayout(assignment=assignment, rows=rows, train=train, has_test=has_test)
 

@@ -13,9 +13,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple, TypeAlias, final
+from urllib.parse import parse_qsl
 
 import numpy as np
 
+from hansa.config.source_strings import split_source
 from hansa.core.examples import Examples
 from hansa.core.study import Study
 from hansa.core.table import Column, Table
@@ -68,6 +70,19 @@ def skips_features() -> bool:
     return _TABLE_ONLY.get()
 
 
+class Address(NamedTuple):
+    """A source string or a data frame, and the options with which it is read."""
+
+    source: Any
+    options: Mapping[str, Any]
+
+    @property
+    def all_options(self) -> dict[str, Any]:
+        """The options, with those in the source's query string."""
+        query = split_source(self.source)[2] if isinstance(self.source, str) else ""
+        return {**dict(parse_qsl(query)), **self.options}
+
+
 @final
 @dataclass(frozen=True, slots=True, eq=False)
 class RawData:
@@ -87,6 +102,8 @@ class RawData:
         study: the study from which the features were computed; empty for none.
         imputed: for each feature, by its index, in which ``missing=mean`` has filled gaps, the mask of those rows.
         read_again: for a table source, reads it once more with a plan's study, and returns the new dataset.
+        addresses: for a table source, the address of each of its files or frames, by the name of its party.
+        person_hashes: a hash of each row's ``person``, by which a split keeps their rows together.
     """
 
     float64: Float64Features | None = None
@@ -101,6 +118,8 @@ class RawData:
     study: Study = field(default=Study())
     read_again: Callable[[Study], Any] | None = None
     imputed: Mapping[int, Array] = field(default_factory=dict)
+    addresses: Mapping[str, Address] = field(default_factory=dict)
+    person_hashes: Array | None = None
 
     @property
     def has_table(self) -> bool:

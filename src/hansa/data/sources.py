@@ -8,6 +8,7 @@ scikit-learn, NumPy archives, Hugging Face and user functions are defined here.
 from __future__ import annotations
 
 import difflib
+import glob
 import importlib
 import inspect
 import re
@@ -23,7 +24,7 @@ from zipfile import BadZipFile
 import numpy as np
 
 from hansa.config import registry
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact, split_source
+from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact, split_path, split_source
 from hansa.core.study import Study
 from hansa.data.dataset import Dataset, arrays
 from hansa.data.federated import FederatedData
@@ -34,11 +35,12 @@ from hansa.data.lazy.text_source import read_text
 from hansa.data.local_data import read_loader, read_site
 from hansa.data.memory_mapped import Stored
 from hansa.data.option_values import Names, parse_list, parse_number, parse_shape
-from hansa.data.raw import allows_unlabelled
+from hansa.data.raw import Address, allows_unlabelled
 from hansa.data.readers import sklearn_datasets
 from hansa.data.readers.arrow import is_frame
+from hansa.data.readers.csv import get_stem
 from hansa.data.readers.formats import table_sources
-from hansa.data.readers.formats.files import require_file
+from hansa.data.readers.formats.files import expand_glob, name_files, require_file
 from hansa.data.readers.formats.table_sources import csv, parquet
 from hansa.data.readers.limits import check_decompressed_size, report_memory_error
 from hansa.data.readers.row_screening import screen_arrays
@@ -135,7 +137,31 @@ def _load_source_string(source: str, options: Mapping[str, Any]) -> Any:
 def _remember_source(dataset: Dataset, source: object, options: Mapping[str, Any]) -> Dataset:
     """Let a table be read again, so that a plan's study also applies to data that was loaded without the plan."""
     read_again = partial(_load_with_study, source, dict(options))
-    return replace(dataset, raw=replace(dataset.raw, read_again=read_again))
+    addresses = list_addresses(source, options)
+    return replace(dataset, raw=replace(dataset.raw, read_again=read_again, addresses=addresses))
+
+
+def list_addresses(source: Any, options: Mapping[str, Any]) -> dict[str, Address]:
+    """Return the address of each file or frame of a table source, by its party's name; nothing if a column names those."""
+    options = {key: value for key, value in options.items() if key != "study"}
+    whole = Address(source, options)
+    if whole.all_options.get("party"):
+        return {}
+    if isinstance(source, Mapping):
+        return {str(name): Address(source[name], options) for name in sorted(source, key=str)}
+    if not isinstance(source, str):
+        return {"": whole}
+
+    scheme, location, query = split_source(source)
+    prefix, pattern = split_path(scheme, location)
+    if scheme not in TABLE_SCHEMES or not glob.has_magic(pattern):
+        return {"": whole}
+
+    paths = expand_glob(pattern, scheme)
+    names = name_files([get_stem(path) for path in paths], paths, f"{scheme}:{pattern}")
+    suffix = f"?{query}" if query else ""
+    named_paths = sorted(zip(names, paths, strict=True))
+    return {name: Address(f"{scheme}:{prefix}{path}{suffix}", options) for name, path in named_paths}
 
 
 def _load_with_study(source: object, options: Mapping[str, Any], study: Study) -> Dataset:

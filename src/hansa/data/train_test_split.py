@@ -1,6 +1,6 @@
 """Per-party train/test splits: random, temporal, grouped, or predefined by a column.
 
-A party that splits its own table gets the same result as in a simulation of all parties.
+A random split keeps the rows of each person together, as the folds of a cross-validation do.
 
 Temporal and grouped splits prevent leakage between dependent rows; see Roberts et al., "Cross-validation strategies
 for data with temporal, spatial, hierarchical, or phylogenetic structure", Ecography 40, 2017.
@@ -16,8 +16,10 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.rng import Key
 from hansa.data.conversion import is_missing
+from hansa.data.row_hash import derive_key, score_groups
 from hansa.errors import DataError, nearest
 
 Array = npt.NDArray[Any]
@@ -55,6 +57,35 @@ def get_split_column(split: str) -> str:
     if lacks_column or has_stray_column:
         raise DataError(f"split_by={split} must be random, time, time:COLUMN, group:COLUMN or column:COLUMN")
     return column
+
+
+def choose_test_groups(groups: Array, test_fraction: float, key: bytes) -> npt.NDArray[np.bool_]:
+    """Return the mask of the rows whose group is held out. It depends on a keyed hash of the group, and on no other row."""
+    return score_groups(key, groups) < test_fraction
+
+
+def split_at_random(
+    rows: Array, offsets: IntArray, persons: Array | None, test_fraction: float, seed: int
+) -> tuple[Array, IntArray]:
+    """Split each party's shuffled rows; return them with the training rows first, and each party's training count.
+
+    If anybody has several rows, whole persons are held out, each with the probability ``test_fraction``. A person is
+    then on the same side at every party, unless that would leave a party without a training row.
+
+    Args:
+        rows, offsets: party ``i`` holds ``rows[offsets[i]:offsets[i + 1]]``, in random order.
+        persons: :attr:`~hansa.data.raw.RawData.person_hashes`; None if each row is a person.
+        test_fraction, seed: the share of the test rows, and the seed that chooses the persons.
+    """
+    sizes = np.diff(offsets)
+    if persons is None or len(np.unique(persons)) == len(persons):
+        return rows, sizes - count_test_rows(sizes, test_fraction)
+
+    # The rows without an identifier may be many, and may belong to anyone, so they measure nothing as test rows.
+    is_test = choose_test_groups(persons[rows], test_fraction, derive_key(seed)) & (persons[rows] != UNIDENTIFIED)
+    owner = np.repeat(np.arange(len(sizes)), sizes)
+    train = np.bincount(owner[~is_test], minlength=len(sizes))
+    return rows[np.lexsort((is_test, owner))], np.where(train > 0, train, sizes)
 
 
 def split_party_rows(

@@ -19,6 +19,7 @@ from hansa.config import registry
 from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.core.examples import LocalData, Shard
 from hansa.core.plurals import format_count
+from hansa.data.site.request import DataRequest
 from hansa.deployment.worker import binding, loading
 from hansa.deployment.worker.mapping_check import Finding, check_mapping
 from hansa.errors import HansaError, nearest
@@ -96,9 +97,9 @@ def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
     try:
         bound = binding.read(table)
         if is_node and _leaves_target_to_plans(bound):
-            return _describe_table(loading.load(bound, is_node, form="table"))
+            return _describe_table(loading.load(bound, is_node, DataRequest(form="table")))
 
-        shard = loading.load(bound, is_node, lazy="unless in memory")
+        shard = loading.load(bound, is_node, DataRequest(lazy="unless in memory"))
         if isinstance(shard.train, LocalData):
             return _describe_lazy(shard)
     except HansaError as error:

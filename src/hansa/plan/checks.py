@@ -17,6 +17,7 @@ from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.study import Study
 from hansa.plan import digests
 from hansa.plan.defaults import NoLearner, make_plain_mean
+from hansa.plan.preparation import is_vertical
 
 _INPUT_PATTERN: Final = re.compile(rf"run:(?!{SCHEME})[^\s/]+|{SCHEME}[0-9a-f]{{64}}")
 _LEARNERS: Final = {
@@ -130,8 +131,7 @@ def check_study(protocol: Protocol, study: Study) -> list[str]:
     if terms.has_devices:
         return [f"a fleet's devices evaluate no SQL; remove {settings}, and prepare the examples in the app"]
 
-    is_vertical = terms.common is not None or getattr(protocol, "reads_source", False)
-    if is_vertical:
+    if is_vertical(protocol):
         remedy = "let each party derive its own with the option columns of its source"
         return [f"the parties of a vertical protocol hold different columns, so none can apply {settings}; {remedy}"]
 

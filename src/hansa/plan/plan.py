@@ -147,7 +147,6 @@ class Plan:
         if not errors:
             errors = self._attach_study()
         errors += checks.check_inputs(self.inputs)
-        errors += check_preparation(self.preparation)
         if errors:
             raise PlanError(errors)
 
@@ -204,6 +203,7 @@ class Plan:
     def _check_parts(self) -> list[str]:
         """Return the errors in the learner and the aggregation that show before the parts are adapted."""
         errors = checks.check_learner(self.protocol, self.learner)
+        errors += check_preparation(self.protocol, self.preparation)
         if self.sends_histograms and (self.privacy is not None or self.dp_unit):
             errors.append("pooled_roc_auc sends exact counts, which differential privacy does not cover; use roc_auc")
         if self.held_out is not None and (self.privacy is not None or self.dp_unit):

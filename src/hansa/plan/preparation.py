@@ -14,26 +14,77 @@ from urllib.parse import parse_qsl
 
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, split_source
 from hansa.core.learner import Learner, TreeLearner
+from hansa.core.protocol import Protocol
 from hansa.errors import nearest
+from hansa.plan.data_spec import DataSpec
 
 if TYPE_CHECKING:
     from hansa.plan.plan import Plan
 
 AUTO: Final = "auto"
 """The value of ``missing`` and ``standardize`` that leaves the choice to the learner."""
+ENCODING_OPTIONS: Final = ("drop", "encode", "categories", "drop_first", "missing", "standardize", "task")
+"""The options that say how columns become features and targets."""
 OUTCOME_OPTIONS: Final = ("task", "threshold", "event", "event_value", "exposure")
-OPTIONS: Final = (
-    *("drop", "encode", "categories", "drop_first", "missing", "standardize", "split_by", "weight"),
-    *OUTCOME_OPTIONS,
-)
+"""The options that describe the target."""
+OPTIONS: Final = tuple(dict.fromkeys((*ENCODING_OPTIONS, *OUTCOME_OPTIONS, "split_by", "weight")))
 """The options of a table source that a plan decides, besides its ``target``."""
+_CHOICES: Final = {
+    "missing": (AUTO, "error", "drop", "mean", "keep"),
+    "standardize": (AUTO, "none", "global", "party"),
+    "categories": ("onehot", "ordinal"),
+    "task": (AUTO, "classification", "regression"),
+}
 
 
-def check_preparation(preparation: Mapping[str, Any]) -> list[str]:
-    """Return an error for each key of a ``[preparation]`` table that is no modelling option."""
-    return [
-        f"[preparation] has no setting '{key}'; {nearest(key, OPTIONS)}" for key in preparation if key not in OPTIONS
-    ]
+def is_vertical(protocol: Protocol) -> bool:
+    """Return whether a protocol's parties hold different columns of the same rows."""
+    return protocol.terms().common is not None or getattr(protocol, "reads_source", False)
+
+
+def prepares_examples(protocol: Protocol) -> bool:
+    """Return whether a protocol's sites train a learner on the same columns, so that a plan can prepare them all."""
+    return "learner" in protocol.uses and not is_vertical(protocol) and not protocol.terms().has_devices
+
+
+def check_preparation(protocol: Protocol, preparation: Mapping[str, Any]) -> list[str]:
+    """Return the errors in a ``[preparation]`` table that show without the data."""
+    errors = []
+    for key, value in preparation.items():
+        items = value if isinstance(value, list | tuple) and key in ("drop", "encode", "event_value") else [value]
+        if key not in OPTIONS:
+            errors.append(f"[preparation] has no setting '{key}'; {nearest(key, OPTIONS)}")
+        elif key in _CHOICES and value not in _CHOICES[key]:
+            errors.append(f"[preparation] {key} must be one of {', '.join(_CHOICES[key])}, not {value!r}")
+        elif not all(isinstance(item, str | int | float) for item in items):
+            errors.append(f"[preparation] {key} cannot be {value!r}; hansa list csv describes the option")
+        elif value != AUTO and not prepares_examples(protocol):
+            errors.append(f"[preparation] {key} is for horizontal training at sites; set it in each party's source")
+    return errors
+
+
+def get_split_settings(plan: Plan) -> dict[str, Any]:
+    """Return the ``test`` fraction and the ``seed`` of a plan's ``[data]`` table, unless they are the defaults."""
+    spec = plan.data or DataSpec()
+    return {name: getattr(spec, name) for name in ("test", "seed") if getattr(spec, name) != getattr(DataSpec, name)}
+
+
+def list_selecting_options(plan: Plan) -> dict[str, tuple[str, ...]]:
+    """Return the settings with which a plan chooses, weights or labels rows, as text, each with the column that it reads.
+
+    They can set a few people apart as a cohort can, so an owner approves them as definitions.
+    """
+    if not plan.preparation or not prepares_examples(plan.protocol):
+        return {}
+
+    selecting = {}
+    for option, value in (get_stated_options(plan) | get_split_settings(plan)).items():
+        column = str(value) if option in ("target", "weight", "event", "exposure") else ""
+        if option == "split_by":
+            _, _, column = str(value).partition(":")
+        if option not in ENCODING_OPTIONS:
+            selecting[f"{option} = {value}"] = (column,) if column else ()
+    return selecting
 
 
 def get_stated_options(plan: Plan) -> dict[str, Any]:
@@ -45,7 +96,24 @@ def get_stated_options(plan: Plan) -> dict[str, Any]:
             options = {**dict(parse_qsl(query)), **plan.data.options}
 
     stated = {key: value for key, value in options.items() if key == "target" or key in OPTIONS}
-    return stated | {key: value for key, value in plan.preparation.items() if value != AUTO or key not in stated}
+    former_target = str(stated.get("target", ""))
+    is_replaced = bool(former_target) and plan.study.replaces_target(former_target)
+    if is_replaced:
+        stated = {key: value for key, value in stated.items() if key not in OUTCOME_OPTIONS}
+
+    dropped = [*list_names(stated.get("drop", ())), *list_names(plan.preparation.get("drop", ()))]
+    stated |= {key: value for key, value in plan.preparation.items() if value != AUTO or key not in stated}
+
+    # A source's own target is never a feature, so it must not become one at a node whose binding names none.
+    if is_replaced and plan.target and not plan.features:
+        dropped.append(former_target)
+    return stated | {"drop": dropped} if dropped else stated
+
+
+def list_names(value: Any) -> list[str]:
+    """Return the columns in the value of an option such as ``drop``: a list, or names that are separated by commas."""
+    names = value if isinstance(value, list | tuple) else str(value).split(",")
+    return [str(name).strip() for name in names if name != ""]
 
 
 def resolve_options(plan: Plan) -> dict[str, Any]:

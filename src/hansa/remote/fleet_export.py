@@ -32,7 +32,7 @@ from hansa.horizontal.fleet.settings import FleetTerms
 from hansa.horizontal.fleet.training import Fleet
 from hansa.plan import Plan
 from hansa.simulation.inputs import align_to_earlier
-from hansa.simulation.plan_data import load_data, select_form
+from hansa.simulation.plan_data import load_data, prepare_data
 
 _TRAINING_SETTINGS: Final = (
     "optimizer",
@@ -108,7 +108,7 @@ def _load_sample(plan: Plan, label: str) -> FederatedData:
             " of an example; add one with sample data, as for a simulation. Its rows stay on this machine"
         )
 
-    data = select_form(plan, load_data(plan))
+    data = prepare_data(plan, load_data(plan))
     check_support(plan, data)
     if not plan.files:
         return data

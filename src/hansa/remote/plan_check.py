@@ -18,14 +18,16 @@ from hansa.core.examples import Examples, Shard
 from hansa.core.table import Column, ColumnError, Table
 from hansa.data.forms import check_shard
 from hansa.data.readers.detection.categories import fold
+from hansa.data.site.request import DataRequest
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.wire.api import RolePlacement, Submit
 from hansa.deployment.wire.catalogue import ColumnType, DatasetEntry, NodeEntry
 from hansa.deployment.wire.events import join_names
 from hansa.errors import HansaError, nearest
 from hansa.plan import Plan
+from hansa.plan.preparation import ENCODING_OPTIONS
 from hansa.plan.queries import has_queries, only_queries
-from hansa.remote.study_columns import apply_study, list_missing_columns
+from hansa.remote.study_columns import apply_request, list_missing_columns
 
 _PLACEHOLDERS: Final[Mapping[ColumnType, tuple[str, ...]]] = {
     "boolean": ("false", "true"),
@@ -96,7 +98,24 @@ def check_plan(plan: Plan | None, request: Submit, nodes: Sequence[NodeEntry], *
     if plan is not None:
         faults += _check_tables(plan, tables)
 
-    return _group_faults(faults, _can_start_despite(faults, owners, min_parties=request.least))
+    findings = _group_faults(faults, _can_start_despite(faults, owners, min_parties=request.least))
+    if plan is not None:
+        findings.warnings.extend(_warn_of_source_options(plan))
+    return findings
+
+
+def _warn_of_source_options(plan: Plan) -> Iterator[str]:
+    """Warn of the modelling options in the source of a plan without ``[preparation]`` that a node may not apply."""
+    options = DataRequest.of(plan).fallbacks
+    doubtful = [f"{name}={value}" for name, value in options.items() if name not in ("target", *ENCODING_OPTIONS)]
+    if options.get("standardize") == "global":
+        doubtful.append("standardize=global")
+
+    if doubtful:
+        yield (
+            f"nodes may not apply {', '.join(doubtful)} from the plan's [data], unlike its simulation; with"
+            ' defaults = "0.5" they do'
+        )
 
 
 def _list_named_machines(request: Submit) -> list[str]:
@@ -214,11 +233,11 @@ def _check_tables(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry]])
                 yield _Fault(owner, message, is_certain=True)
         return
 
-    if plan.study:
-        for owner, dataset in tables:
-            for message in list_missing_columns(plan.study, dataset):
-                yield _Fault(owner, message, _lists_all_columns(owner, dataset))
-        tables = [(owner, apply_study(plan.study, dataset)) for owner, dataset in tables]
+    request = DataRequest.of(plan)
+    for owner, dataset in tables:
+        for message in list_missing_columns(request.study, dataset):
+            yield _Fault(owner, message, _lists_all_columns(owner, dataset))
+    tables = [(owner, apply_request(request, dataset)) for owner, dataset in tables]
 
     trains = "learner" in plan.protocol.uses
     for owner, dataset in tables:
@@ -247,7 +266,7 @@ def _check_usability(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry
     private_everywhere = set.intersection(*private) if private else set()
 
     for owner, dataset in tables:
-        if "statistics" in (dataset.private or ()):
+        if "statistics" in (dataset.private or ()) and "standardize" not in plan.preparation:
             remedy = "have the option removed, and set each column's mean and std in the plan's codebook"
             yield _Fault(owner, f"{prefix} the statistics of standardize stay there; {remedy}", is_certain=False)
 
@@ -348,7 +367,7 @@ def _compare_features(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntr
 
         differences = _describe_differences(types, expected)
         if differences:
-            remedy = "horizontal training needs the same features at all parties: drop the others in node.toml"
+            remedy = "horizontal training needs the same features at all parties: drop the others in the plan's [preparation], or in node.toml"
             is_certain = _lists_all_columns(owner, dataset) and _lists_all_columns(reference, reference_dataset)
             yield _Fault(owner, f"{prefix}: it {', and '.join(differences)}; {remedy}", is_certain)
 

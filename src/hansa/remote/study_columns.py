@@ -8,8 +8,10 @@ from msgspec import structs
 
 from hansa.core.study import Study
 from hansa.core.study.definitions import fold_name
+from hansa.data.site.request import DataRequest
 from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry
 from hansa.errors import nearest
+from hansa.plan.preparation import list_names
 
 
 def list_missing_columns(study: Study, dataset: DatasetEntry) -> Iterator[str]:
@@ -21,13 +23,18 @@ def list_missing_columns(study: Study, dataset: DatasetEntry) -> Iterator[str]:
             yield f"the plan's definitions read the column {name!r}, which {dataset.name!r} lacks; {nearest(name, names)}"
 
 
-def apply_study(study: Study, dataset: DatasetEntry) -> DatasetEntry:
-    """Return a dataset's entry with the study's variables, whose types are unknown, and with its target and features."""
+def apply_request(request: DataRequest, dataset: DatasetEntry) -> DatasetEntry:
+    """Return a dataset's entry with the plan's variables, whose types are unknown, and with its target and features."""
+    study = request.study
+    options = {**request.fallbacks, **dict(study.options)}
+    dropped = set(map(fold_name, list_names(options.get("drop", ()))))
+    encoded = set(map(fold_name, list_names(options.get("encode", ()))))
+
     columns = {fold_name(column.name): column for column in dataset.columns}
     for variable in study.variables:
         columns[fold_name(variable.name)] = ColumnEntry(variable.name, "unknown", "feature")
 
-    target = fold_name(study.target or dataset.target)
+    target = fold_name(study.target or dataset.target or str(options.get("target", "")))
     features = set(map(fold_name, study.features))
     target_columns = set(map(fold_name, study.trace_columns([target])))
     for key, column in columns.items():
@@ -35,6 +42,10 @@ def apply_study(study: Study, dataset: DatasetEntry) -> DatasetEntry:
         if key == target:
             columns[key] = structs.replace(column, role="target")
         elif column.role != "id":  # a query can read an outcome, but a model does not
-            columns[key] = structs.replace(column, role="feature" if is_feature else "outcome")
+            columns[key] = structs.replace(
+                column,
+                role="feature" if is_feature and key not in dropped else "outcome",
+                type="category" if key in encoded else column.type,
+            )
 
     return structs.replace(dataset, columns=tuple(columns.values()))

@@ -11,6 +11,7 @@ from typing import Protocol
 import numpy as np
 from msgspec.structs import replace
 
+from hansa.artifacts.manifest import Manifest
 from hansa.config.settings import shown
 from hansa.core.examples import Examples, Shard, make_empty_like
 from hansa.core.message import Message
@@ -23,7 +24,7 @@ from hansa.data.lazy.parties import LocalDataset
 from hansa.data.readers.arrow import is_frame
 from hansa.errors import DataError, PlanError
 from hansa.plan import Plan
-from hansa.simulation.plan_data import select_form, split_for_plan
+from hansa.simulation.plan_data import BY_PERSON, prepare_data
 
 
 class Earlier(Protocol):
@@ -158,11 +159,14 @@ def resolve_for_data(plan: Plan, data: FederatedData | Dataset | Mapping[str, Fe
 
 
 def assign_for_plan(
-    plan: Plan, data: FederatedData | Dataset | Mapping[str, FederatedData | Dataset]
+    plan: Plan, data: FederatedData | Dataset | Mapping[str, FederatedData | Dataset], stored: Manifest | None = None
 ) -> dict[str, FederatedData]:
-    """Assign the data to a plan's roles, with the train/test split that the plan uses."""
+    """Assign the data to a plan's roles, with the train/test split of the plan, or of the ``stored`` run that it repeats."""
     role_data = assign_to_roles(plan.protocol.roles(plan.learner, plan.aggregation), data)
-    return {role: split_for_plan(plan, select_form(plan, part)) for role, part in role_data.items()}
+    splits_by_row = stored is not None and not any(
+        record.settings.get("split_by") == BY_PERSON for record in stored.data.values()
+    )
+    return {role: prepare_data(plan, part, splits_by_row=splits_by_row) for role, part in role_data.items()}
 
 
 def assign_to_roles(

@@ -4,24 +4,23 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
 from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.core import fitted_steps
 from hansa.core.examples import Examples, Shard, require_independent_rows
+from hansa.core.study import Study
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Reading
 from hansa.core.table.reading import classify_numeric_columns
 from hansa.data import ByColumn, Columns, Dataset, FederatedData, from_parties, load
 from hansa.data.codebook import add_plan_codebook
-from hansa.data.folds import hold_out
 from hansa.data.forms import (
     Tables,
-    add_plan_options,
     add_plan_study,
     check_shard,
     choose_form,
@@ -38,17 +37,22 @@ from hansa.data.neighbours import (
     format_codebook_key,
     format_declarations,
     require_independent_clients,
-    split_for_unit,
 )
-from hansa.data.raw import SeparateTables, allow_unlabelled
+from hansa.data.raw import Address, SeparateTables, allow_unlabelled
 from hansa.data.readers import parquet_streaming
 from hansa.data.readers.detection.record import get_formats, require_common_units
-from hansa.data.sources import load_one, load_party
-from hansa.errors import ConfigError, DataError
+from hansa.data.site.preparation import read_with_gaps, split_and_convert
+from hansa.data.site.request import DataRequest
+from hansa.data.sources import list_addresses, load_one, load_party
+from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import DataSpec, Plan
+from hansa.plan.preparation import AUTO, get_stated_options, list_names
 from hansa.plan.queries import trains_and_queries
 from hansa.simulation.settings import Simulation
+from hansa.simulation.site_tables import can_rehearse, prepare_sites, read_sites
 
+BY_PERSON: Final = "person"
+"""What a manifest records as ``split_by`` if the split has kept each person's rows together."""
 _MAX_CHECKED_PARTIES: Final = 100
 """Larger populations come from one source, so their parties have the same columns."""
 
@@ -125,8 +129,15 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
         raise ConfigError("the plan has no [data] table")
     if spec.roles:
         raise ConfigError("this operation needs a single [data] source, but the plan specifies its data by role")
+
+    addresses = _list_site_addresses(spec)
+    resolved = {name: _resolve_paths(plan, address) for name, address in addresses.items()}
+    if plan.preparation and not spec.sites and spec.partition is None and spec.parties is None:
+        resolved = list_addresses(*_resolve_paths(plan, Address(spec.source, spec.options)))
+    if "" not in resolved and can_rehearse(plan, resolved):
+        return read_sites(plan, resolved, spec.test, spec.seed)
     if spec.sites:
-        return _load_sites(plan, spec)
+        return _load_sites(plan, spec, addresses)
 
     read = partial(read_source, plan, spec.source, spec.options)
     source: Dataset | LocalDataset | FederatedData
@@ -165,45 +176,88 @@ def _partition_source(source: Dataset | LocalDataset | FederatedData, spec: Data
     raise ConfigError(message)
 
 
-def _load_sites(plan: Plan, spec: DataSpec) -> FederatedData:
-    """Read the source once for each party, with that party's options."""
+def _list_site_addresses(spec: DataSpec) -> dict[str, Address]:
+    """Return the source and the options of each party in ``[data.sites]``."""
     scheme, location, query = split_source(spec.source)
     query_suffix = f"?{query}" if query else ""
-    parties = {}
+    addresses = {}
     for name, party_options in spec.sites.items():
         options = {**spec.options, **party_options}
 
         # For these two schemes the location names code, which receives `path` as an ordinary option.
         path = location if scheme in ("loader", "python") else options.pop("path", location)
-        read = partial(read_source, plan, f"{scheme}:{path}{query_suffix}", options, read=load_party)
-        if choose_form(plan) == "table":
-            parties[name] = read_for_query(spec.source, None, read)
-        else:
-            parties[name] = read()
+        addresses[name] = Address(f"{scheme}:{path}{query_suffix}", options)
+    return addresses
 
-    if scheme in ("loader", "site"):  # as hs.data.local: the parties' code runs only at the parties
+
+def _load_sites(plan: Plan, spec: DataSpec, addresses: Mapping[str, Address]) -> FederatedData:
+    """Read each party's source, and federate them as :func:`~hansa.data.from_parties` does."""
+    parties = {}
+    for name, (source, options) in addresses.items():
+        read = partial(read_source, plan, source, options, read=load_party)
+        parties[name] = read_for_query(source, None, read) if choose_form(plan) == "table" else read()
+
+    if spec.source.startswith(("loader:", "site:")):  # as hs.data.local: the parties' code runs only at the parties
         return LocalParties(parties)
     return from_parties(parties, seed=spec.seed, test=spec.test)
 
 
-def select_form(plan: Plan, data: FederatedData) -> FederatedData:
-    """Return ``data`` in the form that the plan reads: lazy, or one of :mod:`hansa.data.forms`."""
+def prepare_data(plan: Plan, data: FederatedData, *, splits_by_row: bool = False) -> FederatedData:
+    """Return ``data`` with the rows, the split and the form that the plan reads. The function is idempotent.
+
+    With ``splits_by_row``, a person's rows are split as in a stored run of a release before 0.5.0.
+    """
     if isinstance(data, DeferredParties):
         data = data.lazy if reads_lazily(plan, data.prefers_arrays) else data.arrays
-    form = choose_form(plan)
-    if form == "table":
+
+    request = DataRequest.of(plan)
+    data = prepare_sites(plan, data) if request.form == "table" else apply_study(plan, data)
+    if splits_by_row and data.origin.split_by_row is not None:
+        study = data.origin.study
+        data = data.origin.split_by_row()
+        data.origin = replace(data.origin, study=study)
+    if request.form == "table":
         return _convert_for_queries(plan, data)
 
-    data = prepare_for(data, plan.study)
     _require_common_dates(plan, data, data.features)
-    if form == "float64":  # a DP split hashes the float32 features, as it does at a node
-        data = split_for_plan(plan, data)
-    return convert_form(data, form)
+    return split_and_convert(data, request)
+
+
+def apply_study(plan: Plan, data: FederatedData) -> FederatedData:
+    """Return data whose features follow the plan's cohort, variables and modelling options.
+
+    Raises:
+        DataError: the plan prepares a table, but the data is none, or no party has a column that the plan names.
+    """
+    data = prepare_sites(plan, data)
+    data = prepare_for(data, _choose_study(plan, data))
+
+    stated = [option for option, value in plan.preparation.items() if value != AUTO]
+    if stated and not data.origin.study.options:
+        raise DataError(f"[preparation] {stated[0]} needs a table source, such as csv: or a data frame; remove it")
+
+    # One site may lack a column that the others drop, but a name that none has is a mistake.
+    names = [name for option in ("drop", "encode") for name in list_names(plan.preparation.get(option, ()))]
+    if names and data.origin.tables is not None:
+        tables = map(data.origin.tables, range(min(len(data), _MAX_CHECKED_PARTIES)))
+        columns = {fold_name(column): column for table in tables for column in (*table.names, *table.omitted)}
+        for name in names:
+            if fold_name(name) not in columns and plan.study.find_variable(name) is None:
+                raise DataError(f"[preparation] no site has the column '{name}'; {nearest(name, columns.values())}")
+
+    return data
+
+
+def _choose_study(plan: Plan, data: FederatedData) -> Study:
+    """Return the plan's study, with its modelling options unless the data comes from no table."""
+    is_table = data.origin.read_again is not None or data.origin.study.options
+    return DataRequest.of(plan).study if is_table else plan.study
 
 
 def _convert_for_queries(plan: Plan, data: FederatedData) -> FederatedData:
     """Return ``data`` in the form ``table``, with the plan's cohort and variables."""
-    return select_study(convert_form(data, "table"), plan.study)
+    data = prepare_sites(plan, data)
+    return select_study(convert_form(data, "table"), _choose_study(plan, data))
 
 
 def select_query_data(plan: Plan, role_data: Mapping[str, FederatedData]) -> dict[str, FederatedData]:
@@ -249,7 +303,8 @@ def _require_common_dates(plan: Plan, data: FederatedData, names: Iterable[str])
         DataError: one does.
     """
     tables = data.origin.tables
-    if not isinstance(tables, SeparateTables):  # the reader has compared the files of a single source
+    are_separate = isinstance(tables, SeparateTables) or data.origin.prepared_for is not None
+    if tables is None or not are_separate:  # the reader has compared the files of a single source
         return
 
     dates = {fold_name(name) for name, column in get_formats(data.recipe).items() if column.dates}
@@ -299,14 +354,7 @@ def split_for_audit(plan: Plan, data: FederatedData) -> FederatedData:
     """
     data = data.as_arrays()
     require_arrays("an audit", data.example)
-    return split_for_plan(plan, data)
-
-
-def split_for_plan(plan: Plan, data: FederatedData) -> FederatedData:
-    """Return ``data`` with the cohort that ``plan`` trains on, and its train/test split, which differs under DP or if it holds out a fold or site."""
-    if "learner" in plan.protocol.uses:
-        return hold_out(split_for_unit(prepare_for(data, plan.study), plan.dp_unit), plan.held_out)
-    return data
+    return split_and_convert(apply_study(plan, data), replace(DataRequest.of(plan), form="features"))
 
 
 def require_stable_preprocessing(plan: Plan, data: FederatedData) -> None:
@@ -344,12 +392,7 @@ def _find_target_column(plan: Plan) -> str:
     if plan.data is None or split_source(plan.data.source)[0] not in TABLE_SCHEMES:
         return ""
 
-    if plan.target:
-        return plan.target
-
-    query = plan.data.source.partition("?")[2]
-    options = {**dict(parse_qsl(query)), **plan.data.options}
-    return str(options.get("target", ""))
+    return plan.target or str(get_stated_options(plan).get("target", ""))
 
 
 def read_shared_examples(plan: Plan, settings: Simulation) -> dict[str, Examples | None]:
@@ -368,15 +411,20 @@ def read_source(
     read: Callable[..., Any] = load,
 ) -> Any:
     """Read a data source, resolving relative paths against the plan's folder."""
+    source, options = _resolve_paths(plan, Address(source, options))
     options = add_plan_codebook(source, options, plan.codebook)
-    options = add_plan_study(source, options, plan.study)
-    options = add_plan_options(source, options, plan)
-    folder = None if plan.data is None else plan.data.folder
-    if folder is not None:
-        source, options = resolve_source_paths(source, folder), resolve_option_paths(source, options, folder)
+    request = DataRequest.of(plan)
+    options = add_plan_study(source, options, request.study)
 
     if scratch is not None:
         streamed = parquet_streaming.load(source, options, scratch)
         if streamed is not None:
             return streamed
-    return read(source, **options)
+    return read_with_gaps(partial(read, source), Address(source, options), request)
+
+
+def _resolve_paths(plan: Plan, address: Address) -> Address:
+    folder = None if plan.data is None else plan.data.folder
+    if folder is None:
+        return address
+    return Address(resolve_source_paths(address.source, folder), resolve_option_paths(*address, folder))

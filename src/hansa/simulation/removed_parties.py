@@ -21,7 +21,7 @@ from hansa.data.lazy.parties import LocalParties, pool_local
 from hansa.data.raw import RawData
 from hansa.errors import ConfigError, nearest
 from hansa.plan import Plan
-from hansa.simulation.plan_data import select_form
+from hansa.simulation.plan_data import prepare_data
 from hansa.simulation.recording.data import has_pooled_test
 
 Data = TypeVar("Data")
@@ -138,4 +138,4 @@ def remove_parties(plan: Plan, data: FederatedData, parties: Iterable[str]) -> F
     remaining = data.source if isinstance(data, Tables) else data
     for party in present:
         remaining = WithoutParty(remaining, party)
-    return select_form(plan, remaining) if isinstance(data, Tables) else remaining
+    return prepare_data(plan, remaining) if isinstance(data, Tables) else remaining

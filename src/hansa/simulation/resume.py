@@ -83,7 +83,7 @@ class Resumption:
 
     @cached_property
     def _recorded(self) -> Manifest | None:
-        return _read_manifest(self.folder.path)
+        return read_manifest(self.folder.path)
 
     @property
     def _start_again(self) -> str:
@@ -272,18 +272,13 @@ class Resumption:
         return "different data, inputs, faults or devices"
 
 
-def read_removed_parties(folder: Path) -> tuple[str, ...]:
-    """Return the parties that were unlearned from the run in a folder, and that stay removed when it resumes."""
-    manifest = _read_manifest(folder)
-    return () if manifest is None else manifest.removed
-
-
 def _is_noise(paths: Sequence[str]) -> bool:
     """Return whether all of a manifest's ``paths`` lie in the parts of a plan to which a privacy budget adds noise."""
     return all(path.startswith(("learner.dp_sgd", "aggregation")) for path in paths)
 
 
-def _read_manifest(folder: Path) -> Manifest | None:
+def read_manifest(folder: Path) -> Manifest | None:
+    """Return the manifest of a run that is to resume; None if its release wrote none."""
     try:
         return manifest_file.read(folder)
     except ConfigError as error:

@@ -25,14 +25,13 @@ from hansa.core.patterns.progress import decode_progress
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Progress, Role
 from hansa.core.protocol.role import list_result_messages
-from hansa.core.study import Study
 from hansa.core.table import Reading
 from hansa.data import FederatedData
-from hansa.data.folds import hold_out
 from hansa.data.forms import add_table, convert_form, prepare_for, select_study
 from hansa.data.lazy.choice import reads_lazily
 from hansa.data.lazy.deferred import DeferredParties
-from hansa.data.neighbours import split_for_unit
+from hansa.data.site.preparation import split_and_convert
+from hansa.data.site.request import AS_BOUND
 from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.service import serving
@@ -50,7 +49,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.data_shape import shape_of, shape_of_reading
 from hansa.deployment.wire.worker_messages import Body, Described, Measured, Receiver, Result, Setup
-from hansa.deployment.worker.binding import DP_UNIT, FORM, HELD_OUT, STUDY, WITH_TABLE, Binding
+from hansa.deployment.worker.binding import REQUEST, Binding
 from hansa.deployment.worker.inline import InlineWorker, InlineWorkers
 from hansa.errors import ConfigError, RunError
 from hansa.plan import Plan
@@ -349,15 +348,14 @@ class _Workers:
 
     def _load(self, table: Mapping[str, Any], owns: bool) -> Shard:
         """Return the party's shard if its role ``owns`` data, and otherwise only the central test set."""
-        study = table.get(STUDY, Study())
-        form = table.get(FORM, "features")
-        prepared = self._data if form == "table" else prepare_for(self._data, study)
+        request = table.get(REQUEST, AS_BOUND)
+        study = request.study
+        prepared = self._data if request.form == "table" else prepare_for(self._data, study)
 
-        split = hold_out(split_for_unit(prepared, table.get(DP_UNIT, "")), table.get(HELD_OUT), is_whole=not owns)
-        data = convert_form(split, form)
-        if form == "table":
+        data = split_and_convert(prepared, request, is_whole=not owns)
+        if request.form == "table":
             data = select_study(data, study)
-        if owns and table.get(WITH_TABLE):
+        if owns and request.with_table:
             query_data = select_study(convert_form(prepared, "table"), study)
             return add_table(data.shard(self._index), query_data.shard(self._index))
         if owns:

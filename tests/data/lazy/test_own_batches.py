@@ -6,8 +6,9 @@ import torch
 from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
 import hansa as hs
+from hansa.data.site.preparation import read_site
+from hansa.data.site.request import DataRequest
 from hansa.deployment.worker.binding import Binding
-from hansa.deployment.worker.source_reading import read_source
 from hansa.errors import DataError
 
 X = torch.sin(torch.arange(120.0)).reshape(30, 4)
@@ -82,7 +83,7 @@ def test_batches_of_different_widths_have_only_a_lazy_form():
 
 @pytest.mark.parametrize("holder", ["tensors", "batches"])
 def test_node_keeps_the_batches_of_its_source(holder):
-    source = read_source(Binding(f"python:{__name__}:make_pair?holder={holder}"), "unless in memory", "features")
+    source = read_site(Binding(f"python:{__name__}:make_pair?holder={holder}"), DataRequest(lazy="unless in memory"))
     assert [len(x) for x, _ in source.train.open()] == [4, 4, 4, 4, 4, 2]
 
 

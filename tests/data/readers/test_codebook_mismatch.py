@@ -9,6 +9,7 @@ import hansa as hs
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.data.codebook import add_plan_codebook
+from hansa.data.site.request import DataRequest
 from hansa.deployment.worker import loading
 from hansa.deployment.worker.binding import Binding, read
 from hansa.errors import DataError
@@ -64,7 +65,9 @@ def test_dp_sgd_has_the_same_schedule_for_tables_of_one_size(tmp_path, codebook)
     learner = Softmax(batch_size=47, dp_sgd=DPSGDConfig(noise_multiplier=1.0))
     for first_row in ("50,a,no", "97,a,no", "50,z,no", "50,a,unsure", ",a,no", "word,a,no"):
         binding = read(Binding(write_table(tmp_path, first_row)).plain(codebook))
-        train = loading.load(binding, True, unit="example", secret=b"secret", screen="example").train
+        train = loading.load(
+            binding, True, DataRequest(dp_unit="example"), entries={"@split_secret": b"secret".hex()}
+        ).train
 
         params = learner.init(Key.root(0), train)
         update = learner.fit(params, train, LocalWork(), Key.of_secret(bytes(32)))

@@ -15,8 +15,9 @@ from hansa.artifacts.model_artifact import ModelArtifact
 from hansa.core.table.run_schema import RunSchema
 from hansa.data.signature.agreement import agree
 from hansa.data.signature.from_schema import build_signature, explain_undisclosed, list_limits
+from hansa.data.site.request import AS_BOUND, DataRequest
 from hansa.deployment.worker import schema_sharing
-from hansa.deployment.worker.binding import SCREEN, Binding
+from hansa.deployment.worker.binding import Binding
 from hansa.deployment.worker.loading import load
 from hansa.deployment.worker.measuring import measure
 from hansa.deployment.worker.output_checks import OUTPUT_CHECKER
@@ -46,8 +47,8 @@ def bind(
     return Binding(f"csv:{path}", test=0.0, options={"target": "sick", **(options or {})}, **settings)
 
 
-def describe(binding: Binding, **arguments: Any) -> RunSchema:
-    schema = measure(binding, entries=FLOOR, **arguments).shared
+def describe(binding: Binding, request: DataRequest = AS_BOUND, **arguments: Any) -> RunSchema:
+    schema = measure(binding, request, entries=FLOOR, **arguments).shared
     assert isinstance(schema, RunSchema)
     return schema
 
@@ -58,9 +59,9 @@ def merge(**bindings: Binding) -> RunSchema:
     return schema
 
 
-def encode(binding: Binding, schema: RunSchema, **entries: Any) -> tuple[Any, Any]:
+def encode(binding: Binding, schema: RunSchema, request: DataRequest = AS_BOUND) -> tuple[Any, Any]:
     """Return the features and labels of a site's rows, sorted by age."""
-    train = load(binding, many=True, entries=schema_sharing.make_entries(schema) | entries).train
+    train = load(binding, True, request, entries=schema_sharing.make_entries(schema)).train
     order = np.argsort(train.x.max(axis=1), kind="stable")
     return train.x[order], train.y[order]
 
@@ -88,11 +89,11 @@ def test_a_level_leaves_only_if_enough_people_hold_it(tmp_path: Path, people: in
 
 
 def test_nothing_inferred_leaves_under_differential_privacy(tmp_path: Path) -> None:
-    inferred = describe(bind(tmp_path / "a.csv"), screen="example")
+    inferred = describe(bind(tmp_path / "a.csv"), DataRequest(dp_unit="example"))
     assert inferred.columns[1].levels.disclosed == inferred.classes.disclosed == []
 
     codebook = {"ward": {"categories": ["icu", "day", "hospice"]}}
-    declared = describe(bind(tmp_path / "b.csv", options={"codebook": codebook}), screen="example")
+    declared = describe(bind(tmp_path / "b.csv", options={"codebook": codebook}), DataRequest(dp_unit="example"))
     assert declared.columns[1].levels.names == ("icu", "day", "hospice")
 
 
@@ -250,7 +251,7 @@ def test_a_schema_cannot_probe_the_rows_under_differential_privacy(tmp_path: Pat
     options = {"codebook": {"ward": {"categories": ["day", "hospice", "icu"]}}}
     for rare in ([], ["99.5,hospice,yes"]):
         with pytest.raises(ConfigError, match="'ward' has a category") as error:
-            encode(bind(tmp_path / "south.csv", rare=rare, options=options), schema, **{SCREEN: "example"})
+            encode(bind(tmp_path / "south.csv", rare=rare, options=options), schema, DataRequest(dp_unit="example"))
         assert "hospice" not in str(error.value)
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from hansa.data.site.request import DataRequest
 from hansa.deployment.worker import binding, loading
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import DATA, drive, federation
@@ -56,5 +57,5 @@ def test_node_splits_per_row_and_refuses_fitted_steps(tmp_path):
     drive(scenario())
     full, reduced = filter(None, trained)
     assert full ^ reduced <= {0.0} and 150 < len(full) < 300
-    public = loading.load(bind("full.csv"), True, unit="example")
+    public = loading.load(bind("full.csv"), True, DataRequest(dp_unit="example"))
     assert full != set(np.ravel(public.train.x).tolist()), "the node must key the split with its secret"

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from hansa.data.site.request import DataRequest
 from hansa.deployment.wire.data_version import VersionCheck
 from hansa.deployment.worker.binding import Binding
 from hansa.deployment.worker.bound_data import read_bound_data
@@ -16,7 +17,7 @@ PATIENTS = [(40 + row % 9, row / 4, "yes" if row % 3 else "no") for row in range
 
 
 def read_version(binding, approved=None):
-    return read_bound_data(binding, VersionCheck(KEY, "settings", approved=approved), lazy="all").version
+    return read_bound_data(binding, VersionCheck(KEY, "settings", approved=approved), DataRequest(lazy="all")).version
 
 
 def write_patients(path, rows):

@@ -16,6 +16,7 @@ from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.formats import files
 from hansa.data.readers.row_screening import screen_rows
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.site.request import DataRequest
 from hansa.deployment.wire.data_version import VersionCheck
 from hansa.deployment.worker import cache_folder
 from hansa.deployment.worker.binding import Binding
@@ -53,10 +54,10 @@ class Node:
 
     def read(self, source, check=CHECK, **settings):
         with self.caching(source):
-            return read_bound_data(Binding(source, test=0.0, **settings), check, form="table")
+            return read_bound_data(Binding(source, test=0.0, **settings), check, DataRequest(form="table"))
 
     def read_ages(self, source, **settings):
-        tables = convert_form(self.read(source, **settings).federated, "table")
+        tables = convert_form(self.read(source, **settings).site.divided, "table")
         return sorted(tables.shard(0).table["age"].values.tolist())
 
     def list_entries(self):
@@ -84,7 +85,7 @@ def overwrite_unnoticeably(path, content):
 
 
 def test_unchanged_file_is_parsed_once_and_has_the_same_version(node, path):
-    uncached = read_bound_data(Binding(f"csv:{path}", test=0.0), CHECK, form="table").version
+    uncached = read_bound_data(Binding(f"csv:{path}", test=0.0), CHECK, DataRequest(form="table")).version
     node.parses = 0
 
     assert node.read(f"csv:{path}").version == uncached
@@ -133,7 +134,10 @@ def test_other_options_do_not_get_the_cached_table(node, path, settings):
     version = node.read(f"csv:{path}", **settings).version
     assert node.read(f"csv:{path}", **settings).version == version
     assert node.parses == 2
-    assert version == read_bound_data(Binding(f"csv:{path}", test=0.0, **settings), CHECK, form="table").version
+    assert (
+        version
+        == read_bound_data(Binding(f"csv:{path}", test=0.0, **settings), CHECK, DataRequest(form="table")).version
+    )
 
 
 def test_row_screening_does_not_get_the_cached_table(node, path):

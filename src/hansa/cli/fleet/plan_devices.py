@@ -23,7 +23,7 @@ from hansa.errors import ConfigError, nearest
 from hansa.horizontal.fleet.settings import FleetProtocol
 from hansa.horizontal.fleet.simulated_devices import check_columns, measure_columns
 from hansa.plan import Plan
-from hansa.simulation.plan_data import load_data, select_form, split_for_plan
+from hansa.simulation.plan_data import load_data, prepare_data
 from hansa.simulation.settings import TABLES
 
 
@@ -69,7 +69,7 @@ class PlanDevices:
 
     def __init__(self, plan: Plan) -> None:
         self._seed = plan.seed
-        self._data = split_for_plan(plan, select_form(plan, load_data(plan)))
+        self._data = prepare_data(plan, load_data(plan))
         self._lock = threading.Lock()  # a source need not be safe for threads
         self.n_parties = len(self._data)
 

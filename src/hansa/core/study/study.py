@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Any, Final, final
 
@@ -30,15 +30,25 @@ class Study:
         variables: the derived columns.
         target: the column or variable to predict; empty for the one that each party's source names.
         features: the columns and variables from which a model predicts; empty for all that the target does not depend on.
+        options: the plan's modelling options as (name, value) pairs, in the study with which a site reads its table.
+            They are no definitions, so neither the digest nor :meth:`to_dict` covers them.
     """
 
     cohort: tuple[Definition, ...] = ()
     variables: tuple[Definition, ...] = ()
     target: str = ""
     features: tuple[str, ...] = ()
+    options: tuple[tuple[str, Any], ...] = field(default=(), kw_only=True)
 
     def __bool__(self) -> bool:
         return bool(self.cohort or self.variables or self.target or self.features)
+
+    def with_options(self, options: Mapping[str, Any]) -> Study:
+        """Return the study with further modelling options. A ``target`` among them applies if the study has none."""
+        merged = dict(self.options) | dict(options)
+        target = str(merged.pop("target", ""))
+        pairs = [(name, tuple(value) if isinstance(value, list) else value) for name, value in sorted(merged.items())]
+        return replace(self, target=self.target or target, options=tuple(pairs))
 
     @property
     def digest(self) -> str:

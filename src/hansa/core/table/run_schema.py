@@ -16,6 +16,9 @@ Shareable: TypeAlias = Literal["columns", "categories", "classes"]
 SHAREABLE: Final[tuple[Shareable, ...]] = ("columns", "categories", "classes")
 MAX_SCHEMA_BYTES: Final = 1 << 20
 """Maximum size of an encoded schema, so that it fits into one packet with the message that carries it."""
+MAX_DESCRIPTION_CHARS: Final = 1000
+MAX_LABEL_CHARS: Final = 64
+"""Maximum lengths of the ``description`` and the ``version`` that an owner writes into a binding."""
 
 _Word = Annotated[str, msgspec.Meta(max_length=200)]
 

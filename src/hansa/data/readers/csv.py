@@ -249,7 +249,7 @@ def _transpose_rows(
     names = _validate_header(names, columns, ragged, path)
 
     origins = RowOrigins.of(f"{path.name}, line", line_numbers)
-    table = RawTable(dict(zip(names, columns, strict=False)), origins, (_stem(path),), (layout,))
+    table = RawTable(dict(zip(names, columns, strict=False)), origins, (get_stem(path),), (layout,))
     return _drop_ragged_rows(table, ragged, path)
 
 
@@ -374,12 +374,12 @@ def _decode(raw: bytes, path: Path, encoding: str) -> str:
     return normalize("NFC", text.removeprefix("\ufeff"))
 
 
-def _stem(path: Path) -> str:
+def get_stem(path: Path) -> str:
     """Return a file's name without its extension and compression suffix.
 
-    >>> _stem(Path("north.csv.gz")), _stem(Path("processed.va.data"))
+    >>> get_stem(Path("north.csv.gz")), get_stem(Path("processed.va.data"))
     ('north', 'processed.va')
     """
     if path.suffix.lower() in (".gz", ".bz2", ".xz", ".zip"):
         return Path(path.stem).stem
-    return path.stem
+    return path.name if path.is_dir() and path.suffix != ".parquet" else path.stem

@@ -19,6 +19,7 @@ from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.value_format import NUMERIC_MISSING
+from hansa.data.row_hash import hash_names
 from hansa.errors import DataError
 
 _WHOLE_NUMBER: Final = re.compile(r"'?0*(\d+?)(?:[.,]0*)?")
@@ -32,7 +33,7 @@ def number_persons(table: RawTable, options: TableOptions) -> Array:
         DataError: no row has an identifier.
     """
     cells = DictionaryCells.encode(table.columns[options.person])
-    markers = options.spelling.missing_markers(options.person) | NUMERIC_MISSING | {""}
+    markers = _list_markers(options)
 
     number_by_identifier: dict[str, int] = {}
     numbers = []
@@ -46,6 +47,22 @@ def number_persons(table: RawTable, options: TableOptions) -> Array:
     if numbers and not number_by_identifier:
         raise DataError(f"column '{options.person}' for person is empty in every row; name the column of identifiers")
     return np.array(numbers, np.int64)[cells.codes]
+
+
+def hash_persons(table: RawTable, options: TableOptions) -> Array:
+    """Return a hash of each row's identifier; :data:`UNIDENTIFIED` if it has none.
+
+    Unlike a person's number, it depends on no other row. A split by it is therefore stable under DP, and the same at all sites.
+    """
+    cells = DictionaryCells.encode(table.columns[options.person])
+    markers = _list_markers(options)
+    is_missing = [text in markers for text in cells.distinct]
+    hashes: Array = np.where(is_missing, UNIDENTIFIED, hash_names(b"person", map(_normalize, cells.distinct)))
+    return hashes[cells.codes]
+
+
+def _list_markers(options: TableOptions) -> frozenset[str]:
+    return options.spelling.missing_markers(options.person) | NUMERIC_MISSING | {""}
 
 
 def _normalize(identifier: str) -> str:

@@ -41,6 +41,7 @@ from hansa.data.readers.encoding.provenance import Provenance, Rows
 from hansa.data.readers.encoding.recipe import build_recipe
 from hansa.data.readers.encoding.source_table import SourceTable
 from hansa.data.readers.encoding.target import encode_target
+from hansa.data.readers.persons import hash_persons
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.table_digest import order_and_digest
 from hansa.data.readers.table_evidence import attach_evidence, record_detection
@@ -319,6 +320,8 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
     raw = _keep_unrounded(RawData(table=typed_table, imputed=_mark_imputed(encoded, options)), encoded, dataset)
     if len(dataset) != num_train_rows:  # missing=drop removed rows, which the typed table still has
         raw = replace(raw, kept=encoded.rows[encoded.train], owners=provenance.party_names if party else None)
+    if options.person:
+        raw = replace(raw, person_hashes=hash_persons(table, options)[encoded.rows[encoded.train]])
     if not parsed.features and not options.ids:
         raw = replace(raw, error=f"{name}: no feature columns left after target, party and drop")
 

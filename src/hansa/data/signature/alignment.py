@@ -506,20 +506,5 @@ def _align_classes(data: Packed, classes: tuple[str, ...]) -> Packed:
     elif central is not None:
         central = Examples(central.x, relabel[central.y], weights=central.weights)
 
-    return Packed(
-        x,
-        y,
-        data.rows,
-        data.offsets,
-        data.train,
-        names=data.names,
-        classes=classes,
-        features=data.features,
-        codes=data.codes,
-        standardize=data.standardize,
-        mixed_by=data.mixed_by,
-        central=central,
-        recipe=data.recipe,
-        weights=weights,
-        origin=replace(data.origin, raw=RawData(), unscaled=None, persons=persons),
-    )
+    origin = replace(data.origin, raw=RawData(), unscaled=None, persons=persons)
+    return data.with_changes(x=x, y=y, classes=classes, central=central, weights=weights, origin=origin)

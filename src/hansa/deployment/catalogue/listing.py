@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hansa.core.escaping import printable
-from hansa.deployment.wire.catalogue import MAX_DESCRIPTION_CHARS, MAX_LABEL_CHARS, ColumnEntry, DatasetEntry, NodeEntry
+from hansa.core.table.run_schema import MAX_DESCRIPTION_CHARS
+from hansa.deployment.wire.catalogue import MAX_LABEL_CHARS, ColumnEntry, DatasetEntry, NodeEntry
 from hansa.presentation.svg_charts import text
 
 HEADS = ("node", "state", "dataset", "columns", "target", "ids", "description")

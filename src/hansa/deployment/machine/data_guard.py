@@ -78,7 +78,10 @@ class DataGuard:
 
         bound = self._table.get(run)
         order = tuple(columns) if bound is None else bound.version.columns
-        check = VersionCheck(key, _digest_settings(binding), order, shape=shape)
+
+        # Only a release without data versions has reviewed a run's data without binding one.
+        predates_0_5 = bool(columns or shape) if bound is None else bound.version.predates_0_5
+        check = VersionCheck(key, _digest_settings(binding), order, shape=shape, predates_0_5=predates_0_5)
         return {VERSION_CHECK: msgspec.to_builtins(check)}
 
     def require_version(self, spec: RunSpec) -> dict[str, Any]:

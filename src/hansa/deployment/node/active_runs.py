@@ -21,6 +21,7 @@ from hansa.deployment.bundles import admission
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.data_guard import DATA_CHANGED, has_test_set
 from hansa.deployment.machine.policy import importable
+from hansa.deployment.machine.policy.definition_checks import follows_plan_source
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor
 from hansa.deployment.node import driver_runs
@@ -46,7 +47,7 @@ from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
 from hansa.deployment.worker import output_checks, schema_sharing, server_alignment, signatures
-from hansa.deployment.worker.binding import SPLIT_SECRET
+from hansa.deployment.worker.binding import ENCODING_ONLY, SPLIT_SECRET
 from hansa.errors import HansaError, PolicyRefused, StoreError, VersionMismatch
 
 
@@ -135,6 +136,7 @@ class ActiveRuns:
             **entries,
             **output_checks.make_entries(policy.output_checker),
             SPLIT_SECRET: secret,
+            ENCODING_ONLY: not follows_plan_source(policy),
             **admission.make_entries(self._settings().bundles, offer, self._settings().programs),
         }
 

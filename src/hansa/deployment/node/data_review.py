@@ -19,7 +19,7 @@ from hansa.core.examples import require_independent_rows
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.machine.data_guard import DataGuard, audit_change
 from hansa.deployment.machine.policy import Policy, check_lazy_batches, check_local_data, importable
-from hansa.deployment.machine.policy.definition_checks import check_training_cohort, find_threshold
+from hansa.deployment.machine.policy.definition_checks import check_training_cohort, find_threshold, follows_plan_source
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.node.audit_fields import describe_data_use, describe_sharing
@@ -35,7 +35,7 @@ from hansa.deployment.wire.definitions import Comparison
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.worker_messages import Described, Measured, RowCounts
 from hansa.deployment.worker import output_checks, signatures
-from hansa.deployment.worker.binding import COMPARISON, DECLARED_ONLY, PLAN, SCREEN
+from hansa.deployment.worker.binding import COMPARISON, DECLARED_ONLY, ENCODING_ONLY, PLAN
 from hansa.deployment.worker.schema_sharing import DECLARED_LEVELS_ONLY
 from hansa.errors import DataError, HansaError
 
@@ -165,8 +165,8 @@ class DataReviewer:
         """Return the dataset's settings as plain data, with the entries that tell a worker how this run loads it."""
         binding = settings.data[offer.data].plain(described.codebook)
         if described.dp_unit:
-            has_budget = settings.policy.limit_of(offer.data) is not None
-            binding |= {SCREEN: described.dp_unit, DECLARED_ONLY: has_budget}
+            binding[DECLARED_ONLY] = settings.policy.limit_of(offer.data) is not None
+        binding[ENCODING_ONLY] = not follows_plan_source(policy)
         binding |= signatures.make_entries(self._home, offer.run, offer.inputs)
         binding |= output_checks.make_entries(policy.output_checker)
         if settings.data[offer.data].share is None and not policy.shares_by_default:

@@ -6,6 +6,7 @@ They belong to the node's owner, so they are read through the owner's control so
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -228,7 +229,8 @@ def _build_personal_model(run: str, stored: owner_messages.KeptList, folder: Pat
             f"{protocol_name} fine-tunes the global model on the party's data, but node.toml no longer binds that dataset"
         )
 
-    shard = loading.load_serialized(add_plan_entries(stored.data, plan), many=True)  # as a data owner loads it
+    load_as_owner = partial(loading.load_serialized, many=True)
+    shard = loading.read_as_in_run(add_plan_entries(stored.data, plan), load_as_owner)
     return role.tuned(global_model, shard.train, public_rng(plan.seed, stored.party, "tune", global_model.round))
 
 

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import field
 
 from hansa.core.message import Message
+from hansa.core.table.run_schema import MAX_DESCRIPTION_CHARS
 
 MAX_DATASETS: Final = 100
 MAX_COLUMNS: Final = 2000
@@ -15,7 +16,6 @@ MAX_CLASSES: Final = 100
 MAX_CATEGORIES: Final = 1000
 MAX_SUBMITTERS: Final = 1000
 MAX_LABEL_CHARS: Final = 200
-MAX_DESCRIPTION_CHARS: Final = 1000
 MAX_CATALOGUE_BYTES: Final = 1 << 19
 """Maximum encoded size of one node's catalogue."""
 

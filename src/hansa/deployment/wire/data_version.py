@@ -10,10 +10,9 @@ from typing import Annotated, Final, Literal, TypeAlias, final
 
 import msgspec
 
+from hansa.core.table.run_schema import MAX_LABEL_CHARS
 from hansa.deployment.wire.data_shape import DataShape
 
-MAX_LABEL_CHARS: Final = 64
-"""Maximum length of the ``version`` that an owner writes into a binding."""
 MAX_VERSION_CHARS: Final = MAX_LABEL_CHARS + 32
 """Maximum length of a version as text."""
 
@@ -38,6 +37,7 @@ class DataVersion(msgspec.Struct, frozen=True):
         scope: how much of the content the fingerprint covers.
         settings: a digest of the binding's settings, which no run outlasts a change of.
         columns: the order in which a table's columns were used; empty for other data.
+        predates_0_5: whether the rows were prepared as before 0.5.0, which is so for a stored version without this field.
     """
 
     fingerprint: str
@@ -45,6 +45,7 @@ class DataVersion(msgspec.Struct, frozen=True):
     scope: Scope
     settings: str
     columns: tuple[str, ...] = ()
+    predates_0_5: bool = True
 
     def __str__(self) -> str:
         return f"{self.fingerprint} ({self.label})" if self.label else self.fingerprint
@@ -71,6 +72,7 @@ class VersionCheck(msgspec.Struct, frozen=True):
         columns: the order in which the run has used the table's columns so far.
         approved: the version that the run is bound to; None accepts any.
         shape: the shape that this node has reported for the run; None if it has reported none.
+        predates_0_5: whether an earlier release began the run, whose rows and columns must then stay as they were.
     """
 
     key: str
@@ -78,3 +80,4 @@ class VersionCheck(msgspec.Struct, frozen=True):
     columns: tuple[str, ...] = ()
     approved: DataVersion | None = None
     shape: DataShape | None = None
+    predates_0_5: bool = False

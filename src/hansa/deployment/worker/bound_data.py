@@ -1,8 +1,7 @@
 """The one way in for data: every program, data review and local prediction gets its rows from :func:`read_bound_data`.
 
-It reads a binding's sources, puts their columns in the run's order, fingerprints what it has read, verifies that against
-the approval, and only then divides the rows into parties and into training and test sets. A step that changes which rows or
-columns a run sees belongs between the verification and that division.
+It is :func:`~hansa.data.site.preparation.prepare_site` with what only a machine needs: it puts the columns in the run's
+order, fingerprints what it has read, and verifies that against the approval before the rows are divided.
 """
 
 from __future__ import annotations
@@ -14,19 +13,18 @@ from functools import partial
 from typing import Any, final
 
 from hansa.config.source_strings import TABLE_SCHEMES, redact
-from hansa.core.study import Study
-from hansa.data import Dataset, FederatedData
-from hansa.data.forms import Form, add_plan_study, convert_form, prepare_for, require_form, select_study
+from hansa.data import Dataset
+from hansa.data.forms import add_plan_study
 from hansa.data.lazy.parties import LocalDataset
 from hansa.data.raw import allow_unlabelled
-from hansa.data.readers.row_screening import screen_rows
 from hansa.data.readers.table_digest import digest_tables, sort_columns
+from hansa.data.site.preparation import PreparedSite, prepare_site, read_site
+from hansa.data.site.request import AS_BOUND, DataRequest
 from hansa.data.skipped_rows import count_skipped_rows
 from hansa.data.sources import load_one
 from hansa.deployment.wire.data_version import DataVersion, Scope, VersionCheck
 from hansa.deployment.worker import fingerprints, source_cache
 from hansa.deployment.worker.binding import Binding
-from hansa.deployment.worker.source_reading import partition_source, read_source
 from hansa.errors import DataError, HansaError
 
 
@@ -36,13 +34,13 @@ class BoundData:
     """The data of a binding.
 
     Args:
-        federated: its source, partitioned and split.
+        site: its own source, prepared for the plan.
         extras: its ``train`` and ``public`` sources, by the name of the setting.
         version: the version of all these; None if no version check was asked for.
         source_rows: the number of rows of its source, including those that were skipped; None for lazy data.
     """
 
-    federated: FederatedData
+    site: PreparedSite
     extras: Mapping[str, Dataset]
     version: DataVersion | None
     source_rows: int | None
@@ -64,16 +62,15 @@ class _Sources:
 def read_bound_data(
     binding: Binding,
     check: VersionCheck | None = None,
+    request: DataRequest = AS_BOUND,
     *,
-    screen: str = "",
-    lazy: str = "",
-    form: Form = "features",
+    secret: bytes = b"",
     keep: bool = False,
 ) -> BoundData:
-    """Read, verify and partition the data of a binding.
+    """Read, verify and prepare the data of a binding.
 
     Args:
-        binding, screen, lazy, form: as for :func:`.loading.load`.
+        binding, request, secret: as for :func:`~hansa.data.site.preparation.prepare_site`.
         check: how to compute the version, and which one the run is bound to.
         keep: whether to cache the sources for the next call, as in :func:`source_cache.load`.
 
@@ -81,11 +78,11 @@ def read_bound_data(
         DataChangedError: the run is bound to another version, and may not continue on this one.
         DataError: the data cannot be used; the message is one line.
     """
-    order = () if check is None else check.columns
-    read = partial(_read_sources, binding, order, screen, lazy, form)
-    cache_key = repr(
-        (binding.source, binding.options, binding.classes, binding.train, binding.public, screen, lazy, form)
-    )
+    if check is not None and check.predates_0_5:
+        request = request.as_before_0_5()
+
+    read = partial(_read_sources, binding.for_request(request), request, () if check is None else check.columns)
+    cache_key = repr((binding.source, binding.options, binding.classes, binding.train, binding.public, request))
 
     with _naming_source(binding):
         sources = source_cache.load(cache_key, read, keep, is_usable=partial(_is_as_approved, binding, check))
@@ -93,29 +90,16 @@ def read_bound_data(
         version = None
         if check is not None:
             version = _make_version(binding, check, sources)
-            fingerprints.require_approved(check, version, may_change=_may_change(binding, sources, form))
+            fingerprints.require_approved(check, version, may_change=_may_change(binding, sources, request))
 
-        federated = partition_source(sources.own, binding, form)
-        if binding.study:
-            _require_study(federated, binding.study, form)
-        return BoundData(federated, sources.extras, version, sources.rows)
+        site = prepare_site(binding, request, secret=secret, read=lambda *_: sources.own)
+        return BoundData(site, sources.extras, version, sources.rows)
 
 
-def _require_study(data: FederatedData, study: Study, form: Form) -> None:
-    """Reject data from which the run would get other rows or columns than the plan's study defines."""
-    require_form(data, form)
-    if form == "table":
-        select_study(convert_form(data, form), study)
-    else:
-        prepare_for(data, study)
-
-
-def _read_sources(binding: Binding, order: Sequence[str], screen: str, lazy: str, form: Form) -> _Sources:
+def _read_sources(binding: Binding, request: DataRequest, order: Sequence[str]) -> _Sources:
     """Read all sources of a binding, also those that this party's role does not use, so that all roles agree on the version."""
-    # A partitioned source is shared, and every machine must assign the same rows, so none of them is skipped.
-    screening = screen_rows(screen if binding.partition is None else "", binding.classes)
-    with screening, digest_tables(order) as tables, count_skipped_rows() as skipped:
-        own = read_source(binding, lazy, form)
+    with digest_tables(order) as tables, count_skipped_rows() as skipped:
+        own = read_site(binding, request)
     rows = None if isinstance(own, LocalDataset) else len(own) + skipped.count
 
     scope: Scope
@@ -164,11 +148,11 @@ def _is_as_approved(binding: Binding, check: VersionCheck | None, cached: _Sourc
     return has_run_order and fingerprints.is_approved(check, _make_version(binding, check, cached))
 
 
-def _may_change(binding: Binding, sources: _Sources, form: Form) -> bool:
+def _may_change(binding: Binding, sources: _Sources, request: DataRequest) -> bool:
     """Return whether a started run may continue on other rows."""
     # The parties of a vertical training have agreed on their common rows once, and cannot do so again in mid-run.
     has_ids = isinstance(sources.own, Dataset) and sources.own.ids is not None
-    trains_vertically = has_ids and form in ("features", "float64")
+    trains_vertically = has_ids and not request.is_horizontal and request.form in ("features", "float64")
     return binding.on_change == "continue" and not trains_vertically
 
 

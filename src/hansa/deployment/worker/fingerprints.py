@@ -52,7 +52,7 @@ def make_version(
     """Return the version of data whose parts have the digests in ``content``."""
     message = json.dumps([check.settings, label, list(content)]).encode()
     fingerprint = hmac.digest(bytes.fromhex(check.key), message, "sha256").hex()[:_FINGERPRINT_DIGITS]
-    return DataVersion(fingerprint, label, scope, check.settings, tuple(columns))
+    return DataVersion(fingerprint, label, scope, check.settings, tuple(columns), check.predates_0_5)
 
 
 def is_approved(check: VersionCheck, version: DataVersion) -> bool:
@@ -95,7 +95,7 @@ def digest_dataset(source: str, dataset: Dataset, table_digests: Sequence[str]) 
     """Return the digests of a dataset in memory, given those of the tables that were read for it."""
     scheme, _, _ = split_source(source)
     if scheme in TABLE_SCHEMES:  # the arrays follow from the cells, the settings and the plan
-        return list(table_digests)
+        return list(table_digests[-1:])  # a table that was read twice counts once
 
     arrays: list[Array | None] = [dataset.x, dataset.y, dataset.weights, dataset.ids]
     arrays += [dataset.columns[name] for name in sorted(dataset.columns)]

@@ -16,27 +16,26 @@ from hansa.core.table import Reading
 from hansa.core.table.reading import classify_numeric_columns
 from hansa.data import FederatedData
 from hansa.data.folds import hold_out
-from hansa.data.forms import Form, Tables, convert_form, require_form
+from hansa.data.forms import Tables, convert_form
 from hansa.data.neighbours import find_dependence, format_declarations
 from hansa.data.readers.detection.record import get_units
+from hansa.data.site.preparation import PreparedSite
+from hansa.data.site.request import AS_BOUND, DataRequest
+from hansa.data.site.sharing import describe_shared
 from hansa.deployment.wire.data_shape import add_kinds, add_reading, add_units, shape_of, shape_of_reading
 from hansa.deployment.wire.definitions import Comparison, DefinitionFindings
 from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
-from hansa.deployment.worker import schema_sharing, signatures
+from hansa.deployment.worker import output_checks, schema_sharing, signatures
 from hansa.deployment.worker.binding import (
     COMPARISON,
     DECLARED_ONLY,
-    FORM,
-    HELD_OUT,
-    LAZY_FORM,
-    SCREEN,
+    REQUEST,
     Binding,
     read_serialized,
 )
 from hansa.deployment.worker.bound_data import read_bound_data
 from hansa.deployment.worker.definition_review import review_definitions
 from hansa.deployment.worker.fingerprints import read_check
-from hansa.deployment.worker.source_reading import get_own_shard, get_party_index
 from hansa.errors import DataError
 
 _Check: TypeAlias = Callable[[Shard, bool], Sequence[Reading]]
@@ -51,13 +50,11 @@ _MIN_VALUES_FOR_KIND: Final = 10
 def measure_serialized(
     table: Mapping[str, Any], *, check: _Check | None = None, admit: _Admit | None = None
 ) -> Measured:
-    """Like :func:`measure`, for a serialized binding that may hold :data:`SCREEN` and :data:`DECLARED_ONLY`."""
+    """Like :func:`measure`, for a serialized binding that may hold :data:`REQUEST` and :data:`DECLARED_ONLY`."""
     return measure(
         read_serialized(table),
-        screen=table.get(SCREEN, ""),
+        table.get(REQUEST, AS_BOUND),
         declared_only=table.get(DECLARED_ONLY, False),
-        lazy=table.get(LAZY_FORM, ""),
-        form=table.get(FORM, "features"),
         check=check,
         entries=table,
         admit=admit,
@@ -66,11 +63,9 @@ def measure_serialized(
 
 def measure(
     binding: Binding,
+    request: DataRequest = AS_BOUND,
     *,
-    screen: str = "",
     declared_only: bool = False,
-    lazy: str = "",
-    form: Form = "features",
     check: _Check | None = None,
     entries: Mapping[str, Any] = {},
     admit: _Admit | None = None,
@@ -78,7 +73,7 @@ def measure(
     """Return the properties of the data.
 
     Args:
-        binding, screen, lazy, form, entries: as for :func:`.loading.load`.
+        binding, request, entries: as for :func:`.loading.load`.
         declared_only: whether to reject classes and categories that are inferred from the rows.
         check: for a plan with queries, their checks of this party's shard, given ``declared_only``.
         admit: raises if the plan does not support the data's options.
@@ -87,37 +82,37 @@ def measure(
         DataError: the data cannot be used; the message is one line.
         MissingExtra: the source needs a library that is not installed.
     """
-    bound = read_bound_data(binding, read_check(entries), screen=screen, lazy=lazy, form=form, keep=True)
+    bound = read_bound_data(binding, read_check(entries), request, keep=True)
     version = bound.version or UNSET
-    data = bound.federated
-    require_form(data, form)
+    site = bound.site
+    data = site.divided
     if admit is not None:
         admit(data)
-    hold_out(data, entries.get(HELD_OUT), is_whole=False)  # raises now if the plan's fold cannot be held out
+    hold_out(data, request.held_out, is_whole=False)  # raises now if the plan's fold cannot be held out
 
-    definitions = _review_study(binding, data, entries) if binding.study else UNSET
+    definitions = _review_study(site, entries) if request.study else UNSET
 
     for_queries = None
     if check is not None:
-        for_queries = _measure_for_queries(binding, convert_form(data, "table"), check, declared_only)
-        if form == "table":
+        for_queries = _measure_for_queries(site, check, declared_only)
+        if request.form == "table":
             return structs.replace(for_queries, version=version, definitions=definitions)
 
     if declared_only:
         _require_declarations(data)
-    measured = _measure_for_training(binding, data, screen, form, entries)
+    measured = _measure_for_training(site, entries)
     if for_queries is not None:
         measured = _combine(measured, for_queries)
     return structs.replace(measured, version=version, definitions=definitions)
 
 
-def _review_study(binding: Binding, data: FederatedData, entries: Mapping[str, Any]) -> DefinitionFindings:
+def _review_study(site: PreparedSite, entries: Mapping[str, Any]) -> DefinitionFindings:
     """Return what the plan's definitions do to this party's rows."""
-    tables = convert_form(data, "table")
+    tables = convert_form(site.divided, "table")
     assert isinstance(tables, Tables)  # reading has rejected a study on any other data
 
-    table = tables.tables(get_party_index(binding, tables)).hide_auxiliary()
-    return review_definitions(binding.study, table, convert(entries.get(COMPARISON, {}), Comparison))
+    table = tables.tables(site.index).hide_auxiliary()
+    return review_definitions(site.binding.study, table, convert(entries.get(COMPARISON, {}), Comparison))
 
 
 def _combine(for_training: Measured, for_queries: Measured) -> Measured:
@@ -134,30 +129,33 @@ def _combine(for_training: Measured, for_queries: Measured) -> Measured:
     )
 
 
-def _measure_for_training(
-    binding: Binding, data: FederatedData, screen: str, form: Form, entries: Mapping[str, Any]
-) -> Measured:
+def _measure_for_training(site: PreparedSite, entries: Mapping[str, Any]) -> Measured:
     """Measure the shape of the data as the run would encode it, and the size of this party's training set."""
-    aligned = data if form == "table" else signatures.align_to_earlier(data, entries)
+    data = site.divided
+    request = site.request
+    aligned = data if request.form == "table" else signatures.align_to_earlier(data, entries)
     mixed_by = find_dependence(aligned, "example", trains=False)
     shape = add_units(shape_of(aligned), get_units(data.recipe))
     unstable_split = data.origin.unstable_split if data.origin.test else ""
 
-    train = data.shard(get_party_index(binding, data)).train
+    shard = data.shard(site.index)
+    train = shard.train
     if isinstance(train, LocalData):
-        if screen:  # the shape is that of a single example, which no noise covers
+        if request.dp_unit:  # the shape is that of a single example, which no noise covers
             shape = structs.replace(shape, features=())
         rows = len(train) if train.has_size else None
         return Measured(shape, train_rows=rows, lazy=True, smallest_batch=_find_smallest_batch(train))
 
     train_rows = len(train)
-    shard = get_own_shard(binding, data)
     rows = train_rows + len(shard.test)
     people, most_rows = _count_people(shard)
 
-    shared = schema_sharing.describe_shared(binding, data, aligned, entries, under_dp=bool(screen))
+    # The noise of a private run does not cover the schema.
+    names_inferred_levels = not request.dp_unit and not entries.get(schema_sharing.DECLARED_LEVELS_ONLY)
+    min_people = output_checks.read_min_rows(entries) if names_inferred_levels else None
+    shared = describe_shared(site.binding, data, aligned, min_people)
     if shared is not None:
-        shared = structs.replace(shared, is_float64=form == "float64")
+        shared = structs.replace(shared, is_float64=request.form == "float64")
 
     return Measured(
         shape,
@@ -169,8 +167,22 @@ def _measure_for_training(
         use=DataUse(tuple(data.recipe.get("columns", data.features)), rows),
         people=people,
         most_rows=most_rows,
-        cohort_people=people or rows,
+        cohort_people=min(people or rows, _count_effective_people(site)),
     )
+
+
+def _count_effective_people(site: PreparedSite) -> int:
+    """Return the number of people on whom training rests, if the plan's weights or split could narrow it to a few.
+
+    This is Kish's effective sample size, (sum of w)^2 / (sum of w^2), of each person's total weight w.
+    """
+    chosen = dict(site.binding.study.options).keys() | site.request.split.keys()
+    if chosen.isdisjoint({"weight", "exposure", "split_by", "test"}):
+        return sys.maxsize
+
+    train = site.divided.shard(site.index).train
+    weights = np.bincount(np.arange(len(train)) if train.persons is None else train.persons, train.weights)
+    return round(float(weights.sum() ** 2 / (weights**2).sum())) if weights.any() else 0
 
 
 def _require_declarations(data: FederatedData) -> None:
@@ -183,9 +195,11 @@ def _require_declarations(data: FederatedData) -> None:
         )
 
 
-def _measure_for_queries(binding: Binding, data: FederatedData, check: _Check, declared_only: bool) -> Measured:
+def _measure_for_queries(site: PreparedSite, check: _Check, declared_only: bool) -> Measured:
     """Measure the columns that the queries read, after ``check`` has found that they can be answered."""
-    shard = get_own_shard(binding, data)
+    binding = site.binding
+    data = convert_form(site.divided, "table")
+    shard = site.get_query_shard()
     readings = check(shard, declared_only)
     reading = Reading.merge(readings)
 
@@ -198,7 +212,7 @@ def _measure_for_queries(binding: Binding, data: FederatedData, check: _Check, d
     # whole table, because the plan's definitions could single out a row.
     if data.origin.tables is not None and not declared_only:
         source_columns = [name for name in reading.columns if binding.study.find_variable(name) is None]
-        source = data.origin.tables(get_party_index(binding, data))
+        source = data.origin.tables(site.index)
         kinds = classify_numeric_columns(source, source_columns, min_values=_MIN_VALUES_FOR_KIND)
         shape = add_kinds(shape, kinds)
 

@@ -18,8 +18,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from hansa.core.message import Message
 from hansa.core.threads import limit_threads
+from hansa.data.site.request import DataRequest
 from hansa.deployment.process.malloc_tuning import release
-from hansa.deployment.worker.binding import FORM
+from hansa.deployment.worker.binding import REQUEST
 from hansa.deployment.worker.loading import load_serialized
 from hansa.deployment.worker.setup import describe
 from hansa.errors import HansaError
@@ -69,7 +70,7 @@ def _read_sample_table() -> None:
 
         # The temporary folder's name may be one that a source cannot have.
         with contextlib.suppress(HansaError):
-            table = load_serialized({"source": f"csv:{path}", FORM: "table"}, many=True).table
+            table = load_serialized({"source": f"csv:{path}", REQUEST: DataRequest(form="table")}, many=True).table
             assert table is not None
             for column in ("x", "group"):
                 table[column]

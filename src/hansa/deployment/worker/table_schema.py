@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import warnings
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
 import numpy as np
 from msgspec import UNSET, structs
@@ -26,6 +25,7 @@ from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES, name_threshold_classes
 from hansa.data.signature.vocabularies import list_frequent
+from hansa.data.site.confirmed_names import digest_names, select_confirmed
 from hansa.data.sources import load_party
 from hansa.deployment.wire.catalogue import (
     MAX_CATEGORIES,
@@ -39,7 +39,6 @@ from hansa.deployment.wire.catalogue import (
     Private,
 )
 from hansa.deployment.worker.binding import Binding
-from hansa.deployment.worker.confirmed_names import digest_names, select_confirmed
 from hansa.errors import DataError
 
 _BUILT_IN: Final = ("sklearn", "synthetic")
@@ -70,7 +69,7 @@ def describe_schema(binding: Binding, min_people: int | None = None) -> DatasetE
     else:
         declared_classes = name_threshold_classes(table.threshold)
 
-    options = _get_options(binding)
+    options = binding.source_options
     reserves_columns = bool(options.get("drop") or options.get("person")) or not set(table.names) <= set(usable)
     return DatasetEntry(
         "",
@@ -127,11 +126,6 @@ def _read_table(binding: Binding) -> Table | None:
         return source.raw.get_table() if isinstance(source, Dataset) and source.has_table else None
 
 
-def _get_options(binding: Binding) -> dict[str, Any]:
-    _, _, query = split_source(binding.source)
-    return {**dict(parse_qsl(query)), **binding.options}
-
-
 def _list_usable_names(table: Table) -> list[str]:
     """Return the names of the ID columns, and then of the columns that a plan can read."""
     readable = [name for name in table.names if name not in table.auxiliary and name != table.weight]
@@ -143,7 +137,7 @@ def _select_confirmed(binding: Binding, table: Table) -> list[str]:
     names = _list_usable_names(table)
     if scheme in _BUILT_IN and isinstance(binding.publish, bool):
         return names
-    return select_confirmed(names, table, binding.publish, _get_options(binding))
+    return select_confirmed(names, table, binding.publish, binding.source_options)
 
 
 def _describe_column(table: Table, name: str) -> ColumnEntry:

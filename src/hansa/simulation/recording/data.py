@@ -30,7 +30,7 @@ from hansa.data.memory_mapped import Stored
 from hansa.errors import DataError
 from hansa.plan import Plan
 from hansa.plan.queries import has_queries
-from hansa.simulation.plan_data import list_queried_columns, select_query_data
+from hansa.simulation.plan_data import BY_PERSON, list_queried_columns, select_query_data
 from hansa.simulation.recording.code import CodeDigests
 from hansa.simulation.recording.hashing import Hashes, add_hashes, digest, digest_array, hash_rows, mix, sample_indices
 from hansa.simulation.recording.lazy_data import LazyDigests
@@ -139,6 +139,8 @@ def _describe_partition(data: FederatedData, partition: Partition) -> dict[str, 
 
     if partition.split_by != "random":
         settings["split_by"] = partition.split_by
+    if data.origin.split_by_row is not None:
+        settings["split_by"] = BY_PERSON
     if data.standardize != "none":
         settings["standardize"] = data.standardize
 

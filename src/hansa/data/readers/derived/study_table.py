@@ -1,4 +1,4 @@
-"""Builds the dataset on which a plan with a cohort or variables trains.
+"""Builds the dataset on which a plan with a cohort, variables or modelling options trains.
 
 The *study table* holds the cohort's rows, with the features, the target and the columns that split or weight the rows. It is
 encoded like any other table, so imputation, categories and scales are fitted on the cohort alone.
@@ -9,6 +9,7 @@ table itself (see :class:`hansa.data.forms.Tables`), because its answer also cou
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -16,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from hansa.config import schema
+from hansa.core.plurals import format_count
 from hansa.core.study import Study, add_variables, find_exclusions
 from hansa.core.study.selection import require_column
 from hansa.core.table import IN_COHORT, Table
@@ -26,8 +28,9 @@ from hansa.data.dataset import Dataset
 from hansa.data.raw import RawData, skips_features
 from hansa.data.readers.cells.typed import take_cells
 from hansa.data.readers.derived.cells import restrict_format, to_cells
+from hansa.data.readers.derived.plan_options import apply_plan_options, warn_of_misspelled_drops
 from hansa.data.readers.derived.variables import get_source_options, record_variables
-from hansa.data.readers.encoding.columns import MISSING_CATEGORY
+from hansa.data.readers.encoding.columns import MISSING_CATEGORY, parse_column
 from hansa.data.readers.encoding.provenance import Provenance
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_screening import find_valid_rows, is_screening, mark_screened
@@ -52,11 +55,6 @@ def build_with_study(table: RawTable, options: TableOptions, name: str, held_out
         return build_prepared(table, source_options, name, held_out)
 
     check_options(table, source_options, name)
-    if options.ids:
-        raise DataError(
-            f"{name} has ids, so it is a vertical table, and cannot be trained on with a cohort or variables"
-        )
-
     source = build_typed_table(table, source_options, {})
     try:
         return _build_dataset(table, source, options, source_options, name, held_out)
@@ -72,7 +70,11 @@ def _build_dataset(
     study = options.study
     extended = add_variables(study.variables, source.hide_auxiliary())
     target = _find_target(study, extended, options)
-    features = _list_features(study, extended, list_feature_columns(table, source_options), target)
+    options = apply_plan_options(options, extended)
+
+    offered = _list_features(study, extended, list_feature_columns(table, source_options), target)
+    features = [name for name in offered if name not in (*options.drop, *_list_other_roles(options))]
+    warn_of_misspelled_drops(options.drop, features, extended)
 
     study_table = _assemble_columns(table, extended, [*features, target], options)
     study_options = _adapt_options(options, study_table, extended, target)
@@ -80,6 +82,8 @@ def _build_dataset(
     in_cohort = np.flatnonzero(find_exclusions(study.cohort, extended) == IN_COHORT)
     provenance = Provenance.of(table, source_options, held_out)
     rows = _screen(study_table, study_options, in_cohort, provenance)
+    if study.options and not is_screening():
+        rows = _select_labelled(study_table, study_options, rows, name)
     train_rows = rows[~provenance.is_test[rows]]
 
     # Under differential privacy, an error would tell whether anyone meets the criteria.
@@ -139,14 +143,18 @@ def _list_features(study: Study, table: Table, source_features: Sequence[str], t
     return [name for name in candidates if name not in target_columns | target_variables]
 
 
+def _list_other_roles(options: TableOptions) -> list[str]:
+    """Return the columns that training reads, but not as a feature or the target."""
+    split_column = get_split_column(options.split_by)
+    roles = (options.party, options.weight, split_column, options.person, options.event, options.exposure)
+    return [name for name in roles if name]
+
+
 def _assemble_columns(table: RawTable, extended: Table, names: Sequence[str], options: TableOptions) -> RawTable:
     """Return all rows with these columns and variables, and with the columns to which the options give another role."""
     columns = {name: to_cells(extended[name]) if name in extended.variables else table.columns[name] for name in names}
 
-    other_roles = [options.party, options.weight, get_split_column(options.split_by), options.person]
-    if not options.study.replaces_target(options.target):
-        other_roles += [options.event, options.exposure]
-    columns |= {name: table.columns[name] for name in other_roles if name and name not in columns}
+    columns |= {name: table.columns[name] for name in _list_other_roles(options) if name not in columns}
 
     # The units and formats of the source's columns are recorded once, from the source's table.
     layouts = [replace(layout, units={}) for layout in table.layouts]
@@ -166,7 +174,7 @@ def _adapt_options(options: TableOptions, study_table: RawTable, extended: Table
             has_missing_level = options.missing in ("mean", "keep") and name != target
             codebook[name] = CodebookEntry(_add_missing_level(levels) if has_missing_level else levels)
 
-    adapted = replace(
+    return replace(
         options,
         study=Study(),
         target=target,
@@ -175,11 +183,6 @@ def _adapt_options(options: TableOptions, study_table: RawTable, extended: Table
         spelling=restrict_format(options.spelling, file_columns),
         codebook=codebook,
     )
-    if options.target and options.study.replaces_target(
-        options.target
-    ):  # these options describe the source's own target
-        return replace(adapted, threshold=None, task="auto", event="", event_value=(), exposure="")
-    return adapted
 
 
 def _list_levels(study: Study, name: str, table: Table, *, is_target: bool) -> tuple[str, ...]:
@@ -208,6 +211,22 @@ def _screen(table: RawTable, options: TableOptions, rows: Array, provenance: Pro
     train_rows = rows[~is_test]
     valid_rows = train_rows[find_valid_rows(_take_rows(table, train_rows), options)]
     return np.concatenate([valid_rows, rows[is_test]])
+
+
+def _select_labelled(table: RawTable, options: TableOptions, rows: Array, name: str) -> Array:
+    """Return those of the rows that have a target, and warn of the others. Nothing can be learned from them."""
+    if options.missing not in ("mean", "keep"):
+        return rows
+
+    cohort, options = attach_evidence(_take_rows(table, rows), options)
+    is_unlabelled = parse_column(options.target, cohort, options).absent if len(rows) else np.zeros(0, bool)
+    if is_unlabelled.all() or not is_unlabelled.any():
+        return rows
+
+    count = format_count(int(is_unlabelled.sum()), "row")
+    warnings.warn(f"{name}: left out {count} without a value of the target '{options.target}'", stacklevel=2)
+    labelled: Array = rows[~is_unlabelled]
+    return labelled
 
 
 def _require_rows(train_rows: Array, provenance: Provenance, study: Study) -> None:

@@ -22,7 +22,7 @@ def get_source_options(options: TableOptions) -> TableOptions:
     column of that name from which the variable is computed. A source may also name a variable as its target.
     """
     study = options.study
-    if not study:
+    if study == Study():
         return options
 
     codebook = {name: entry for name, entry in options.codebook.items() if study.find_variable(name) is None}

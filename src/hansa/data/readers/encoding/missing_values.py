@@ -32,7 +32,7 @@ def select_rows(
         DataError: values are missing, or a party would lose all its rows.
     """
     for column in feature_columns:
-        if column.absent.all() and column.name not in options.codebook:
+        if column.absent.all() and column.name not in options.codebook and options.missing != "keep":
             raise DataError(f"column '{column.name}' has no values; exclude it with drop={column.name}")
 
     must_be_complete = [*required, Column(options.party, provenance.owner_missing)]

@@ -254,8 +254,8 @@ def expand_glob(pattern: str, scheme: str) -> list[Path]:
     return paths
 
 
-def name_parties(tables: Sequence[RawTable], paths: Sequence[Path], source: str) -> list[RawTable]:
-    """Give the tables of several files distinct party names.
+def name_files(stems: Sequence[str], paths: Sequence[Path], source: str) -> list[str]:
+    """Return a distinct party name for each file, given their names without suffixes.
 
     A party is named after its file. If two files have the same name, each party gets the parts of its path that differ
     between the files: ``north/visits.csv`` becomes ``north``, or ``north-visits`` if some file has another name.
@@ -263,26 +263,38 @@ def name_parties(tables: Sequence[RawTable], paths: Sequence[Path], source: str)
     Raises:
         DataError: two files in one folder differ only in their suffix.
     """
-    if len({table.files[0] for table in tables}) == len(tables):
-        return list(tables)
+    if len(set(stems)) == len(stems):
+        return list(stems)
 
-    common_folder = Path(os.path.commonpath([path.absolute().parent for path in paths]))
-    has_one_stem = len({table.files[0] for table in tables}) == 1
-
-    renamed: dict[str, RawTable] = {}
+    has_one_stem = len(set(stems)) == 1
     path_by_party: dict[str, Path] = {}
-    for table, path in zip(tables, paths, strict=True):
-        folders = path.absolute().parent.relative_to(common_folder).parts
-        words = folders if has_one_stem and folders else (*folders, table.files[0])
-        party = "-".join(words)
+    for stem, path, folders in zip(stems, paths, _list_own_folders(paths), strict=True):
+        party = "-".join(folders if has_one_stem and folders else (*folders, stem))
         if party in path_by_party:
             raise DataError(
                 f"{source}: {path_by_party[party]} and {path} have the same name, but file names are used as party "
                 "names; rename one"
             )
-
-        locations = tuple("/".join([*folders, location]) for location in table.origins.files)
-        renamed[party] = replace(table, files=(party,), origins=replace(table.origins, files=locations))
         path_by_party[party] = path
 
-    return list(renamed.values())
+    return list(path_by_party)
+
+
+def name_parties(tables: Sequence[RawTable], paths: Sequence[Path], source: str) -> list[RawTable]:
+    """Give the tables of several files the party names of :func:`name_files`, and locations that tell them apart."""
+    stems = [table.files[0] for table in tables]
+    parties = name_files(stems, paths, source)
+    if parties == stems:
+        return list(tables)
+
+    renamed = []
+    for table, party, folders in zip(tables, parties, _list_own_folders(paths), strict=True):
+        locations = tuple("/".join([*folders, location]) for location in table.origins.files)
+        renamed.append(replace(table, files=(party,), origins=replace(table.origins, files=locations)))
+    return renamed
+
+
+def _list_own_folders(paths: Sequence[Path]) -> list[tuple[str, ...]]:
+    """Return the folders of each path below the one that holds them all."""
+    common_folder = os.path.commonpath([path.absolute().parent for path in paths])
+    return [path.absolute().parent.relative_to(common_folder).parts for path in paths]

@@ -292,13 +292,14 @@ def _build(
 
     # The rows of a study are screened later, once its variables are known.
     source_options = get_source_options(options)
-    screen = screen_cells if options.study else screen_table
+    has_study = source_options is not options
+    screen = screen_cells if has_study else screen_table
     if not are_frames:
         tables[:] = [screen(table, source_options) for table in tables]
 
     test_rows = sum(len(table.origins) for table in test_tables)
     aligned = align_columns([*tables, *test_tables], list_named_columns(source_options))
-    convert = build_with_study if options.study else build
+    convert = build_with_study if has_study else build
 
     # Parties may differ in columns that no query names, so that is an error only once a plan needs their features.
     # Files that are read with a target are meant for training, and a query reads them within `skip_features`.

@@ -33,6 +33,16 @@ def check_definitions(policy: Policy, plan: PlanSummary) -> Violations:
             )
 
 
+def follows_plan_source(policy: Policy) -> bool:
+    """Return whether the source of a plan without ``[preparation]`` may choose the target, the weights and the split.
+
+    Such a plan does not declare them as definitions, so they apply only if the owner reads each plan or allows any.
+    """
+    is_read = policy.approval == "manual" and policy.expressions != "none"
+    lists_columns = policy.disclosure is not None and bool(policy.disclosure.columns)
+    return (is_read or policy.expressions == "any") and not lists_columns
+
+
 def find_threshold(policy: Policy, plan: PlanSummary, claims: Sequence[DPClaim]) -> int:
     """Return the number of people below which a plan's definitions must not set any apart; 1 if noise protects them.
 

@@ -1,0 +1,78 @@
+"""Applies a plan's modelling options to a table that its owner's options have already parsed, mapped and hidden.
+
+The plan's author need not own the rows. The options therefore reach only the columns that the owner offers, and a hidden
+column is treated like an absent one.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from hansa.core.study.selection import require_column
+from hansa.core.table import Table
+from hansa.core.table.spelling import fold
+from hansa.data.readers.formats.shared_options import parse_table_options
+from hansa.data.readers.table_options import TableOptions
+from hansa.data.train_test_split import get_split_column
+from hansa.errors import DataError, find_closest
+
+_DELIBERATE: Final = {"missing": "drop", "standardize": "party"}
+"""The values of a source's options that a learner's default would otherwise replace unnoticed."""
+
+
+def apply_plan_options(options: TableOptions, table: Table) -> TableOptions:
+    """Return a source's options with those of its study in their place. ``drop`` then lists only the plan's columns.
+
+    Raises:
+        DataError: an option gives a role to a column that the table does not offer.
+    """
+    study = options.study
+    stated = dict(study.options)
+    parsed = parse_table_options(**stated)
+
+    changes = {option: getattr(parsed, option) for option in stated}
+    changes["drop"] = tuple(map(table.resolve, parsed.drop))
+    changes["encode"] = tuple(dict.fromkeys([*options.encode, *map(table.resolve, parsed.encode)]))
+    for option in ("weight", "event", "exposure"):
+        if changes.get(option):
+            changes[option] = _find_stored_column(option, changes[option], table, [getattr(options, option)])
+
+    kind, _, column = parsed.split_by.partition(":")
+    if column:
+        # A split by group only compares the values, so it may use an identifier that no plan can read.
+        identifiers = [options.person, *options.ids] if kind == "group" else []
+        reserved = [get_split_column(options.split_by), *identifiers]
+        changes["split_by"] = f"{kind}:{_find_stored_column('split_by', column, table, reserved)}"
+
+    for option, value in _DELIBERATE.items():
+        if getattr(options, option) == value and changes.get(option, value) != value:
+            remedy = f'to keep it, set {option} = "{value}" in the plan\'s [preparation]'
+            warnings.warn(f"the plan replaces the source's option {option}={value}; {remedy}", stacklevel=2)
+
+    if study.replaces_target(options.target):  # these options describe the source's own target
+        options = replace(options, threshold=None, task="auto", event="", event_value=(), exposure="")
+    return replace(options, ids=(), **changes)
+
+
+def _find_stored_column(option: str, name: str, table: Table, reserved: Sequence[str]) -> str:
+    """Return the table's spelling of a column that it offers, or that its owner has ``reserved`` for this use."""
+    for column in reserved:
+        if fold(column) == fold(name):
+            return column
+
+    column = require_column(name, table, f"{option} names")
+    if column in table.variables:
+        raise DataError(f"{option} needs a column of the table, but '{name}' is one of the plan's variables")
+    return column
+
+
+def warn_of_misspelled_drops(dropped: Sequence[str], features: Sequence[str], table: Table) -> None:
+    """Warn of a dropped name that resembles a feature. Its absence is no error, because only other sites may have it."""
+    known = set(map(fold, [*table.names, *table.omitted]))
+    for name in dropped:
+        closest = None if fold(name) in known else find_closest(name, features)
+        if closest:
+            warnings.warn(f"the plan drops '{name}', which this table lacks; '{closest}' stays a feature", stacklevel=2)

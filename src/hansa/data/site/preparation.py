@@ -1,0 +1,236 @@
+"""The preparation of one site's data for a plan. A node calls :func:`prepare_site` once, and a rehearsal once for each site.
+
+::
+
+    owner's binding          plan                                    all sites
+    read, map, hide    ->    filter, derive, encode, split    ->     agree on a schema
+
+The agreement needs the other sites, so it follows in :mod:`hansa.data.signature`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any, final
+
+import numpy as np
+from msgspec import structs
+
+from hansa.config.source_strings import TABLE_SCHEMES, redact, split_source
+from hansa.data.raw import Address
+from hansa.core.examples import Examples, Shard
+from hansa.core.study import Study
+from hansa.data.dataset import Dataset, forget_persons
+from hansa.data.federated import FederatedData
+from hansa.data.folds import hold_out
+from hansa.data.forms import Tables, add_table, convert_form, prepare_for, read_for_query, require_form, select_study
+from hansa.data.lazy.deferred import DeferredDataset
+from hansa.data.lazy.parties import LocalDataset, federate
+from hansa.data.neighbours import find_dependence, require_independent_clients, split_for_unit
+from hansa.data.partitioners import IID
+from hansa.data.readers.row_screening import screen_rows
+from hansa.data.site.binding import Binding
+from hansa.data.site.request import DataRequest
+from hansa.data.sources import load, load_party
+from hansa.data.vertical import Columns
+from hansa.errors import DataError, nearest
+
+
+@final
+@dataclass(frozen=True)
+class PreparedSite:
+    """A site's data for one plan.
+
+    Args:
+        binding: the owner's binding, with the plan's study.
+        request: what the plan asks of the data.
+        divided: the rows with the split that the binding describes, which is what an owner reviews.
+        secret: keys the split under DP.
+    """
+
+    binding: Binding
+    request: DataRequest
+    divided: FederatedData
+    secret: bytes
+
+    @cached_property
+    def examples(self) -> FederatedData:
+        """The data with the split and in the form that the plan's programs read."""
+        if self.binding.partition is None:
+            return split_and_convert(self.divided, self.request, secret=self.secret, is_whole=False)
+
+        # All machines split the same source, and must agree on the result, so none uses its secret.
+        if self.request.trains and self.request.dp_unit == "client":
+            require_independent_clients(find_dependence(self.divided, "client"))
+        return split_and_convert(self.divided, self.request, is_whole=False)
+
+    @cached_property
+    def index(self) -> int:
+        """The index of this party's shard, which a binding with a partition gives as an index or as a name."""
+        party = self.binding.party or 0
+        if isinstance(party, int):
+            return party
+
+        names = list(self.divided.names)
+        if party not in names:
+            raise DataError(f"{redact(self.binding.source)} has no party {party!r}; {nearest(party, names)}")
+        return names.index(party)
+
+    def get_query_shard(self) -> Shard:
+        """Return this party's shard with its table, which hides the columns that name the party, weight or split."""
+        data = convert_form(self.divided, "table")
+        if isinstance(data, Tables):
+            data = select_study(data, self.binding.study, hides_auxiliary=True)
+        return data.shard(self.index)
+
+    def get_shard(self, encoded: FederatedData) -> Shard:
+        """Return the shard that this party's program gets, given :attr:`examples` in the run's encoding."""
+        if self.request.form == "table":
+            return self.get_query_shard()
+
+        shard = encoded.shard(self.index)
+        return add_table(shard, self.get_query_shard()) if self.request.with_table else shard
+
+
+def read_site(binding: Binding, request: DataRequest, *, frame: Any = None) -> Dataset | LocalDataset:
+    """Read a binding's source, or a data frame in its place, with the plan's study that the binding holds."""
+    open_source = partial(load_party, binding.source) if frame is None else partial(load, frame)
+
+    # A partitioned source is shared, and every machine must assign the same rows, so none of them is skipped.
+    with screen_rows(request.dp_unit if binding.partition is None else "", binding.classes):
+        read = partial(read_with_gaps, open_source, Address(binding.source, binding.options), request)
+        source: Dataset | LocalDataset
+        source = read_for_query(binding.source, binding.partition, read) if request.form == "table" else read()
+        if not isinstance(source, DeferredDataset):
+            return source
+
+        prefers_lazy = request.lazy == "all" or (bool(request.lazy) and not source.prefers_arrays)
+        opened = source.open() if prefers_lazy and not binding.classes else None
+        return source.read() if opened is None else opened
+
+
+def read_with_gaps(open_source: Callable[..., Any], address: Address, request: DataRequest) -> Any:
+    """Open a source with its options, and keep its empty cells if nothing says otherwise and the learner can.
+
+    That option also adds levels and changes the screening, so it is used only where reading would otherwise fail.
+    """
+    try:
+        return open_source(**address.options)
+    except DataError:
+        is_decided = "missing" in address.all_options or "missing" in dict(request.study.options)
+        if is_decided or not request.handles_gaps or split_source(address.source)[0] not in TABLE_SCHEMES:
+            raise
+
+    return open_source(**address.options, missing="keep")
+
+
+def prepare_site(
+    binding: Binding,
+    request: DataRequest,
+    *,
+    secret: bytes = b"",
+    read: Callable[[Binding, DataRequest], Dataset | LocalDataset] = read_site,
+) -> PreparedSite:
+    """Read, map, filter, derive, encode and split a site's data.
+
+    >>> site = prepare_site(Binding("sklearn:iris"), DataRequest())
+    >>> len(site.examples.shard(0).train), len(site.examples.shard(0).test)
+    (120, 30)
+
+    Args:
+        binding: where the rows are, with absolute paths and the plan's codebook.
+        request: what the plan asks of them.
+        secret: keys the split under DP; see :func:`hansa.data.split_for_unit`.
+        read: :func:`read_site`, or what returns its result. A node verifies the data's version between the two steps.
+
+    Raises:
+        DataError: the plan cannot use the data.
+    """
+    binding = binding.for_request(request)
+    source = read(binding, request)
+    if isinstance(source, LocalDataset):
+        divided = _partition_lazily(source, binding)
+    else:
+        divided = _partition(_reindex_classes(source, binding.classes), binding, request)
+
+    # These reject data from which the run would get other rows or columns than the plan defines.
+    require_form(divided, request.form)
+    if request.form != "table":
+        prepare_for(divided, binding.study)
+    elif binding.study:
+        select_study(convert_form(divided, "table"), binding.study)
+
+    return PreparedSite(binding, request, divided, secret)
+
+
+def split_and_convert(
+    data: FederatedData, request: DataRequest, *, secret: bytes = b"", is_whole: bool = True
+) -> FederatedData:
+    """Return data with the test rows that a plan's DP unit or fold needs, in the plan's form. The function is idempotent.
+
+    The split comes first, because under DP it hashes the float32 features. ``is_whole`` is as for
+    :func:`~hansa.data.folds.hold_out`.
+    """
+    require_form(data, request.form)
+    if request.trains and request.form != "table":
+        data = split_for_unit(data, request.dp_unit, secret=secret)
+        data = hold_out(data, request.held_out, is_whole=is_whole)
+    return convert_form(data, request.form)
+
+
+def _partition(dataset: Dataset, binding: Binding, request: DataRequest) -> FederatedData:
+    """Split a dataset among the binding's parties, and into training and test rows."""
+    if not request.keeps_persons_together:
+        dataset = forget_persons(dataset)
+    if binding.partition is not None:
+        return dataset.partition(binding.partition, parties=binding.parties, seed=binding.seed, test=binding.test)
+
+    if dataset.ids is not None and not request.is_horizontal:
+        return Columns({"party": dataset})
+    if request.form != "table" and dataset.standardize == "global":
+        raise DataError(
+            f"{dataset.name}: standardize=global needs all parties' rows, but this party has only its own; with"
+            ' defaults = "0.5" in the plan, the sites agree on the scales. Otherwise use standardize=party or a codebook'
+        )
+    return dataset.partition(IID(), parties=1, seed=binding.seed, test=binding.test)
+
+
+def _partition_lazily(source: LocalDataset, binding: Binding) -> FederatedData:
+    """Like :func:`_partition`, for a source that stays lazy."""
+    if binding.classes:
+        if source.with_classes is None:
+            raise DataError(f"{source.name} numbers its own labels, so the binding cannot set classes")
+        source = source.with_classes(binding.classes)
+
+    if binding.partition is None:
+        return federate({"party": source}, binding.seed, binding.test)
+    return source.partition(binding.partition, parties=binding.parties, seed=binding.seed, test=binding.test)
+
+
+def _reindex_classes(dataset: Dataset, classes: tuple[str, ...]) -> Dataset:
+    """Re-encode the labels in the order of ``classes``, which may be a superset of the data set's classes."""
+    if not classes:
+        return dataset
+
+    # The table still describes the dataset with its new labels, so its link to the old arrays is removed.
+    raw = replace(dataset.raw, derived=None) if dataset.has_table else dataset.raw
+    if raw.table is not None:
+        raw = replace(raw, table=raw.table.with_classes(classes))
+
+    if raw.error:  # only a query can read this table, and it has no labels
+        return replace(dataset, raw=raw)
+    if not dataset.classes:
+        raise DataError(f"{dataset.name} has real-valued targets, so the binding cannot set classes")
+
+    unknown = [name for name in dataset.classes if name not in classes]
+    if unknown:
+        raise DataError(f"{dataset.name} has the class {unknown[0]!r}, which is missing from the binding's classes")
+
+    label_map = np.array([classes.index(name) for name in dataset.classes], dtype=np.int64)
+    test = dataset.test
+    if test is not None:
+        test = Examples(test.x, label_map[test.y], weights=test.weights, persons=test.persons)
+
+    return replace(dataset, y=label_map[dataset.y], classes=classes, inferred_classes="", raw=raw, test=test)

@@ -1,0 +1,244 @@
+"""The data of a rehearsal, in which each simulated site is a node without a network.
+
+Each site's table goes through :func:`~hansa.data.site.preparation.prepare_site`, and the sites agree on a schema as they
+do at a hub. Only then are their examples put into shared arrays, which is the form that the simulator's engines read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
+
+from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.core.disclosure.tallies import UNIDENTIFIED
+from hansa.core.table import Table
+from hansa.core.table.run_schema import RunSchema
+from hansa.data import FederatedData
+from hansa.data.codebook import add_plan_codebook
+from hansa.data.federated import Origin, Packed
+from hansa.data.folds import find_held_out_site
+from hansa.data.forms import Tables, convert_form
+from hansa.data.population import pack_tables
+from hansa.data.raw import Address, RawData
+from hansa.data.signature.agreement import agree
+from hansa.data.signature.from_schema import STATISTICS_STAY, build_signature, explain_undisclosed, list_limits
+from hansa.data.signature.site_schema import align_to_schema, has_schema
+from hansa.data.site.binding import Binding
+from hansa.data.site.preparation import PreparedSite, prepare_site, read_site
+from hansa.data.site.request import DataRequest
+from hansa.data.site.sharing import describe_shared
+from hansa.errors import DataError
+from hansa.plan import Plan
+from hansa.plan.preparation import get_stated_options, is_vertical
+
+MAX_SITES: Final = 100
+"""A simulation of more parties is research, and reads them as one table."""
+NEW_NODE_MIN_ROWS: Final = 5
+
+
+def can_rehearse(plan: Plan, addresses: Mapping[str, Address]) -> bool:
+    """Return whether a plan decides how tables become examples, and these are a few sites' own tables."""
+    sources = [address.source for address in addresses.values() if isinstance(address.source, str)]
+    are_tables = all(split_source(source)[0] in TABLE_SCHEMES for source in sources)
+    is_for_nodes = not is_vertical(plan.protocol) and not plan.protocol.terms().has_devices
+    return bool(plan.preparation) and is_for_nodes and are_tables and 0 < len(addresses) <= MAX_SITES
+
+
+def prepare_sites(plan: Plan, data: FederatedData, min_rows: int | None = None) -> FederatedData:
+    """Return data that came from sites' own tables as their nodes would prepare it, and any other data unchanged.
+
+    Args:
+        plan: the plan.
+        data: the parties' data. It is read again unless it was prepared in the same way.
+        min_rows: the number of people who must hold a level for a site to name it; None keeps the data's.
+    """
+    origin = data.origin
+    if not can_rehearse(plan, origin.addresses) or list(origin.addresses) != list(data.names):
+        return data
+
+    if min_rows is None:
+        min_rows = origin.prepared_for[-1] if origin.prepared_for else NEW_NODE_MIN_ROWS
+    if origin.prepared_for == (DataRequest.of(plan), plan.codebook, min_rows):
+        return data
+
+    prepared = read_sites(plan, origin.addresses, origin.test, origin.seed, min_rows)
+    prepared.spec = data.spec
+    return prepared
+
+
+def read_sites(
+    plan: Plan, addresses: Mapping[str, Address], test: float, seed: int, min_rows: int = NEW_NODE_MIN_ROWS
+) -> FederatedData:
+    """Prepare each site's table for a plan, and return all of them in the encoding on which they agree.
+
+    Raises:
+        DataError: a node could not use its table, or a hub would exclude a site.
+    """
+    request = DataRequest.of(plan)
+    sites = {}
+    for name, address in addresses.items():
+        frame = None if isinstance(address.source, str) else {name: address.source}
+        source = "parquet:" if frame else address.source
+        binding = Binding(source, test, seed, add_plan_codebook(source, address.options, plan.codebook))
+
+        # A node's secret is its own, so under DP a rehearsal draws another split of the same kind.
+        with _naming_site(name):
+            sites[name] = prepare_site(binding, request, secret=name.encode(), read=partial(read_site, frame=frame))
+
+    origin = Origin(
+        test=test,
+        seed=seed,
+        natural=True,
+        tables=[_get_offered_table(site) for site in sites.values()].__getitem__,
+        addresses=addresses,
+        prepared_for=(request, plan.codebook, min_rows),
+        notes=_describe_own_options(plan, addresses, request),
+    )
+    if request.form == "table":
+        recipes = {name: site.divided.recipe for name, site in sites.items()}
+        return pack_tables(recipes, replace(origin, raw=RawData(error="the sites' tables were read for a query")))
+
+    schema = _agree_on_schema(sites, min_people=None if request.dp_unit else min_rows)
+    encoded: dict[str, Any] = {}
+    for name, site in sites.items():
+        with _naming_site(name):
+            assert has_schema(site.examples)
+            encoded[name] = align_to_schema(site.examples, schema, converts_numbers=not request.dp_unit)
+
+    return _join_examples(encoded, schema, request, origin)
+
+
+@contextmanager
+def _naming_site(name: str) -> Iterator[None]:
+    try:
+        yield
+    except DataError as error:
+        raise DataError(f"site '{name}': {error}") from None
+
+
+def _get_offered_table(site: PreparedSite) -> Table:
+    tables = convert_form(site.divided, "table")
+    assert isinstance(tables, Tables)
+    return tables.tables(0).hide_auxiliary()
+
+
+def _describe_own_options(plan: Plan, addresses: Mapping[str, Address], request: DataRequest) -> tuple[str, ...]:
+    """Return a note on the options with which the tables were read, but which the plan cannot pass to a node."""
+    options = {option for address in addresses.values() for option in address.all_options}
+    if request.is_horizontal:
+        options -= get_stated_options(plan).keys() | dict(request.study.options).keys()
+    if plan.target:
+        options.discard("target")
+
+    if not options:
+        return ()
+    return (f"a node takes {', '.join(sorted(options))} only from its own binding; ask each owner to set the same",)
+
+
+def _agree_on_schema(sites: Mapping[str, PreparedSite], min_people: int | None) -> RunSchema:
+    """Merge what the sites would disclose of their tables, as a hub does."""
+    shared = {}
+    for name, site in sites.items():
+        schema = describe_shared(site.binding, site.divided, site.divided, min_people)
+        if schema is None:
+            raise DataError(
+                f"site '{name}' cannot describe its columns to the others, because they are only numbered or have too many"
+                " levels; name them, drop some, or remove defaults from the plan"
+            )
+        shared[name] = schema
+
+    schema, mismatches = agree(shared)
+    if schema is None or mismatches:
+        raise DataError("\n".join(f"site '{name}' does not fit: {reason}" for name, reason in mismatches.items()))
+    return schema
+
+
+def _join_examples(sites: Mapping[str, Packed], schema: RunSchema, request: DataRequest, origin: Origin) -> Packed:
+    """Put the sites' encoded examples into shared arrays, with the preprocessor that a fetched model would have."""
+    parts = list(sites.values())
+    first = parts[0]
+    starts = np.cumsum([0, *(len(part.x) for part in parts[:-1])])
+    train = np.concatenate([part.train for part in parts])
+    if request.held_out is not None:
+        train[find_held_out_site(list(sites), request.held_out)] = 0
+
+    weights = None
+    if any(part.weights is not None for part in parts):
+        weights = np.concatenate([np.ones(len(part.x)) if part.weights is None else part.weights for part in parts])
+
+    central = first.predefined_test
+    if central is not None and central.rows is not None:  # these are only the first site's test rows
+        central = None
+
+    features, recipe, limits = _describe_model(sites, schema)
+    origin = replace(
+        origin,
+        unit=request.dp_unit,
+        held_out=request.held_out,
+        study=request.study,
+        unstable_split=first.origin.unstable_split,
+        options=tuple(sorted({option for part in parts for option in part.origin.options})),
+        persons=_join_persons(parts),
+        notes=(*origin.notes, *limits),
+    )
+    return first.with_changes(
+        x=np.concatenate([part.x for part in parts]),
+        y=np.concatenate([part.y for part in parts]),
+        rows=np.concatenate([start + part.rows for start, part in zip(starts, parts, strict=True)]),
+        offsets=np.cumsum([0, *(len(part.rows) for part in parts)]),
+        train=train,
+        names=tuple(sites),
+        classes=schema.classes.names if schema.classes and schema.classes.is_complete else first.classes,
+        features=tuple(features),
+        mixed_by=max(part.mixed_by for part in parts),
+        central=central,
+        recipe=recipe,
+        weights=weights,
+        origin=origin,
+    )
+
+
+def _describe_model(sites: Mapping[str, Packed], schema: RunSchema) -> tuple[Sequence[str], dict[str, Any], list[str]]:
+    """Return the names of the model's features, its recipe, and what the model of a networked run could not do."""
+    first = next(iter(sites.values()))
+    signature = build_signature(schema)
+    features: Sequence[str] = signature.features
+    recipe = signature.recipe
+
+    # Whoever rehearses has the tables, so their model keeps what it needs to predict, even where a fetched one would not.
+    obstacle = explain_undisclosed(schema)
+    if obstacle:
+        features = first.features
+        recipe = {key: value for key, value in first.recipe.items() if key not in ("mean", "deviation")}
+    if first.standardize == "party":
+        obstacle = obstacle or STATISTICS_STAY
+        moments = {
+            name: {"mean": site.recipe["mean"], "deviation": site.recipe["deviation"], "fill": site.recipe["mean"]}
+            for name, site in sites.items()
+        }
+        recipe |= {"features": list(features), "parties": moments}
+
+    if obstacle:
+        return features, recipe, [f"the fetched model cannot read a raw table, because {obstacle}"]
+    return features, recipe, list_limits(schema)
+
+
+def _join_persons(parts: Sequence[Packed]) -> np.ndarray | None:
+    """Return each row's person. No site knows another's identifiers, so each gets numbers of its own."""
+    if all(part.origin.persons is None for part in parts):
+        return None
+
+    joined = []
+    highest = UNIDENTIFIED
+    for part in parts:
+        persons = part.origin.persons
+        if persons is None:
+            persons = UNIDENTIFIED + 1 + np.arange(len(part.x))
+        joined.append(np.where(persons == UNIDENTIFIED, UNIDENTIFIED, persons + highest))
+        highest += int(persons.max())
+    return np.concatenate(joined)
