@@ -32,9 +32,9 @@ def mean_of(column, data):
     return hs.simulate(make_plan(Statistics((column,))), data).raise_if_failed().results["server"]["mean"][column]
 
 
-def measure(file, query, options="", **settings):
+def measure(file, query, options="", entries=None, **settings):
     table = {"source": f"csv:{file}?target=ill{options}", binding.PLAN: [make_plan(query, **settings).to_toml(), []]}
-    return setup.measure_binding(table)
+    return setup.measure_binding(table | (entries or {}))
 
 
 @pytest.mark.parametrize("data", [

@@ -171,6 +171,9 @@ def _join_examples(sites: Mapping[str, Packed], schema: RunSchema, request: Data
     if any(part.weights is not None for part in parts):
         weights = np.concatenate([np.ones(len(part.x)) if part.weights is None else part.weights for part in parts])
 
+    # Aligning the classes may have added a row that belongs to nobody.
+    groups = [np.resize(part.origin.groups, len(part.x)) for part in parts if part.origin.groups is not None]
+
     central = first.predefined_test
     if central is not None and central.rows is not None:  # these are only the first site's test rows
         central = None
@@ -183,6 +186,7 @@ def _join_examples(sites: Mapping[str, Packed], schema: RunSchema, request: Data
         study=request.study,
         unstable_split=first.origin.unstable_split,
         options=tuple(sorted({option for part in parts for option in part.origin.options})),
+        groups=np.concatenate(groups) if len(groups) == len(parts) else None,
         persons=_join_persons(parts),
         notes=(*origin.notes, *limits),
     )

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from hansa.core.table import ColumnError
+from hansa.data.site.request import DataRequest
 from hansa.deployment.worker.binding import Binding, read
 from hansa.deployment.worker.loading import load
 from hansa.deployment.worker.table_schema import describe_schema
@@ -61,7 +62,7 @@ def test_every_format_gives_persons_and_hides_their_column(tmp_path, scheme, dro
     persons = np.concatenate([shard.train.persons, shard.test.persons])
     assert_one_person_per_age(persons, np.concatenate([shard.train.x, shard.test.x])[:, 0])
 
-    table = load(binding, many=True, form="table").table
+    table = load(binding, many=True, request=DataRequest(form="table")).table
     assert_one_person_per_age(table.persons, table["age"].to_list())
     with pytest.raises(ColumnError):
         table[table.resolve("MRN")]
@@ -84,14 +85,14 @@ def test_persons_follow_their_rows_when_rows_are_dropped_and_split_again(tmp_pat
     source = write(visits, tmp_path)
     binding = bind(source, missing="drop", test=source.removeprefix("csv:"))
 
-    shard = load(binding, many=True, unit=unit, screen=unit)
+    shard = load(binding, many=True, request=DataRequest(dp_unit=unit))
     for examples in (shard.train, shard.test, load(binding, many=False).test):
         assert_one_person_per_age(examples.persons, examples.x[:, 0])
 
 
 def test_spellings_of_one_identifier_are_one_person_and_so_are_all_missing_ones(tmp_path):
     visits = make_visits()[:8].assign(mrn=["0017", "17", "17.0", "ab", "AB", "", "NA", "unknown"])
-    table = load(bind(write(visits, tmp_path)), many=True, form="table").table
+    table = load(bind(write(visits, tmp_path)), many=True, request=DataRequest(form="table")).table
     assert table.take_all().persons.tolist() == [1, 1, 1, 2, 2, 0, 0, 0]
 
 
@@ -107,7 +108,7 @@ def test_unusable_column_is_rejected(tmp_path, change, options, problem):
     binding = bind(write(change(make_visits()), tmp_path), **options)
     for form in ("features", "table"):
         with pytest.raises(DataError, match=problem):
-            load(binding, many=True, form=form)
+            load(binding, True, DataRequest(form=form))
 
 
 def test_source_without_columns_is_rejected():
