@@ -102,7 +102,7 @@ def test_rows_with_missing_values_are_skipped_even_if_alone():
     run = hs.simulate(make_plan(), load(make_table(), missing="drop"))
     assert run.predict(make_table()[:1].assign(age=np.nan)) == [None]
     with pytest.raises(DataError, match="'w'"):
-        run.predict(make_table().assign(town="w"))
+        run.predict(make_table().assign(town="w"), strict=True)
 
 
 def test_parties_loaded_separately_share_one_preprocessor():

@@ -77,13 +77,13 @@ def test_mismatched_table_is_rejected(tmp_path: Path) -> None:
     run = train(tmp_path)
     for text, message in (
         ("age;site\n40;north\n", "no column 'dose', which the model needs"),
-        ("age;site;dose\n40;west;1\n", "'west'.*not among"),
+        ("age;site;dose\n40;west;1\n", "1 of 1 rows.*'west'"),
         ("age;site;dose\n;north;1\n", "impute them or drop the rows"),
         ("age;site;dose\nold;north;1\n", "old"),
     ):
         (tmp_path / "new.csv").write_text(text)
         with pytest.raises(DataError, match=message):
-            run.predict(tmp_path / "new.csv")
+            run.predict(tmp_path / "new.csv", strict=True)
     plain = hs.data.arrays([[0.0], [16.0]] * 10, [0, 1] * 10, scale=16.0, features=["id"], classes=["no", "yes"])
     learner = hs.learners.Softmax(optimizer=hs.SGD(1.0))
     plan = hs.Plan(hs.FedAvg(rounds=20, cohort=2), learner)

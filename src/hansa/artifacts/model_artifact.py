@@ -14,7 +14,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final, final
+from typing import TYPE_CHECKING, Any, Final, final
 
 from msgspec import structs
 
@@ -26,11 +26,15 @@ from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
+from hansa.data.preprocessor import allow_empty_cells
 from hansa.data.readers import inference_rows
-from hansa.data.signature.affine import Affine
+from hansa.data.signature.affine import Affine, list_columns
 from hansa.data.signature.signature import UNKNOWN, Signature, describe
 from hansa.errors import ConfigError, DataError
 from hansa.plan import Plan
+
+if TYPE_CHECKING:
+    from hansa.learners.boosting.gradient_boosting import Trees
 
 _TRUSTED_CODE: Final = ("sklearn.linear_model:*",)
 """What the learner in a model file may import without ``trust_code``."""
@@ -90,30 +94,37 @@ class ModelArtifact:
             return with_standard_names(learner).to_native(self.params)
         return self.params.tensors()
 
-    def transform(self, table: Any, *, scale: bool = True) -> Array:
+    def transform(self, table: Any, *, scale: bool = True, strict: bool = False) -> Array:
         """Return a table's features, in the order of ``signature.features``, without rows that ``missing=drop`` skips.
 
         Args:
             table: a file or a data frame with the training columns.
             scale: if False, return the table's own numbers with encoded categories, as an exported model takes them.
+            strict: as for :meth:`predict`.
         """
         recipe = self._require_recipe()
         if not scale:
             recipe = _remove_scales(recipe)
 
         needs_float64 = not scale or self.signature.dtype == "float64"
-        _, features, _ = inference_rows.read(_to_source(table), recipe, float64=needs_float64)
+        may_skip = self.recipe.get("reading", {}).get("missing") in ("drop", "mean")
+        _, features, _ = inference_rows.read(
+            _to_source(table), recipe, float64=needs_float64, strict=strict, may_skip=may_skip
+        )
         return features
 
-    def predict(self, table: Any) -> list[Prediction]:
-        """Return a class name or regression values for each row of a table; None for a row that the model cannot read."""
-        return self.infer(table).values
+    def predict(self, table: Any, *, strict: bool = False) -> list[Prediction]:
+        """Return a class name or regression values for each row of a table; None for a row that the model cannot read.
 
-    def predict_proba(self, table: Any) -> Mapping[str, list[float | None]]:
+        An unknown category or a first empty cell is treated as in training, with a warning. ``strict`` refuses it.
+        """
+        return self.infer(table, strict=strict).values
+
+    def predict_proba(self, table: Any, *, strict: bool = False) -> Mapping[str, list[float | None]]:
         """Return each row's class probabilities, by class name."""
-        return self.infer(table, with_probabilities=True).probabilities
+        return self.infer(table, with_probabilities=True, strict=strict).probabilities
 
-    def infer(self, table: Any, *, with_probabilities: bool = False) -> Predictions:
+    def infer(self, table: Any, *, with_probabilities: bool = False, strict: bool = False) -> Predictions:
         """Return the table with its predictions; see :func:`hansa.artifacts.prediction.predict`."""
         signature = structs.replace(self.signature, recipe=dict(self._require_recipe()))
         return prediction.predict(
@@ -123,6 +134,7 @@ class ModelArtifact:
             source=_to_source(table),
             like=signature.to_dict(),
             with_probabilities=with_probabilities,
+            strict=strict,
         )
 
     def with_data(self, data: FederatedData, party: str = "") -> ModelArtifact:
@@ -154,10 +166,24 @@ class ModelArtifact:
         model_file.write(path, self.params, self.learner, metadata=metadata)
 
     def _require_recipe(self) -> Mapping[str, Any]:
+        """Return the recipe for new rows, which may have empty cells where the training rows had none."""
         recipe = self.recipe
         if not recipe:
             raise prediction.make_no_recipe_error(self.source)
-        return recipe
+
+        trees = decode_trees(self.learner, self.params)
+        if trees is not None and recipe.get("reading", {}).get("missing") == "keep":
+            is_complete = trees.find_complete_features()
+            numeric = [column for column in list_columns(recipe) if not column.categories]
+            return {**recipe, "complete": [column.name for column in numeric if is_complete[column.start]]}
+        return allow_empty_cells(recipe, accepts_nan=trees is not None)
+
+
+def decode_trees(learner: Learner, params: Params) -> Trees | None:
+    """Return a model's trees; None for a model of another kind."""
+    from hansa.learners.boosting.external_trees import GrowsTrees  # it imports all of gradient boosting
+
+    return learner.form.trees(params) if isinstance(learner, GrowsTrees) else None
 
 
 def is_self_contained(plan: Plan, params: Params) -> bool:

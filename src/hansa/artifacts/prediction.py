@@ -89,6 +89,8 @@ def predict(
     party: str = "",
     like: FederatedData | Mapping[str, Any] | None = None,
     with_probabilities: bool = False,
+    *,
+    strict: bool = False,
 ) -> Predictions:
     """Predict each row of a table.
 
@@ -99,6 +101,7 @@ def predict(
         party: the party whose scaling to use, if features were standardized per party.
         like: a dataset with the same preprocessing, or its schema, for folders that do not record one.
         with_probabilities: whether to return class probabilities as well.
+        strict: refuse an unknown category or a first empty cell, instead of warning of it.
 
     Raises:
         ConfigError: the training data was not tabular, or the learner cannot produce predictions or probabilities.
@@ -112,7 +115,7 @@ def predict(
     dtype = schema.get("dtype", "float32")
 
     # ``x`` holds the features of the readable rows only, and ``rows`` their positions in the table.
-    table, x, rows = inference_rows.read(source, recipe, float64=dtype != "float32")
+    table, x, rows = inference_rows.read(source, recipe, float64=dtype != "float32", strict=strict)
     classes: list[str] = schema["classes"]
     if with_probabilities and not classes:
         raise ConfigError(f"{folder} is a regression model, so it has no class probabilities")

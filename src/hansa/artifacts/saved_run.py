@@ -457,31 +457,32 @@ class SavedRun:
         return pretrained_folder.write(Path(folder), protocol, learner or self.learner, params, merge, classes)
 
     def predict(
-        self, table: Any, learner: Learner | None = None, party: str = "", *, best: bool = False
+        self, table: Any, learner: Learner | None = None, party: str = "", *, best: bool = False, strict: bool = False
     ) -> list[Prediction]:
         """Predict a class name or regression values for each row of a table with the final model.
 
         Args:
             table: a file in any table format, or a data frame, with the training columns. It is preprocessed as in training.
             learner, party, best: as for :meth:`artifact`.
+            strict: refuse an unknown category or a first empty cell, instead of warning of it.
 
         Raises:
             ConfigError: the folder holds no self-contained model, or the table does not match it.
         """
-        return self._select_and_warn(learner, party, best).predict(table)
+        return self._select_and_warn(learner, party, best).predict(table, strict=strict)
 
     def predict_proba(
-        self, table: Any, learner: Learner | None = None, party: str = "", *, best: bool = False
+        self, table: Any, learner: Learner | None = None, party: str = "", *, best: bool = False, strict: bool = False
     ) -> Mapping[str, list[float | None]]:
         """Predict per-row class probabilities, keyed by class name; None for rows that the model cannot read.
 
         Args:
-            table, learner, party, best: as for :meth:`predict`.
+            table, learner, party, best, strict: as for :meth:`predict`.
 
         Raises:
             ConfigError: as for :meth:`predict`, or the model does not output probabilities.
         """
-        return self._select_and_warn(learner, party, best).predict_proba(table)
+        return self._select_and_warn(learner, party, best).predict_proba(table, strict=strict)
 
     def _select_and_warn(self, learner: Learner | None, party: str, best: bool) -> ModelArtifact:
         """Return the model to predict with, and issue its notice as a warning to the caller of the public method."""

@@ -16,6 +16,7 @@ from hansa.data.readers import inference_rows
 from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.derived.variables import list_input_columns
 from hansa.data.readers.limits import report_memory_error
+from hansa.data.signature.affine import Affine, list_columns
 from hansa.errors import DataError
 
 
@@ -74,13 +75,14 @@ class Preprocessor:
         """Return the plain form, which JSON can store."""
         return copy.deepcopy(dict(self.recipe))
 
-    def transform(self, table: Any, *, party: str = "", float64: bool = False) -> Array:
+    def transform(self, table: Any, *, party: str = "", float64: bool = False, strict: bool = False) -> Array:
         """Return the features of a table, one row for each of its rows.
 
         Args:
             table: a data frame, or the path of a file in any table format. Other columns are ignored.
             party: the party whose statistics apply, under ``standardize=party``.
             float64: return unrounded features instead of float32.
+            strict: refuse an unknown category or a first empty cell, instead of warning of it.
 
         Raises:
             DataError: a column is absent, or a value cannot be encoded or is missing without a value to impute.
@@ -89,10 +91,27 @@ class Preprocessor:
             raise DataError(f"expected a data frame or the path of a table, not {type(table).__name__}")
 
         source = table if is_frame(table) else Path(table)
-        recipe = inference_rows.get_party_recipe(self.recipe, party)
-        if recipe.get("reading", {}).get("missing") == "drop":  # dropping rows would misalign the result
-            recipe = {**recipe, "reading": {**recipe["reading"], "missing": "refuse"}}
-
+        recipe = allow_empty_cells(inference_rows.get_party_recipe(self.recipe, party))
         with report_memory_error("the table"):
-            _, x, _ = inference_rows.read(source, recipe, float64=float64)
+            _, x, _ = inference_rows.read(source, recipe, float64=float64, strict=strict, may_skip=False)
         return x
+
+
+def allow_empty_cells(recipe: Mapping[str, Any], *, accepts_nan: bool = False) -> Mapping[str, Any]:
+    """Return a recipe that accepts empty numbers, even if its training allowed none.
+
+    A model that ``accepts_nan`` gets NaN. Any other gets the column's ``fill``, or else the mean by which the column is
+    standardized. If the recipe has neither, the row still cannot be encoded.
+    """
+    if inference_rows.parse_options(recipe).missing != "error":
+        return recipe
+
+    means = Affine.of(recipe).mean
+    codebook = {}
+    for column in list_columns(recipe):
+        codebook[column.name] = dict(column.code)
+        if not column.categories and ("mean" in recipe or column.code.keys() & {"mean", "deviation"}):
+            codebook[column.name].setdefault("fill", float(means[column.start]))
+
+    reading = {**recipe.get("reading", {}), "codebook": codebook, "missing": "keep" if accepts_nan else "mean"}
+    return {**recipe, "reading": reading, "complete": list(codebook)}

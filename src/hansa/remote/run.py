@@ -258,7 +258,7 @@ class RemoteRun(Run):
         learner = self.plan.learner if has_own_code else None
         return self.saved.artifact(learner, party=party, best=best)
 
-    def predict(self, table: Any, *, party: str = "", best: bool = False) -> list[Prediction]:
+    def predict(self, table: Any, *, party: str = "", best: bool = False, strict: bool = False) -> list[Prediction]:
         """Predict each row of a file or data frame, which is preprocessed as in training.
 
         Raises:
@@ -273,7 +273,7 @@ class RemoteRun(Run):
                 " the run on a node, or pass data with the same encoding: run.artifact().with_data(data).predict(table)",
             )
 
-        return artifact.predict(table)
+        return artifact.predict(table, strict=strict)
 
     def personal(self, party: str, examples: Examples | None = None) -> Params:
         """Return a party's personalized model, which only that party's node can fetch."""

@@ -172,13 +172,20 @@ def test_dropped_and_unmatched_rows_are_counted_and_keep_the_numbering(load, cre
     assert [args[1:3] for args in logged] == [(20 - len(kept), 20)]
 
 
-def test_unseen_category_is_rejected_only_in_a_predicted_row(load, credit):
+def test_unseen_category_is_logged_only_for_a_predicted_row(load, credit, monkeypatch):
+    logged = []
+    logger = logging.getLogger("hansa.vertical.inference.new_rows")
+    monkeypatch.setattr(logger, "warning", lambda text, *args: logged.append(text % args))
     model, _, expected = credit
     guest, host = FRAMES["guest"], FRAMES["host"].copy()
     host.loc[5, "city"] = "turin"
     assert by_id(predict(model, load(guest.head(1)), load(host))) == pytest.approx({"C0": expected["C0"]})
-    with pytest.raises(hs.errors.HansaError, match="column 'city' holds 'turin'"):
-        predict(model, load(guest.head(6)), load(host))
+    assert not logged
+
+    predicted = by_id(predict(model, load(guest.head(6)), load(host)))
+    assert 0 < predicted.pop("C5") < 1
+    assert predicted == pytest.approx({f"C{row}": expected[f"C{row}"] for row in range(5)})
+    assert "1 of 6 rows" in logged[0] and "turin" in logged[0]
 
 
 def test_repeated_options_may_name_columns_that_the_new_table_lacks(load, credit):

@@ -190,7 +190,8 @@ def test_new_categories_and_gaps_get_their_own_bins(monkeypatch):
     np.testing.assert_allclose(run.results["guest"].to_pandas().points, points.sum(axis=1, skipna=False), atol=1e-6)
     shifts = run.results["bureau"].to_pandas("shifts").query("feature == 'region'").set_index("bin")
     assert shifts.rows[["other", "missing"]].tolist() == [1, 1]
-    assert warned == [("region", 1)]
+    [(party, text)] = warned
+    assert party == "bureau" and "'region' (2)" in text
 
 
 def test_stability_of_held_out_and_new_rows():

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import numpy as np
 import typer
 
-from hansa.artifacts.model_artifact import ModelArtifact
+from hansa.artifacts.prediction import Predictions
 from hansa.cli.home import Home, hint, home_of
 from hansa.cli.model_choice import Best, Data, Party, TrustCode, choose_model
 from hansa.cli.needs import NET, model_needs
@@ -53,6 +53,9 @@ def predict(
     *,
     best: Best = False,
     trust_code: TrustCode = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Refuse an unknown category or a first empty cell, instead of warning.")
+    ] = False,
 ) -> None:
     """Run inference on a table with a run's model.
 
@@ -62,7 +65,7 @@ def predict(
     that the guest's node binds under that name, and only that node can fetch the predictions.
     """
     # There are three modes: a joint prediction (--data), a query to a running service (--id), and a local TABLE.
-    has_table_options = bool(out or probabilities or party or best)
+    has_table_options = bool(out or probabilities or party or best or strict)
     if table is None and data and not ids and not has_table_options:
         _predict_jointly(str(run), data, home, json)
     elif table is None and ids and not data and not has_table_options:
@@ -77,17 +80,17 @@ def predict(
         artifact = choose_model(
             "hansa predict", run, party=party, data=data, best=best, home=home, trust_code=trust_code
         )
-        _predict_table(artifact, table, probabilities=probabilities, out=out, json=json)
+        result = artifact.infer(table, with_probabilities=probabilities, strict=strict)
+        _print_table(result, probabilities=probabilities, out=out, json=json)
     else:
         raise ConfigError(
             "hansa predict needs either a TABLE or --id, or --data alone for a vertical model; --out and --probabilities "
-            "apply only to a TABLE, as do --party and --best"
+            "apply only to a TABLE, as do --party, --best and --strict"
         )
 
 
-def _predict_table(artifact: ModelArtifact, table: Path, *, probabilities: bool, out: Path | None, json: bool) -> None:
+def _print_table(result: Predictions, *, probabilities: bool, out: Path | None, json: bool) -> None:
     """Print or write a table with the model's predictions in added columns."""
-    result = artifact.infer(table, with_probabilities=probabilities)
     added_columns: dict[str, list[Any]] = {"prediction": result.values}
     for label, column in result.probabilities.items():
         added_columns[f"probability_{label}"] = column
@@ -96,7 +99,7 @@ def _predict_table(artifact: ModelArtifact, table: Path, *, probabilities: bool,
     if skipped:
         hint(
             f"warning: no prediction for {skipped:,} of {len(result.values):,} rows, because the model cannot replace their"
-            " missing values; fill them in, or train with missing=mean and a fill for each numeric column in the codebook"
+            ' missing values; fill them in, or train with defaults = "0.5" and without the option missing'
         )
 
     if json:

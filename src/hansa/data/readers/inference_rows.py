@@ -8,6 +8,7 @@ A dataset's *recipe* describes this preprocessing. It is plain data, so that it 
 ``variables``       the plan's variables among them, as SQL; see :mod:`~hansa.data.readers.derived.variables`
 ``declared_fills``  the columns whose ``fill`` comes from a codebook, not from the rows
 ``imputes_partly``  true if the sites imputed with their own means, so that only some columns have a ``fill``
+``complete``        the numeric columns that are known to have had no empty cell in training
 ``durations``       ``hours``; see :mod:`~hansa.data.readers.earlier_recipes` for a recipe without it
 ``layout``          the CSV dialect
 ``formats``         the reader options of another table format, by scheme
@@ -23,6 +24,7 @@ Absent keys take their defaults.
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -38,7 +40,7 @@ from hansa.data.codebook import CodebookEntry
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.derived.variables import derive_new_rows, list_input_columns
-from hansa.data.readers.encoding.recipe import encode_new_rows
+from hansa.data.readers.encoding.recipe import parse_new_rows
 from hansa.data.readers.formats.files import detect_scheme, read_new_rows
 from hansa.data.readers.formats.sql import read_query
 from hansa.data.readers.raw_table import RawTable
@@ -49,6 +51,7 @@ from hansa.errors import DataError, nearest
 T = TypeVar("T")
 
 _MAX_LISTED_PARTIES: Final = 5
+_TREATMENT: Final = "As in training, an unknown category is encoded as zero, and an empty number counts as missing"
 
 
 def get_party_recipe(recipe: Mapping[str, Any], party: str) -> Mapping[str, Any]:
@@ -99,14 +102,18 @@ def _apply_party_statistics(recipe: Mapping[str, Any], statistics: Mapping[str, 
 
 
 def read(
-    source: Any, recipe: Mapping[str, Any], *, float64: bool = False
+    source: Any, recipe: Mapping[str, Any], *, float64: bool = False, strict: bool = False, may_skip: bool = True
 ) -> tuple[RawTable, Array, npt.NDArray[np.intp]]:
     """Read and encode new rows; return the table, the features and the indices of the rows that were kept.
+
+    One warning counts the rows with an unknown category, or with an empty cell in a column that had none.
 
     Args:
         source: the path of a file in any table format or of a Parquet folder, a ``sql:`` source as a path, or a data frame.
         recipe: the training data's recipe.
         float64: keep the features unrounded, for a model that was trained on float64; see :mod:`hansa.data.forms`.
+        strict: raise instead of warning, and skip no row.
+        may_skip: whether a row with an empty cell that cannot be filled is left out, rather than an error.
 
     Raises:
         DataError: the table is unreadable, lacks a column, or holds a value that the recipe cannot encode.
@@ -131,7 +138,18 @@ def read(
     if "variables" in recipe:
         with_variables, options = derive_new_rows(table, recipe, options, name)
 
-    x, rows = encode_new_rows(with_variables, options, recipe["columns"], name, standardized="mean" in recipe)
+    parsed = parse_new_rows(with_variables, options, recipe["columns"], name)
+    rows = parsed.find_usable_rows()
+    if strict or not may_skip:
+        parsed.require_usable_rows()
+    x = parsed.encode(rows, standardized="mean" in recipe)
+
+    unknown = parsed.describe_unknown(rows, recipe.get("complete", ()))
+    if unknown and strict:
+        raise DataError(f"{unknown}; correct these cells, or predict without --strict (strict=True)")
+    if unknown:
+        warnings.warn(f"{unknown}. {_TREATMENT}; --strict (strict=True) refuses such rows", stacklevel=2)
+
     x /= recipe.get("scale", 1.0)
     if "mean" in recipe:
         x = (x - np.array(recipe["mean"])) / np.array(recipe["deviation"])

@@ -190,7 +190,7 @@ def list_limits(schema: RunSchema) -> list[str]:
         limits.append(f"categories of {_list(partial)} that too few people hold may be encoded as zero; {remedy}")
     if unnamed:
         limits.append(
-            f"the fetched model cannot read categories of {_list(unnamed)} that too few people hold to be disclosed;"
+            f"the fetched model encodes as zero the categories of {_list(unnamed)} that too few people hold to be disclosed;"
             f" {remedy}"
         )
     if schema.classes is not None and not schema.classes.is_complete:

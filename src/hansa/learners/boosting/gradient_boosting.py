@@ -63,6 +63,20 @@ class Trees:
         """Return the probability of class 1, shape (rows,), the probability of each class, or the regression values."""
         return LOSSES[self.loss].inverse_link(self.scores(x))
 
+    def find_complete_features(self, min_splits: int = 16) -> Array:
+        """Return a mask of the features that appear to have had no missing value in training, shape (columns,).
+
+        The sites do not say which these are. But a split sends missing values to the left only if it has seen some, so
+        a feature counts as complete if none of at least ``min_splits`` splits does.
+        """
+        splits = np.zeros((len(self.bins.edges), 2))
+        for tree in self.trees:
+            is_split = tree.column >= 0
+            np.add.at(splits, (tree.column[is_split], tree.left[is_split, -1].astype(np.intp)), 1)
+
+        is_complete: Array = (splits[:, 0] >= min_splits) & (splits[:, 1] == 0)
+        return is_complete
+
     def importance(self) -> Array:
         """Return each feature's fraction of the total split gain, shape (columns,); zeros if there is no split."""
         gains: Array = np.zeros(len(self.bins.edges))

@@ -1,7 +1,7 @@
 """A party's rows at inference time, encoded by the preprocessor in its part of the model.
 
 Nothing is fitted on these rows, and only those that are predicted get encoded. So a row's prediction does not depend
-on the other rows, and an unseen category outside the intersection does no harm.
+on the other rows, and the party's log warns only of unknown values that affect a prediction.
 
 The rows are encoded in one of two ways. Normally the party's table is parsed again with the training's options, and the
 stored preprocessor encodes it. If the model has no preprocessor, or the dataset already holds encoded features, the
@@ -26,10 +26,7 @@ from hansa.core.examples import Examples
 from hansa.core.party import Party
 from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset
-from hansa.data.readers.categorical_columns import label_declared
 from hansa.data.readers.cells.typed import NumberCells
-from hansa.data.readers.encoding.codebook_mismatch import index_listed
-from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.readers.encoding.recipe import ParsedRows, parse_new_rows
 from hansa.data.readers.encoding.source_table import SourceTable
 from hansa.data.readers.inference_rows import parse_options
@@ -71,7 +68,7 @@ class NewRows:
         trained_on.check_hosts(me)
         self._me = me
         self._trained_on = trained_on
-        self._reported_columns: set[str] = set()
+        self._has_warned = False
         self._accepts_nan = accepts_nan or trained_on.is_woe_encoded
 
         # Start with the rows that loading kept. If the table is parsed again, only the model's columns can drop a row.
@@ -111,7 +108,7 @@ class NewRows:
         """Return the model's input for some of these rows, in any order.
 
         Raises:
-            DataError: one of them has an unseen category or a missing value that the model cannot handle.
+            DataError: one of them has a value that the model cannot handle.
         """
         if self._trained_on.bins:
             return encode_woe(self._trained_on.bins, self.locate(rows))
@@ -135,26 +132,20 @@ class NewRows:
         if self._parsed is None or fitted is None:
             return locate_all(features, self._read_inputs(rows))
 
-        parsed, unseen_by_column = _substitute_unseen(self._parsed)
-        bins = locate_all(features, self._preprocess(parsed, fitted, rows))
+        bins = locate_all(features, self._preprocess(self._parsed, fitted, rows))
 
         positions = self.positions[rows]
+        sorted_positions, row_order = np.unique(positions, return_inverse=True)
+        unseen_by_column = self._parsed.find_unknown(sorted_positions)
         is_absent = {column.name: column.absent[positions] for column in self._parsed.columns}
         for feature, feature_bins in zip(features, bins.T, strict=True):
             if feature.name not in unseen_by_column:
                 continue
 
-            is_unseen = unseen_by_column[feature.name][positions]
+            is_unseen = unseen_by_column[feature.name][row_order]
             is_new_category = is_unseen & ~is_absent[feature.name]
             feature_bins[is_unseen] = feature.bin_map.missing_bin
             feature_bins[is_new_category] = feature.bin_map.interval_bins[0]
-            if is_new_category.any() and feature.name not in self._reported_columns:
-                self._reported_columns.add(feature.name)
-                logging.getLogger(__name__).warning(
-                    "column '%s' has a category that the training did not see in %d rows, which get the bin 'other'",
-                    feature.name,
-                    is_new_category.sum(),
-                )
 
         return bins
 
@@ -173,36 +164,18 @@ class NewRows:
         if get_source(self._me.data.dataset) is not None:  # a matrix has had its own scale= applied
             encoded /= json.loads(fitted.recipe).get("scale", 1.0)
 
+        # A service encodes rows for every query, and must not flood its log.
+        complete_columns = fitted.columns if parsed.options.missing == "error" else ()
+        if not self._has_warned and (unknown := parsed.describe_unknown(sorted_positions, complete_columns)):
+            self._has_warned = True
+            logging.getLogger(__name__).warning("%s: %s; they are predicted all the same", self._me.name, unknown)
+
         # ``encoded`` has all features of the parsed columns, of which a feature selection may have kept only some.
         parsed_columns = {column.name for column in parsed.columns}
         encoded_features = [index for index, column in enumerate(fitted.columns) if column in parsed_columns]
         model_features = _find_features(fitted, self._trained_on)
         feature_order = np.searchsorted(encoded_features, model_features)
         return fitted.finish(encoded[np.ix_(row_order, feature_order)], model_features)
-
-
-def _substitute_unseen(parsed: ParsedRows) -> tuple[ParsedRows, dict[str, Array]]:
-    """Put a known category in place of each one that the encoder would reject, and return a mask of those by column."""
-    columns = []
-    unseen_by_column = {}
-    for column in parsed.columns:
-        categories = label_declared(parsed.options.codebook[column.name].categories, parsed.options.spelling)
-        if not categories or column.numbers is not None:
-            columns.append(column)
-            continue
-
-        is_unlisted = index_listed(column.strings, categories) == len(categories)
-        is_unseen = np.where(column.absent, MISSING_CATEGORY not in categories, is_unlisted)
-        if is_unseen.any():
-            unseen_by_column[column.name] = is_unseen
-            strings = [
-                categories[0] if is_set else text for text, is_set in zip(column.strings, is_unseen, strict=True)
-            ]
-            columns.append(replace(column, strings=strings, absent=column.absent & ~is_unseen))
-        else:
-            columns.append(column)
-
-    return replace(parsed, columns=columns), unseen_by_column
 
 
 def get_source(dataset: Dataset | None) -> SourceTable | None:

@@ -136,13 +136,19 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
 
     if options.adjusts_categories(name):
         categories = categorical_columns.label_declared(options.codebook[name].categories, options.spelling)
-        codes = _index_leniently(name, cells, categories, origins, options)
+        codes = _index_leniently(name, cells, categories, origins)
     else:
         categories = _choose_categories(name, cells, origins, options)
         codes = index_listed(cells, categories)
 
+    return encode_indices(name, codes, categories, options)
+
+
+def encode_indices(name: str, codes: Array, categories: tuple[str, ...], options: TableOptions) -> EncodedColumn:
+    """Encode indices into ``categories``. The index after the last is an unlisted category, whose features are zero."""
     encoding = identify_encoding(None, categories, options)
     if options.categories == "ordinal":
+        codes = np.where(codes == len(categories), 0, codes)
         return EncodedColumn(column=name, values=codes, features=[name], categories=categories, code=encoding)
     if len(categories) > categorical_columns.MAX_CATEGORIES:
         raise DataError(
@@ -177,10 +183,8 @@ def _choose_categories(
     return categories
 
 
-def _index_leniently(
-    name: str, cells: DictionaryCells, categories: Sequence[str], origins: RowOrigins, options: TableOptions
-) -> Array:
-    """Return each cell's code, such that the features of a category that is not among ``categories`` are all zero."""
+def _index_leniently(name: str, cells: DictionaryCells, categories: Sequence[str], origins: RowOrigins) -> Array:
+    """Return each cell's code, and warn of the cells whose category is not among ``categories``."""
     codes = index_listed(cells, categories)
     is_unlisted = codes == len(categories)  # no indicator has this code
 
@@ -188,9 +192,6 @@ def _index_leniently(
     if MISSING_CATEGORY in cells.distinct and MISSING_CATEGORY not in categories:
         outcome += f". An empty cell counts as the category '{MISSING_CATEGORY}', which the codebook can list too"
     warn_of_unlisted(name, cells, is_unlisted, origins, outcome)
-
-    if options.categories == "ordinal":
-        codes[is_unlisted] = 0
     return codes
 
 

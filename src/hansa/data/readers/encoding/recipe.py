@@ -2,12 +2,13 @@
 
 A *recipe* is the preprocessing that is stored with a model. It holds the reader's options with a complete codebook, which
 fixes every category and imputed value that training derived from its rows. New rows are then encoded by the same code as
-the training rows, and nothing is fitted again.
+the training rows, and nothing is fitted again. A category that the recipe does not list is encoded as zero, as a site
+encodes one that a run leaves out.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, final
 
@@ -17,9 +18,17 @@ from hansa.config import schema
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.readers import column_types
+from hansa.data.readers.categorical_columns import label_declared
 from hansa.data.readers.column_source import Column
 from hansa.data.readers.earlier_recipes import TIME_UNITS
-from hansa.data.readers.encoding.columns import MISSING_CATEGORY, EncodedColumn, encode_column, parse_column
+from hansa.data.readers.encoding.codebook_mismatch import index_listed
+from hansa.data.readers.encoding.columns import (
+    MISSING_CATEGORY,
+    EncodedColumn,
+    encode_column,
+    encode_indices,
+    parse_column,
+)
 from hansa.data.readers.encoding.fitted_steps import imputes_mean
 from hansa.data.readers.encoding.matrix import build_matrix, require_finite
 from hansa.data.readers.encoding.missing_values import select_rows
@@ -27,7 +36,7 @@ from hansa.data.readers.encoding.provenance import Provenance, Rows
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_evidence import attach_evidence, require_recorded_units
 from hansa.data.readers.table_options import TableOptions
-from hansa.errors import DataError, nearest
+from hansa.errors import DataError, join_names, nearest
 
 
 def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], options: TableOptions) -> dict[str, Any]:
@@ -69,26 +78,6 @@ def _choose_fill(numbers: Array, absent: Array, block: EncodedColumn) -> float:
     return float(present.mean())
 
 
-def encode_new_rows(
-    table: RawTable, options: TableOptions, columns: Sequence[str], name: str, *, standardized: bool = False
-) -> tuple[Array, Rows]:
-    """Encode new rows for inference; return their features and the indices of the rows that were kept.
-
-    Args:
-        table: the new rows.
-        options: the options stored in the training recipe, with a code for each column.
-        columns: the feature columns.
-        name: the table's name, for error messages.
-        standardized: whether the features will be standardized, so that they may exceed the range of float32.
-
-    Raises:
-        DataError: a column is absent, or a value is missing or incompatible with the recipe.
-    """
-    parsed = parse_new_rows(table, options, columns, name)
-    rows = parsed.find_usable_rows()
-    return parsed.encode(rows, standardized=standardized), rows
-
-
 @final
 @dataclass(frozen=True, slots=True)
 class ParsedRows:
@@ -107,28 +96,74 @@ class ParsedRows:
                 incomplete |= column.absent
         return np.flatnonzero(~incomplete)
 
+    def require_usable_rows(self) -> None:
+        """Raise a :class:`DataError` if a row would be skipped for a missing value."""
+        unfilled = [column for column in self.columns if self._skips_missing(column)]
+        hint = "impute them or drop the rows, because the model has no value to put in their place"
+        select_rows(unfilled, [], self.provenance, replace(self.options, missing="error"), hint)
+
     def _skips_missing(self, column: Column) -> bool:
         """Return whether a row that lacks this column is skipped."""
         # The mean of the new rows cannot stand in for a fill, since it would make one prediction depend on the others.
         entry = self.options.codebook[column.name]
         lacks_fill = not entry.categories and entry.fill is None
-        return self.options.missing == "drop" or (self.options.missing == "mean" and lacks_fill)
+        return self.options.missing == "drop" or (self.options.missing != "keep" and lacks_fill)
+
+    def _index_categories(self, column: Column) -> tuple[Array, tuple[str, ...]]:
+        """Return each cell's index in the column's categories, and those. An unknown one gets the index after the last."""
+        categories = label_declared(self.options.codebook[column.name].categories, self.options.spelling)
+        codes = index_listed(column.strings, categories)
+        codes[column.absent] = index_listed([MISSING_CATEGORY], categories)
+        return codes, categories
+
+    def find_unknown(self, rows: Rows, complete_columns: Collection[str] = ()) -> dict[str, Array]:
+        """Return masks of the sorted ``rows`` with an unknown category, or a gap in one of the ``complete_columns``."""
+        masks = {}
+        for column in self.columns:
+            if column.numbers is None:
+                codes, categories = self._index_categories(column.select(rows))
+                masks[column.name] = codes == len(categories)
+            elif column.name in complete_columns:
+                masks[column.name] = column.absent[rows]
+
+        return {name: mask for name, mask in masks.items() if mask.any()}
+
+    def describe_unknown(self, rows: Rows, complete_columns: Collection[str] = ()) -> str:
+        """Count the rows that :meth:`find_unknown` finds, and show one of their cells; empty if there are none."""
+        masks = self.find_unknown(rows, complete_columns)
+        if not masks:
+            return ""
+
+        n_affected = np.any(list(masks.values()), axis=0).sum()
+        counts = join_names([f"'{name}' ({mask.sum():,})" for name, mask in masks.items()])
+
+        column = next(column for column in self.columns if column.name in masks)
+        row = int(rows[masks[column.name].argmax()])
+        cell = "an empty cell" if column.absent[row] else repr(column.strings[row][:60])
+        return (
+            f"the model does not know a value in {n_affected:,} of {len(rows):,} rows, in {counts}, such as {cell}"
+            f" ({self.provenance.origins[row]})"
+        )
+
+    def _encode_column(self, column: Column, provenance: Provenance) -> EncodedColumn:
+        if column.numbers is not None or not self.options.codebook[column.name].categories:
+            return encode_column(column, provenance, self.options)
+        return encode_indices(column.name, *self._index_categories(column), self.options)
 
     def encode(self, rows: Rows, *, standardized: bool = False) -> Array:
         """Return the float64 features of usable rows, given by their sorted indices.
 
+        Features that will be ``standardized`` may exceed the range of float32.
+
         Raises:
-            DataError: a value in these rows is missing or incompatible with the recipe.
+            DataError: a value in these rows is incompatible with the recipe.
         """
         parsed = [column.select(rows) for column in self.columns]
         provenance = self.provenance.select(rows)
-        hint = "impute them or drop the rows, because the model was trained without missing values"
         options = self.options
         try:
-            select_rows(parsed, [], provenance, options, hint)  # only for its errors, since the rows are chosen
             _require_numbers(parsed, provenance, options)
-            _require_missing_category(parsed, provenance, options)
-            blocks = [encode_column(column, provenance, options) for column in parsed]
+            blocks = [self._encode_column(column, provenance) for column in parsed]
             x = build_matrix(blocks, np.float64) if blocks else np.zeros((len(rows), 0))
             require_finite(
                 x, blocks, provenance.origins, allow_nan=options.missing == "keep", standardized=standardized
@@ -140,7 +175,13 @@ class ParsedRows:
 
 
 def parse_new_rows(table: RawTable, options: TableOptions, columns: Sequence[str], name: str) -> ParsedRows:
-    """Parse the feature columns of new rows; the arguments are those of :func:`encode_new_rows`.
+    """Parse the feature columns of new rows.
+
+    Args:
+        table: the new rows.
+        options: the options stored in the training recipe, with a code for each column.
+        columns: the feature columns.
+        name: the table's name, for error messages.
 
     Raises:
         DataError: a column is absent, cannot be parsed, or states another unit than in training.
@@ -160,18 +201,6 @@ def parse_new_rows(table: RawTable, options: TableOptions, columns: Sequence[str
         raise DataError(f"{name}: {error}") from None
 
     return ParsedRows(parsed, Provenance.of(table, options, 0), options, name)
-
-
-def _require_missing_category(columns: Sequence[Column], provenance: Provenance, options: TableOptions) -> None:
-    """Reject an empty cell in a categorical column that had none in the training data."""
-    for column in columns:
-        categories = options.codebook[column.name].categories
-        lacks_category = bool(categories) and MISSING_CATEGORY not in categories
-        if lacks_category and column.absent.any() and not options.adjusts(column.name):
-            raise DataError(
-                f"column '{column.name}' is empty ({provenance.origins[int(column.absent.argmax())]}), but never was in "
-                f"the training data; fill it in, or train with a codebook that lists the category '{MISSING_CATEGORY}'"
-            )
 
 
 def _require_numbers(columns: Sequence[Column], provenance: Provenance, options: TableOptions) -> None:
