@@ -7,6 +7,7 @@ import pytest
 import hansa as hs
 from hansa.core.rng import Key
 from hansa.deployment.wire.data_shape import shape_of
+from hansa.horizontal.gbdt import setup, summation
 from hansa.learners import BoostedTrees
 from hansa.plan import parse
 
@@ -76,3 +77,23 @@ def test_a_server_without_rows_tells_a_numeric_column_from_float_labels(tmp_path
     for data, loss in ((table, "squared_error"), (arrays, "logistic")):
         example = shape_of(data.partition(hs.data.IID(), parties=1)).example()
         assert BoostedTrees().trees(BoostedTrees().init(Key.root(0), example)).loss == loss
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loss", ["squared_error", "absolute_error", "cox"])
+def test_compact_messages_give_the_same_model(monkeypatch, loss):
+    rng = np.random.default_rng(0)
+    x = np.column_stack([rng.normal(size=(300, 2)), rng.random((300, 60)) < np.geomspace(0.001, 1, 60)])
+    y = 9 + x[:, 0] + 2 * x[:, -8]
+    x[::7, [0, -8]] = np.nan
+    data = hs.data.arrays(x, y, missing="keep").partition(hs.data.IID(), parties=3)
+    plan = hs.Plan(hs.FederatedGBDT(rounds=2), BoostedTrees(loss), hs.secure_sum())
+    compact = hs.simulate(plan, data)
+
+    monkeypatch.setattr(summation, "OFFER_KEY", "unknown to the clients")
+    monkeypatch.setattr(setup, "_WIDE_TABLE", 1000)
+    full = hs.simulate(plan, data)
+
+    np.testing.assert_array_equal(compact.params.flat, full.params.flat)
+    for kind in ("BinTask", "LeafTask", "Masked"):
+        assert compact.traffic[kind].nbytes < full.traffic[kind].nbytes / 2

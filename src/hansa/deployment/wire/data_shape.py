@@ -100,6 +100,14 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         """``classes``, without the largest token or mask value that a node of 0.2.0 reports."""
         return min(self.classes, 1) if math.prod(self.targets) > 1 else self.classes
 
+    @property
+    def _has_named_columns(self) -> bool:
+        """Whether the data is a table. The columns of an array are numbered."""
+        if len(self.features) != 1:
+            return False
+        numbered, _ = _digest_encoding([str(index) for index in range(self.features[0])], (), ())
+        return self.names != numbered
+
     def example(self) -> Examples:
         """Return an empty set of examples backed by dummy arrays of this shape.
 
@@ -118,7 +126,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         y = np.zeros((rows, *self.targets), np.int64 if self.classes else np.float32)
         if self.classes:
             y.reshape(rows, -1)[:] = np.arange(rows)[:, None]  # Row i has class i, so that every class occurs.
-        elif self.names != _digest_encoding((), (), ())[0]:
+        elif self._has_named_columns:
             y[:] = 0.5  # Floats in an array may be labels, but a table's reader would have made classes of those.
 
         no_rows = np.zeros(0, np.int64)

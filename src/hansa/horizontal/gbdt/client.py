@@ -28,6 +28,7 @@ from hansa.errors import DeadlineExpired, MessageError
 from hansa.horizontal.engine.algorithm import Algorithm
 from hansa.horizontal.engine.client import evaluate
 from hansa.horizontal.engine.evaluation import EvaluateTask
+from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, grow_local_trees
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_unweighted
 from hansa.horizontal.gbdt.pooled_checks import make_notice
@@ -154,6 +155,11 @@ async def _compute_local_sums(
             learner = replace(learner, loss=INFERRED_LOSS)
         return await me.compute(count_for_binning, learner, data, task, checks)
 
+    for name in ("growing", "grown"):
+        model = getattr(task, name, None)
+        if model is not None and not model["edges"].size:
+            task = replaced(task, **{name: compact.blank_edges(model, learner.max_bins - 2)})
+
     state = await _update_scores(learner, me, task)
     if isinstance(task, RiskTask):
         return await me.compute(_sum_risks, learner, data, state, task, checks)
@@ -162,7 +168,9 @@ async def _compute_local_sums(
     if isinstance(task, MedianTask):
         return await me.compute(_count_residuals, learner, data, state, task, rng, checks)
     if noise is None:
-        return await me.compute(build_histograms, learner.for_model(task.growing), data, state, task, rng, checks)
+        histograms = await me.compute(build_histograms, learner.for_model(task.growing), data, state, task, rng, checks)
+        mask = task.told.get(compact.MASK_KEY)
+        return histograms if mask is None else compact.compress(histograms, compact.unpack_mask(mask, learner.max_bins))
 
     histograms = await me.compute(_build_bounded_histograms, learner, data, state, task, rng)
     return await _add_noise(noise, me, state, task, histograms)

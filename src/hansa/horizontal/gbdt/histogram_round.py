@@ -18,6 +18,7 @@ from hansa.aggregation.statistics.quantile_search import QuantileSearch
 from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.core.params import Params
 from hansa.core.tensor import Array, Tensor
+from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise
 from hansa.horizontal.gbdt.pooled_checks import discard_if_small
 from hansa.horizontal.gbdt.summation import GroveState, Summation
@@ -63,7 +64,7 @@ class HistogramRound:
         """Run a boosting round; return the new model and state. The model is None if a dropout forces a restart."""
         model = self.learner.trees(state.params)
         n_trees = len(model.start) * self.learner.num_parallel_tree  # ``start`` has a base score for each output
-        previous_trees = encode_without_covers(model, model.trees[-n_trees:])
+        previous_trees = _encode_for_request(state, model, model.trees[-n_trees:])
         if self.noise is not None:
             self.noise.require_left(state.sums)
 
@@ -128,20 +129,23 @@ class HistogramRound:
         The histograms have the shape (leaves, columns, bins, 3). ``growing``, ``leaves`` and ``hazards`` are as in
         :class:`LeafTask`, and ``unscored_trees`` is its ``grown``: the trees that the clients' scores still lack.
         """
-        entries_per_leaf = len(model.bins.edges) * model.bins.count * _SUMS_PER_BIN
+        packed_mask = state.memory.get(compact.MASK_KEY)
+        mask = None if packed_mask is None else compact.unpack_mask(packed_mask, model.bins.count)
+        bins_per_leaf = len(model.bins.edges) * model.bins.count if mask is None else 1 + int(mask.sum())
+        entries_per_leaf = bins_per_leaf * _SUMS_PER_BIN
         hessian_step = 2.0**-PRECISION if state.setup is None else state.setup.hessian_step
 
         # With DP a level is never split across requests: the budget covers one release per level.
         n_batches = 1
         if self.noise is None:
-            n_batches = math.ceil(len(leaves) * entries_per_leaf / _MAX_ENTRIES)
+            n_batches = min(math.ceil(len(leaves) * entries_per_leaf / _MAX_ENTRIES), len(leaves))
 
         histograms = []
         for batch in np.array_split(leaves, n_batches):
             task = LeafTask(
                 *self.summation.make_task_header(state),
                 number=state.round + 1,
-                growing=encode_without_covers(model, growing),
+                growing=_encode_for_request(state, model, growing),
                 grown=unscored_trees,
                 leaves=Tensor(batch),
                 step=state.step,
@@ -152,8 +156,10 @@ class HistogramRound:
             if total is None:
                 return None, state
 
-            fixed_point = np.rint(total).reshape(len(batch), -1, model.bins.count, _SUMS_PER_BIN)
-            histograms.append(fixed_point * task.units)
+            sums = np.rint(total).reshape(len(batch), -1, _SUMS_PER_BIN) * task.units
+            if mask is not None:
+                sums = compact.expand(sums, mask)
+            histograms.append(sums.reshape(len(batch), -1, model.bins.count, _SUMS_PER_BIN))
             unscored_trees = None  # the clients have now added these trees to their scores
 
         return np.concatenate(histograms), state
@@ -185,7 +191,7 @@ class HistogramRound:
         """
         setup = state.setup
         assert setup is not None
-        growing = encode_without_covers(model, trees)
+        growing = _encode_for_request(state, model, trees)
         leaves = _list_leaves(trees)
         search = QuantileSearch.begin(len(leaves), 1)  # one quantile per leaf
         has_rows = np.ones((len(leaves), 1), np.bool_)
@@ -232,6 +238,12 @@ class HistogramRound:
             limits = self.noise.limits(len(root), n_trees, len(state.parties))
 
         return Frontier(total, limits, categorical=np.zeros(len(root), np.bool_), sample_columns=column_sampler)
+
+
+def _encode_for_request(state: GroveState, model: Trees, trees: Sequence[Tree]) -> Params:
+    """Encode trees for the clients. They bin their rows when they get the model without trees, and need no edges later."""
+    params = encode_without_covers(model, trees)
+    return compact.blank_edges(params, 0) if trees and compact.MASK_KEY in state.memory else params
 
 
 def _append_checked(state: GroveState, model: Trees, trees: Sequence[Tree]) -> Params:

@@ -30,6 +30,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.schema import ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import TRAINING_OPTIONS, Requirements
+from hansa.core.examples import has_index_names
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -48,6 +49,7 @@ from hansa.horizontal.engine.evaluation import (
     make_best_model_getter,
     report,
 )
+from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, gather_trees
 from hansa.horizontal.gbdt.client import RowScores, run_histogram_client, run_tree_client
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_histograms_only, require_unweighted
@@ -389,7 +391,7 @@ class _Server:
         params = get_initial_model(me, self.learner, me.rng("init"), me.data.test)
 
         # The learner takes whole numbers for labels, but the reader of a table has found that so many are none.
-        has_numeric_column = bool(me.data.features) and me.data.test.base[1].dtype.kind == "f"
+        has_numeric_column = not has_index_names(me.data.features) and me.data.test.base[1].dtype.kind == "f"
         if self.learner.infers_loss and has_numeric_column and len(params["start"]) > _MAX_INFERRED_CLASSES:
             params = encode_trees(replace(self.learner.trees(params), start=np.zeros(1), is_loss_inferred=True))
 
@@ -491,7 +493,10 @@ class _Server:
         checks = checks._replace(merged_columns=search.merged_columns)
 
         memory = state.memory | setup.to_tensors() | checks.to_tensors()
-        return replaced(state, params=encode_trees(model), step=step, memory=memory)
+        params = encode_trees(model)
+        if search.compact_parties == len(state.parties):
+            memory[compact.MASK_KEY] = compact.make_mask(params["edges"])
+        return replaced(state, params=params, step=step, memory=memory)
 
     async def _collect_local_trees(self, state: GroveState) -> tuple[Params | None, GroveState]:
         """Run a round of bagging or cyclic training; return the new model and state.

@@ -28,10 +28,11 @@ from hansa.core.disclosure import DisclosureError
 from hansa.core.examples import Examples
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageError, RunError
+from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.pooled_checks import merge_small_bins
 from hansa.horizontal.gbdt.site_checks import SiteChecks
 from hansa.horizontal.gbdt.tasks import BinTask
-from hansa.horizontal.gbdt.value_grid import ValueGrid, make_first_thresholds
+from hansa.horizontal.gbdt.value_grid import INDICATOR_THRESHOLDS, ValueGrid, make_first_thresholds
 from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
 from hansa.learners.boosting.gradient_boosting import Trees
@@ -48,6 +49,8 @@ _MAX_ROUNDS: Final = 40
 """Ends a search that inconsistent counts would prolong."""
 _SEARCHES_TARGET: Final = ("absolute_error", "cox")
 """The losses that need quantiles of the target too, which is then searched as one more column after the features."""
+_WIDE_TABLE: Final = 32
+"""From this many features on, it pays to spend a round on finding the indicators."""
 _ROW_COUNTS: Final = 2
 """The length of an answer's first part."""
 _MEDIAN_TOLERANCE: Final = 2.0**-12
@@ -120,7 +123,8 @@ def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask, chec
         if len(thresholds)
     ]
 
-    row_counts = np.array([len(y), (weights != 1).sum()])
+    acceptance = compact.ACCEPTANCE if compact.OFFER_KEY in task.told else 0
+    row_counts = np.array([len(y) + acceptance, (weights != 1).sum()])
     parts = [row_counts, sum_to_limbs(weights), *target_sums, *counts]
     return np.concatenate([part.ravel() for part in parts]).astype(np.float64)
 
@@ -166,11 +170,14 @@ class BinSearch:
         self._columns = len(model.bins.edges)
         self._rounds = 0
         self.merged_columns = 0
+        self.compact_parties = 0
 
         # The next thresholds and the grid of each feature, and then of the target if the loss needs its quantiles.
-        n_searched = self._columns + 1 if learner.loss in _SEARCHES_TARGET else self._columns
-        self._thresholds = [make_first_thresholds()] * n_searched
-        self._grids: list[ValueGrid] = []
+        first = INDICATOR_THRESHOLDS if self._columns >= _WIDE_TABLE else make_first_thresholds()
+        self._thresholds = [first] * self._columns
+        if learner.loss in _SEARCHES_TARGET:
+            self._thresholds.append(make_first_thresholds())
+        self._grids: dict[int, ValueGrid] = {}
 
         # These are the latest pooled sums. ``_target_sums`` is the weight of each class, or (sum w y, sum w |y - centre|).
         self._target_sums: Array = np.zeros(2 if learner.numbers else max(len(model.start), 2))
@@ -208,7 +215,7 @@ class BinSearch:
     @property
     def _target_grid(self) -> ValueGrid:
         """The grid of the target, which exists only with a loss in ``_SEARCHES_TARGET``."""
-        return self._grids[-1]
+        return self._grids[self._columns]
 
     @property
     def _ends(self) -> Array:
@@ -234,7 +241,8 @@ class BinSearch:
         self._rounds += 1
 
         row_counts, limbs, counts = np.split(np.rint(total), [_ROW_COUNTS, self._summary_size])
-        self._rows, weighted_rows = row_counts
+        marked_rows, weighted_rows = row_counts
+        self.compact_parties, self._rows = divmod(marked_rows, compact.ACCEPTANCE)
         self._read_weighted_sums(limbs)
 
         if weighted_rows and not self._weight_step:  # repeat the first round with weights, now that their unit is known
@@ -258,16 +266,23 @@ class BinSearch:
     def _refine_grids(self, counts: Array) -> None:
         """Add the pooled row count and weight up to each threshold to the grids. Without weights the two are equal."""
         cumulative = counts.reshape(-1, 2) if self._weight_step else np.stack([counts, counts], axis=1)
-        answers = list(zip(self._thresholds, np.split(cumulative, self._ends[:-1]), strict=True))
-        if self._grids:
-            self._grids = [grid.refine(*answer) for grid, answer in zip(self._grids, answers, strict=True)]
-        else:
-            self._grids = [ValueGrid.begin(*answer) for answer in answers]
+        for column, answer in enumerate(np.split(cumulative, self._ends[:-1])):
+            thresholds = self._thresholds[column]
+            if column in self._grids:
+                self._grids[column] = self._grids[column].refine(thresholds, answer)
+                continue
+
+            grid = ValueGrid.begin(thresholds, answer)
+            if thresholds is not INDICATOR_THRESHOLDS or grid.is_indicator:
+                self._grids[column] = grid
 
     def _propose_thresholds(self) -> None:
         """Choose the thresholds of the next round."""
-        feature_grids = self._grids[: self._columns]
-        self._thresholds = [grid.propose_thresholds(self._model.bins.count - 1) for grid in feature_grids]
+        value_bins = self._model.bins.count - 1
+        self._thresholds = [
+            self._grids[column].propose_thresholds(value_bins) if column in self._grids else make_first_thresholds()
+            for column in range(self._columns)
+        ]
         if self._learner.loss == "cox":
             self._thresholds.append(self._target_grid.propose_thresholds(TIME_BINS))
         elif self._learner.loss == "absolute_error":
@@ -287,7 +302,7 @@ class BinSearch:
             raise DisclosureError(f"too few rows: the parties have fewer than min_rows = {min_rows} to train on")
 
         count = self._model.bins.count
-        edges = [self._choose_edges(grid, count - 1, min_rows) for grid in self._grids[: self._columns]]
+        edges = [self._choose_edges(self._grids[column], count - 1, min_rows) for column in range(self._columns)]
         bin_rows = self._count_bin_rows(edges)
         start, gradient_step, hessian_step = self._choose_start_and_steps()
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, final
 
+import numpy as np
 from msgspec.structs import replace as replaced
 
 from hansa.core.message import Message
@@ -22,12 +23,13 @@ from hansa.core.protocol import Aggregation
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import share_of
 from hansa.horizontal.engine.early_stopping import Best
+from hansa.horizontal.gbdt.compact import MASK_KEY, OFFER_KEY
 from hansa.horizontal.gbdt.pooled_checks import CHECKS_KEY, PooledChecks
 from hansa.horizontal.gbdt.setup import SETUP_KEYS, Setup
 from hansa.horizontal.gbdt.tasks import SumTask, make_exact_sum
 from hansa.learners.boosting.grower import PRECISION
 
-_OWN_KEYS: Final = (*SETUP_KEYS, CHECKS_KEY)
+_OWN_KEYS: Final = (*SETUP_KEYS, CHECKS_KEY, MASK_KEY)
 """The entries of the checkpoint's ``memory`` that do not belong to the aggregation's stages."""
 
 
@@ -41,7 +43,7 @@ class GroveState(Message, frozen=True):
         sums: the sequence number of the last aggregation request.
         parties: the clients that have answered every request so far.
         step: the fixed-point unit of the gradients, as in :class:`LeafTask`.
-        memory: the state of the aggregation's stages, :attr:`setup` and :attr:`checks`.
+        memory: the state of the aggregation's stages, :attr:`setup`, :attr:`checks` and the mask of the bins to send.
         agreement: identifies the run and the attempt.
         binned: whether the bin edges have been computed.
     """
@@ -111,12 +113,18 @@ class Summation:
             # A sum that lacks a client of an earlier sum would reveal that client's values by differencing.
             quorum = len(state.parties)
 
+        told = dict(self.aggregation.get_broadcast_settings(state.stage_memory))
+        if MASK_KEY in state.memory:
+            told[MASK_KEY] = state.memory[MASK_KEY]
+        elif not state.binned:
+            told[OFFER_KEY] = Tensor(np.ones(1))
+
         return TaskHeader(
             round=state.sums + 1,
             seconds=self.deadline,
             quorum=quorum,
             parties=len(state.parties),
-            told=dict(self.aggregation.get_broadcast_settings(state.stage_memory)),
+            told=told,
         )
 
     async def aggregate(self, state: GroveState, task: SumTask, size: int) -> tuple[Array | None, GroveState]:

@@ -10,6 +10,7 @@ from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.core.params import Params
 from hansa.core.protocol import Aggregation, Numbered
 from hansa.core.tensor import Array, Tensor
+from hansa.horizontal.gbdt.compact import MASK_KEY
 from hansa.learners.boosting.grower import PRECISION
 
 _MAX_SUM: Final = 2.0**52
@@ -22,7 +23,8 @@ class SumTask(Numbered, frozen=True):
     Args:
         seconds: the timeout of the aggregation.
         quorum, parties: the minimum number of contributions, and the number of clients that are asked.
-        told: the public settings that the aggregator's stages broadcast to the clients' stages.
+        told: the public settings that the aggregator's stages broadcast to the clients' stages, and the mask of
+            the :mod:`~hansa.horizontal.gbdt.compact` form.
     """
 
     seconds: float
@@ -148,4 +150,5 @@ def make_exact_sum(aggregation: Aggregation[Any, Any], task: SumTask, size: int)
         largest=_MAX_SUM,
         told=public_values,
         integers=True,
+        may_omit_recovery=MASK_KEY in task.told,  # every client that knows the compact form can do so
     )

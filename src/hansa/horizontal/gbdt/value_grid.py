@@ -30,6 +30,8 @@ _MAX: Final = float(np.finfo(np.float64).max)
 _MAX_FANOUT: Final = 256
 _THRESHOLDS_PER_BIN: Final = 16
 """A round's budget of thresholds for a column, per bin."""
+INDICATOR_THRESHOLDS: Final = np.array([np.nextafter(0.0, -1.0), 0.0, np.nextafter(1.0, 0.0), 1.0, _MAX])
+"""They isolate 0 and 1. Most features of a table with categories hold nothing else, and then need no search."""
 
 
 def make_first_thresholds() -> Array:
@@ -67,6 +69,11 @@ class ValueGrid:
     def masses(self) -> Array:
         """The weight of each cell, positive even if it was rounded to 0."""
         return np.maximum(self.totals[:, 1], 0.5)
+
+    @property
+    def is_indicator(self) -> bool:
+        """Whether a grid of :data:`INDICATOR_THRESHOLDS` is final: all values are 0 or 1, and each is repeated."""
+        return bool(np.isin(self.high, (0.0, 1.0)).all() and (self.totals[:, 0] > 1).all())
 
     def refine(self, thresholds: Array, cumulative: Array) -> ValueGrid:
         """Return the grid with further thresholds, given as in :meth:`begin`."""

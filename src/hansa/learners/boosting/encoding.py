@@ -95,6 +95,9 @@ def _pad_directions(tree: Tree, last_bins: Array, count: int) -> Array:
 
 def _pad_edges(edges: Array, count: int) -> Array:
     """Repeat a feature's last edge until it has ``count`` of them."""
+    if len(edges) == count:
+        return edges
+
     last_edge = edges[-1] if len(edges) else 0.0
     return np.append(edges, np.full(count - len(edges), last_edge))
 

@@ -428,29 +428,29 @@ def find_best_splits(
         order = np.where(categorical[:, None], _order_categories(bins, totals), order)
         bins = np.take_along_axis(bins, order[..., None], axis=2)
 
-    # The left child's sums for every candidate, shape (nodes, columns, directions of missing values, cuts, 3).
-    cumulative = bins.cumsum(axis=2)
-    if missing.any():
-        candidate_sums = np.stack([cumulative, cumulative + missing], axis=2)
-    else:
-        candidate_sums = cumulative[:, :, None]
+    # A cut after an empty bin repeats the one before it. The mask has the shape (columns, directions of missing values, cuts).
+    is_cut = bins.any(axis=0).any(axis=2)
+    is_cut[:, 0] = True
+    has_missing = missing.any(axis=(0, 3))
+    columns, missing_goes_left, cuts = np.stack([is_cut, is_cut & has_missing], axis=1).nonzero()
 
-    gains = _split_gains(candidate_sums, totals[:, None, None, None], limits)
+    # The left child's sums for every candidate, shape (nodes, candidates, 3).
+    candidate_sums = bins.cumsum(axis=2)[:, columns, cuts] + missing[:, columns, 0] * missing_goes_left[:, None]
+    gains_by_node = _split_gains(candidate_sums, totals[:, None], limits)
     if allowed is not None:
-        gains[~allowed] = -np.inf
+        gains_by_node[~allowed[:, columns]] = -np.inf
 
-    gains_by_node = gains.reshape(len(nodes), -1)
     splits = []
     for index, best in enumerate(gains_by_node.argmax(axis=1).tolist()):
         gain = float(gains_by_node[index, best])
         if gain <= limits.min_split_gain:
             continue
 
-        column, missing_left, cut = map(int, np.unravel_index(best, gains.shape[1:]))
+        column = int(columns[best])
         goes_left = np.zeros(sums.shape[2], np.bool_)
-        goes_left[order[index, column, : cut + 1]] = True
-        goes_left[-1] = missing_left == 1
-        left_sums = candidate_sums[index, column, missing_left, cut].copy()
+        goes_left[order[index, column, : cuts[best] + 1]] = True
+        goes_left[-1] = missing_goes_left[best]
+        left_sums = candidate_sums[index, best].copy()
         splits.append(Split(node=nodes[index], gain=gain, column=column, left=goes_left, sums=left_sums))
 
     return splits
