@@ -20,6 +20,10 @@ FAMILIES = {
         "tests/releases/test_live_0_3.py::test_current_hub_with_nodes_and_commands_of_0_3",
         "tests/releases/test_live_0_3.py::test_hub_of_0_3_with_current_nodes_and_commands",
     ],
+    "hubs, nodes and commands of 0.4.0": [
+        "tests/releases/test_live_0_4.py::test_current_hub_with_nodes_and_commands_of_0_4",
+        "tests/releases/test_live_0_4.py::test_hub_of_0_4_with_current_nodes_and_commands",
+    ],
     "a long guide runs as written": [
         "tests/docs/test_operate.py::test_tutorial_runs_as_written",
         "tests/docs/test_scorecard.py::test_commands_print_what_the_page_shows",

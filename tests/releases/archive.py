@@ -16,6 +16,7 @@ from tests.releases.harness import ROOT, Table, ask_json, run_command, scratch_f
 
 MARKERS: Final = {
     "runs/fedavg/status.json": b"hansa.run/1",
+    "runs/fedavg/manifest.json": b"hansa.run-manifest/1",
     "runs/fedavg/metrics.jsonl": b"hansa.metrics/1",
     "runs/fedavg/states.bin": b"hansa.states/2",
     "runs/fedavg-interrupted/checkpoint.bin": b"hansa.checkpoint/3",
@@ -39,7 +40,8 @@ def write_archive(file: Path) -> None:
         expected["runs"] = store_runs(module=f"net_{file.parent.name}")
         expected["federation"], address = store_federation()
         store_invitation(address)
-        expected["commands"] = _store_plan_inputs() + _store_search() + _store_model_files() + _store_audit_files()
+        expected["commands"] = _store_plan_inputs() + _store_search() + _store_grid()
+        expected["commands"] += _store_model_files() + _store_audit_files()
         write_text("expected.json", json.dumps(expected))
 
         for name, marker in MARKERS.items():
@@ -101,6 +103,16 @@ def _store_search() -> list[Table]:
 
     # The second call finds the trials of the first.
     command = ("tune", "search.toml", "--trials", "2", "--out", "search")
+    run_command(*command)
+    answer = _record_answer(*command)
+
+    Path("search/best.toml").unlink()  # it names the data by an absolute path, and each call writes it again
+    return [answer]
+
+
+def _store_grid() -> list[Table]:
+    # The second call reuses the runs of the first, although their plan names code.
+    command = ("grid", "driver.toml", "--vary", "protocol.rounds=1,2", "--seeds", "1", "--out", "grid")
     run_command(*command)
     return [_record_answer(*command)]
 

@@ -74,12 +74,38 @@ ward = { categories = ["east", "west"] }
 """A table with a category and missing values, so that the model file carries a preprocessor."""
 SKEWED_ROWS: Final = ROWS.replace("tables/rows", "tables/skewed")
 """One party measures in another unit, so that its updates are outliers."""
+VISITS: Final = ROWS.replace("tables/rows/*.csv?", "tables/visits/*.csv?person=mrn&")
+"""Each patient has three rows."""
+LOADED: Final = """[data]
+source = "loader:{module}:load"
+sites = { north = { shift = 0 }, south = { shift = 1 }, coast = { shift = 2 } }
+"""
+"""The digest of this data covers code."""
+DEFINITIONS: Final = """[cohort]
+measured = "d > -1.5"
 
-NET: Final = """from torch import nn
+[variables]
+total = "a + b"
+"""
+
+OWN_CODE: Final = """import torch
+from torch import nn
 
 
 def net():
     return nn.Sequential(nn.Linear(4, 6), nn.ReLU(), nn.Linear(6, 2))
+
+
+def load(split, shift=0):
+    x = torch.sin(torch.arange(96.0) + shift + len(split)).reshape(24, 4)
+    return torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long())
+
+
+def drive(fed):
+    model = fed.initial_model()
+    for _ in range(fed.rounds):
+        model = fed.train(model).model
+    return model
 """
 BUNDLED_MODEL: Final = """import numpy as np
 
@@ -130,6 +156,10 @@ PLANS: Final = {
     "boosting": make_plan("boosting", "rounds = 6\nshown = true", TREES, ROWS),
     "shared_regression": make_plan("shared_regression", "epochs = 6", COLUMNS),
     "preprocessor": make_plan("fedavg", f'{ROUNDS}\nsampling = "turns"', SOFTMAX, ENCODED_ROWS),
+    "person": make_plan("fedavg", ROUNDS, SOFTMAX, VISITS),
+    "definitions": make_plan("fedavg", 'rounds = 6\ncohort = "all"', SOFTMAX, DEFINITIONS, ROWS),
+    "driver": make_plan("driver", 'rounds = 6\nmain = "{module}:drive"', SOFTMAX, ROWS),
+    "loader": make_plan("fedavg", ROUNDS, TORCH, LOADED),
     "script": make_plan("fedavg", ROUNDS, SCRIPT, SITES),
     "bundle": 'code = "bundle"\n' + make_plan("fedavg", ROUNDS, BUNDLED_SCRIPT, SITES),
 }
@@ -159,12 +189,14 @@ def write_inputs() -> None:
         row = dict(zip("abcd", map(str, features), strict=True))
         row["ill"] = "yes" if features[:3].sum() > 0 else "no"
         row["id"] = str(number)
+        row["mrn"] = f"P{number // 3}"
         row["ward"] = "east" if features[3] > 0 else "west"
         rows.append(row)
 
     for number, name in enumerate(("north", "south", "coast", "hills")):
         own_rows = rows[60 * number : 60 * (number + 1)]
         _write_table(f"rows/{name}", own_rows, ["a", "b", "c", "d", "ill"])
+        _write_table(f"visits/{name}", own_rows, ["mrn", "a", "b", "c", "d", "ill"])
         if name == "hills":
             own_rows = [{**row, "d": f"{row['d']}e2"} for row in own_rows]
         _write_table(f"skewed/{name}", own_rows, ["a", "b", "c", "d", "ill"])
@@ -187,8 +219,8 @@ def _write_table(name: str, rows: list[dict[str, str]], columns: list[str]) -> N
 
 
 def store_runs(module: str) -> dict[str, Table]:
-    """Store the runs of all plans, and return what is found in each. ``module`` names the PyTorch model's file."""
-    write_text(f"{module}.py", NET)
+    """Store the runs of all plans, and return what is found in each. ``module`` names the file with the user's code."""
+    write_text(f"{module}.py", OWN_CODE)
     return {name: _store_run(name, text.replace("{module}", module)) for name, text in PLANS.items()}
 
 
@@ -216,6 +248,6 @@ def _store_run(name: str, text: str) -> Table:
         found["model"] = run.params.flat.tolist()
         if name in SCRIPT_PLANS:
             found["bare tensors"] = True
-        else:
+        elif name != "loader":  # its model has no columns
             found["predictions"] = saved.predict("tables/new.csv")
     return found

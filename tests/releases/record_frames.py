@@ -27,6 +27,8 @@ SCALARS = {
     types.NoneType: None,
     types.AnyType: "any",
 }
+VALID_FIELDS = {"Vocabulary": {"ranks": (0,)}}
+"""By class, the fields for which not every value of their type is valid."""
 
 
 def find_classes():
@@ -52,7 +54,8 @@ def make_sample(info, full, depth=0):
         case types.StructType() | types.DataclassType():
             sets_all = full and depth < MAX_DEPTH
             fields = [field for field in info.fields if field.required or sets_all]
-            return info.cls(**{field.name: make_sample(field.type, full, depth + 1) for field in fields})
+            values = {field.name: make_sample(field.type, full, depth + 1) for field in fields}
+            return info.cls(**values | VALID_FIELDS.get(info.cls.__name__, {}))
         case types.UnionType() if info.includes_none and not full:
             return None
         case types.UnionType():
@@ -66,7 +69,7 @@ def make_sample(info, full, depth=0):
         case types.DictType():
             return {make_sample(info.key_type, full): make_sample(info.value_type, full, depth)}
         case types.StrType() if info.pattern:
-            length = int(re.search(r"\{(\d+)\}", info.pattern)[1])  # the patterns are of hex digits
+            length = int(re.search(r"(\d+)\}", info.pattern)[1])  # the patterns repeat hex digits or letters
             return "a" * length
         case types.StrType():
             return "text"

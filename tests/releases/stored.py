@@ -58,7 +58,10 @@ def _check_ended_run(name: str, expected: Table, breaks: Breaks) -> None:
 
     with breaks.step(f"{plan}: the same plan"):
         require_same(expected["digest"], hs.Plan.load(plan).digest, "digest")
-        require_same(expected["digest"], hs.Plan.load(folder / "plan.toml").digest, "digest in the run's folder")
+
+        # A folder's plan has a number in place of a cohort such as "all", and then another digest.
+        stored_digest = read_json(folder / "status.json")["digest"]
+        require_same(stored_digest, hs.Plan.load(folder / "plan.toml").digest, "digest in the run's folder")
 
     with breaks.step(f"{folder}: its records"):
         saved = hs.read_run(folder)

@@ -68,16 +68,7 @@ def test_hub_of_0_3_with_current_nodes_and_commands(federation, v3):
     start(federation, hub=v3, commands=CURRENT, nodes=nodes)
     assert federation.list_versions(CURRENT) == dict.fromkeys(NODES, SOFTWARE) | {"east": "0.3.0"}
     quarantined_run = check_everything(federation, CURRENT, nodes)
-
-    # Both releases have the same rules for secure aggregation, so a run continues through the upgrade.
-    run = federation.submit(CURRENT, make_fedavg(rounds=10_000, aggregation=SECURE_SUM))
-    federation.wait_for_run(run, round=2)
-    federation.stop("hub", "east")
-    federation.start_hub(CURRENT)
-    reached = federation.wait_for_run(run, round=2).round
-    federation.start_nodes({"east": CURRENT})
-    continued = federation.wait_for_run(run, round=reached + 2)
-    assert continued.status == "running", continued.cause
+    check_upgrade(federation)
 
     # Today's hub serves the verdicts that 0.3.0 stored.
     assert OUTLIER in federation.ask(CURRENT, "ada", "logs", quarantined_run, "--quarantine")
@@ -101,6 +92,18 @@ def check_everything(federation, commands, nodes):
     check_refusals(federation, commands)
     check_busy_nodes(federation, commands)
     return check_quarantine(federation, commands)
+
+
+def check_upgrade(federation):
+    """Both releases have the same rules for secure aggregation, so a run continues through the upgrade."""
+    run = federation.submit(CURRENT, make_fedavg(rounds=10_000, aggregation=SECURE_SUM))
+    federation.wait_for_run(run, round=2)
+    federation.stop("hub", "east")
+    federation.start_hub(CURRENT)
+    reached = federation.wait_for_run(run, round=2).round
+    federation.start_nodes({"east": CURRENT})
+    continued = federation.wait_for_run(run, round=reached + 2)
+    assert continued.status == "running", continued.cause
 
 
 def check_secure_training(federation, commands):

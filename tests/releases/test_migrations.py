@@ -11,7 +11,7 @@ from hansa._compat.home.schema import STEP_1
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 
 STEP_1_OF_0_1_0 = "854157397f48338c3547013022faab6d584dc5fff4e7ef0280a9016ea27f80cc"
-# The SHA-256 of each migration for SQLite and for PostgreSQL. Release 0.2.0 has 1 to 8, and 0.3.0 has 1 to 12.
+# The SHA-256 of each migration for SQLite and for PostgreSQL. Release 0.2.0 has 8, 0.3.0 has 12, and 0.4.0 has 21.
 RELEASED = [
     (
         "c4f2b2c93f97f800ef1bd538f11e2ffa0aa7505ac509dd58dc85f0f24ec23361",
@@ -60,6 +60,42 @@ RELEASED = [
     (
         "3611fd176b21d677cfe8378335a3567eb5f9eae87813f78e550d599dd9d4f571",
         "045cb2d4f35ffaa1b4977eccf1bf326ddea3f27995295ee59f5e3fdea2dfb270",
+    ),
+    (
+        "557aa87fef2c43f33dc7a80a920d666031d511b125ff0827c30d679df98831b2",
+        "4daac567898e3325fd1fb99be8843612fa88aca71b9120117fa7aa53ce534289",
+    ),
+    (
+        "20910a2bf68a6b0142c5f474d8a8d936b300076e0c473381825145b232058413",
+        "d5a73a740fd819e11289fcc00778408df17974bb103e9f3edb10a570a3b35873",
+    ),
+    (
+        "08612ef6b86e0cd2e9d08c0dc132c689b845ff85a917b43cb0dafc92ecc927df",
+        "b26ee54b233bd6978873e20f1f03b0e2117be71a3e08325c9e63dd312c8ea127",
+    ),
+    (
+        "529bf04aed2a1e2f0eab5df10edc136fd74dcbdf48ff009954fde1299cb23b56",
+        "0c05e39ae1d4aa7105a71c94363cac5a2230b36ae4db98315d74fba12165107e",
+    ),
+    (
+        "6bc0e4effbf2f52d0e734cd279f0b21b900fab82cd150c52c1ec132cafcf66d4",
+        "def83be5ffa99da5b3ebda24072afade067db43b73b17fdcd852f719e1c3e91c",
+    ),
+    (
+        "676d6c83f70ac3095787b9ea2313290f8c1989438a2d0ed6099d73918bcc8caf",
+        "9403270df69d9400da84d0439b769ff6552ac7a10b0e4ac3089790515ed78913",
+    ),
+    (
+        "496a1e24d95d8aa455ed8f1ea94d6672b7d4420fa7d85019a9705e32e8cf5f91",
+        "5dab662cb86875e47e9bdb7be689d61268c1cdca7acfc13e129ec09e4faac829",
+    ),
+    (
+        "01dfb5cd78a70acde1f2638436407b4516f5a7dd5b695ad6852f28946ec89f4a",
+        "242220d24f123754a8d1830ca58091a0f78d3d40d9042097e5e6221df7d8faff",
+    ),
+    (
+        "bd5f01b62b3499a7e3b815482da71c25370131621e717fa0c14e3e0a6e86d66f",
+        "761cd27652893858e28d495e99c54e3af61fe951bb692bfadb870f646e93a6fc",
     ),
 ]
 

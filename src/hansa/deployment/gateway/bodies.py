@@ -41,7 +41,7 @@ class CheckIn(msgspec.Struct, frozen=True, gc=False):
     """A device's request for a task.
 
     Args:
-        sdk: the SDK's name and version, such as ``typescript/0.4.0``.
+        sdk: the SDK's name and version, such as ``typescript/0.5.0``.
         eligible_from: by run ID, the first round that the device may join; 2147483647 for never. Other runs are open to it.
     """
 
