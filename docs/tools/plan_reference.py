@@ -34,6 +34,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 
 | Key | Content | In the digest |
 |---|---|---|
+| `defaults` | The [edition of the defaults](../how-to/write-a-plan.md#the-edition-of-the-defaults), `"0.5"` | its values |
 | `seed` | The seed of all public randomness | yes |
 | `published_constructions_only` | Selects [published constructions](cryptographic-constructions.md), and rejects the plan if it needs another | yes |
 | `[protocol]` | One of the [protocols](protocols/index.md) | yes |
@@ -44,6 +45,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | `[cohort]` | The [criteria](../how-to/define-a-cohort.md#cohort) that a row must meet, as SQL conditions | yes |
 | `[variables]` | [Derived columns](../how-to/define-a-cohort.md#variables), as SQL expressions, recodings or bands | yes |
 | `target`, `features` | [What a model predicts, and from what](../how-to/define-a-cohort.md#training); by default as each site's source says | yes |
+| `[preparation]` | [How each site's rows become examples](../how-to/prepare-training-data.md) | yes |
 | `[codebook]` | Categories, fill values and scales on which the parties' tables agree | yes |
 | `name` | A label for the run | yes |
 | `[data]` | The [data of a simulation](#data) | yes |

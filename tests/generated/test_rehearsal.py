@@ -12,6 +12,7 @@ import pandas as pd
 import pytest
 
 import hansa as hs
+from hansa.artifacts.result_table import read_answer
 from hansa.config.toml import to_toml
 from hansa.deployment.machine.policy.defaults import SAFE_POLICY
 from hansa.deployment.worker.binding import Binding
@@ -22,6 +23,7 @@ from tests.generated.sampling import sample
 
 POLICY = replace(ANYTHING, min_rows=SAFE_POLICY.min_rows, disclosure=SAFE_POLICY.disclosure, expressions="any")
 SIZES = {"north": 220, "south": 160, "west": 130}
+SHARED = ("columns", "categories", "classes")
 NO_FEATURES = ["mrn", "visit", "part", "survey"]
 
 OPTIONS = {
@@ -64,7 +66,7 @@ QUERIES = {
 }
 REFUSALS = {
     "gaps": ({"options": {"missing": "error"}}, "missing values"),
-    "absent column": ({"options": {"weight": "weight"}}, "does not offer"),
+    "absent column": ({"options": {"weight": "weight"}}, "column 'weight'"),
     "hidden column": ({"binding": {"person": "mrn"}, "options": {"weight": "mrn"}}, "mrn"),
     "words as numbers": ({"options": {"task": "regression"}}, "need numbers"),
 }
@@ -120,9 +122,6 @@ def write_case(folder, *parts):
     return hs.Plan.load(folder / "plan.toml").for_parties(len(SIZES)), bindings
 
 
-SHARED = ("columns", "categories", "classes")
-
-
 def rehearse(folder, plan):
     """Return the run's folder, or why there is none."""
     try:
@@ -176,7 +175,7 @@ def test_training(tmp_path, options, split, learner):
     # Any other training row, column or level would change the predictions.
     predictions = []
     for folder in folders:
-        model = hs.read_model(folder)
+        model = hs.read_run(folder)
         predict = model.predict if options == "regression" else model.predict_proba
         predictions.append(predict(make_table("north")))
     np.testing.assert_allclose(*predictions, rtol=1e-3)
@@ -192,8 +191,9 @@ def test_query(tmp_path, query, options):
     if query == "rare level":
         assert "min_rows" in rehearsed and "min_rows" in fetched
     else:
-        tables = [hs.read_run(folder).answer.to_pandas() for folder in (rehearsed, fetched)]
-        pd.testing.assert_frame_equal(*tables, rtol=1e-6)
+        first, second = (read_answer(hs.read_run(folder).status) for folder in (rehearsed, fetched))
+        assert first.sentences == second.sentences
+        np.testing.assert_allclose(first.values, second.values, rtol=1e-6)
 
 
 @pytest.mark.parametrize(("refusal", "learner"), sample(itertools.product(REFUSALS, LEARNERS), fast=0, slow=8))

@@ -237,10 +237,10 @@ def test_review_states_what_the_run_does(tmp_path: Path) -> None:
 
 async def check_horizontal(fed: Federation) -> None:
     plain, text = await review_and_run(fed, FEDAVG + '[data]\nsource = "sklearn:iris"\nparties = 3\n')
-    assert all(words in text["data"] for words in ("120 rows", "table.csv", "age ldl", "sick", "does not count"))
+    assert all(words in text["data"] for words in ("120 rows", "table.csv", "age ldl", "sick", "do not count"))
     assert "readable by their receiver" in text["leaves"] and "test examples" in text["leaves"]
     assert "the hub stores the model" in text["audience"]
-    assert [line for line, unused in list_plan_lines(plain) if unused][:2] == ["[data]", 'source = "sklearn:iris"']
+    assert 'source = "sklearn:iris"' in list_plan_lines(plain)
 
     query, text = await review_and_run(fed, 'name = "ages"\n' + ANALYSIS + SECURE)
     assert "Columns of the query  age" in text["data"] and "ldl" not in text["data"] and "sick" not in text["data"]

@@ -65,7 +65,7 @@ def _print_plan(request: PendingRun) -> None:
     from hansa.deployment.node.review.sections import list_plan_lines
 
     hint(f"PLAN with digest {request.facts.digest}" if request.facts else "PLAN")
-    show("\n".join(line for line, _ in list_plan_lines(request)))
+    show("\n".join(list_plan_lines(request)))
 
 
 def _wrap(text: str, prefix: str, width: int, indent: str = "") -> list[str]:

@@ -226,17 +226,9 @@ def render_diff(lines: Sequence[str]) -> str:
 
 
 def _render_plan(request: PendingRun) -> str:
-    """Render the plan's text, and mark the lines that a node does not use."""
-    from hansa.deployment.node.review.sections import UNUSED_NOTE, list_plan_lines
+    from hansa.deployment.node.review.sections import list_plan_lines
 
-    lines = []
-    for line, is_unused in list_plan_lines(request):
-        if is_unused:
-            note = UNUSED_NOTE if line == "[data]" else ""
-            lines.append(f'<span class="unused">{text(line)}{note}</span>')
-        else:
-            lines.append(text(line))
-    return "<pre>" + "\n".join(lines) + "</pre>"
+    return "<pre>" + "\n".join(map(text, list_plan_lines(request))) + "</pre>"
 
 
 def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_token: str, read_only: bool) -> str:

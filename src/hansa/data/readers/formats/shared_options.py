@@ -86,8 +86,8 @@ def parse_table_options(
         event_value: the values of ``event`` that mean an event; needed unless it holds 0/1, true/false or yes/no.
         exposure: for a Poisson loss, the column with the exposure of the count in ``target``; not a feature. The
             targets and predictions are then rates per unit of exposure, which multiplies the sample weights.
-        person: the column that identifies each row's person, so that ``min_rows`` counts people and not rows. It is not
-            a feature, and no query can read it.
+        person: the column that identifies each row's person, so that ``min_rows`` counts people and not rows, and a
+            random split keeps their rows together. It is not a feature, and no query can read it.
         columns: a mapping from agreed column names to SQL expressions or recodings of the file's columns, or its JSON text.
             Only these columns are visible, and the options above that give columns a role use their names.
         study: a plan's cohort, variables, target and features, as ``plan.study``. A run sets this option itself.

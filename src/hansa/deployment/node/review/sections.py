@@ -29,9 +29,9 @@ from hansa.privacy.query_text import format_driver_queries, format_query, format
 from hansa.privacy.statement import Statement
 
 UNUSED_DATA: Final = (
-    "The plan's [data] table is for simulations and does not count: this node reads only its own binding."
+    "This node reads only its own binding. The files in the plan's [data] table do not count, but its modelling options,"
+    " such as target, drop and missing, may apply."
 )
-UNUSED_NOTE: Final = "  # not used by this node"
 _SITE_COLUMN: Final = "@site"
 """The column that a query reads if it needs output per site."""
 _ROLES: Final = {
@@ -276,13 +276,8 @@ def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
     if request.before == request.plan:
         return f"The plan is identical to {earlier}.", []
 
-    lines = []
-    for line in _keep_changes(_diff_plans(request.before, request.plan)):
-        marker = line[0]  # "+", "-" or a space
-        text = _escape(line[1:])
-        if text == "[data]" and _is_canonical(request):
-            text += UNUSED_NOTE
-        lines.append(marker + text)
+    changes = _keep_changes(_diff_plans(request.before, request.plan))
+    lines = [line[0] + _escape(line[1:]) for line in changes]  # each begins with "+", "-" or a space
     return f"The plan compared with {earlier}:", lines
 
 
@@ -322,23 +317,9 @@ def _keep_changes(lines: list[str]) -> list[str]:
     return kept
 
 
-def _is_canonical(request: PendingRun) -> bool:
-    return request.facts is not None and request.facts.is_canonical
-
-
-def list_plan_lines(request: PendingRun) -> list[tuple[str, bool]]:
-    """Return the plan's escaped lines, each with whether it is in the unused ``[data]`` table.
-
-    Only canonical text is marked: elsewhere, a line that looks like a header may be inside a string.
-    """
-    lines = []
-    is_unused = False
-    for line in respell_text(request.plan, "standard").rstrip().split("\n"):
-        if line.startswith("["):
-            is_unused = line == "[data]" and _is_canonical(request)
-        lines.append((_escape(line), is_unused))
-
-    return lines
+def list_plan_lines(request: PendingRun) -> list[str]:
+    """Return the plan's escaped lines."""
+    return [_escape(line) for line in respell_text(request.plan, "standard").rstrip().split("\n")]
 
 
 def _escape(text: str) -> str:
