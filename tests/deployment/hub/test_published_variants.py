@@ -66,3 +66,24 @@ def test_default_dp_plan_runs_in_its_published_variant(tmp_path):
             assert (view.status, view.digest, selected) == ("completed", default.digest, [])
 
     drive(scenario(), 600.0)
+
+
+@pytest.mark.slow
+def test_default_quorum_rises_only_if_the_run_could_not_start_with_it(tmp_path):
+    default = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax())
+    both = hs.Plan(hs.FedAvg(rounds=1, cohort=2, quorum=1.0), hs.learners.Softmax())
+
+    async def scenario():
+        async with federation(tmp_path, iris(3), start=("node-1", "node-2")) as fed:
+            await fed.start_node("node-0", fed.settings("node-0", replace(ANYTHING, min_parties=2)))
+            await fed.until(lambda: "node-0" in fed.hub.runs.requirements)
+
+            for options, expected in (
+                ({}, both),
+                ({"least": 2}, default),
+                ({"parties": ("node-1", "node-2")}, default),
+            ):
+                view = await fed.end(await fed.submit(default.to_toml(), **options))
+                assert (view.status, view.digest) == ("completed", expected.digest)
+
+    drive(scenario(), 600.0)

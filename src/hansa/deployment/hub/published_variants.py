@@ -1,4 +1,4 @@
-"""The hub's choice of published constructions for a plan that a node would otherwise refuse.
+"""The hub's choice of published constructions, or of a quorum, for a plan that a node would otherwise refuse.
 
 A new node allows only published constructions, but a plan's defaults prefer Hansa's own, which are faster or need less
 noise. A submitter cannot read the nodes' policies, so the hub sets the plan's ``published_constructions_only`` when an
@@ -8,11 +8,12 @@ invited node has announced that it needs this. The nodes check and approve the r
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final, NamedTuple
 
 from hansa.config.maturity import describe_unpublished
 from hansa.config.respell import to_canonical
+from hansa.config.toml import tables_of
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError
 from hansa.plan import to_toml
@@ -22,7 +23,7 @@ _SETTING: Final = "published_only"
 
 
 class Variant(NamedTuple):
-    """A plan with published constructions only: its text, and its description."""
+    """A plan that the hub has adapted: its text, and its description."""
 
     text: str
     plan: Described
@@ -52,6 +53,27 @@ async def find_published_variant(
         return Variant(variant_text, await describe(variant_text))
     except ConfigError:  # The plan asks for an unpublished construction, and the node's refusal names the alternative.
         return None
+
+
+async def find_quorum_variant(
+    text: str, plan: Described, clients: Collection[str], describe: Callable[[str], Awaitable[Described]]
+) -> Variant | None:
+    """Return a plan that waits for both parties of its cohort; None unless a default quorum lets a round end with one."""
+    terms = plan.summary.terms
+    if (terms.min_contributions(clients), terms.target_contributions(clients)) != (1, 2):
+        return None
+
+    table = tables_of(text)
+    protocol = {"name": table["protocol"]} if isinstance(table["protocol"], str) else table["protocol"]
+    if "quorum" in protocol:
+        return None
+
+    try:
+        variant_text = to_toml({**table, "protocol": {**protocol, "quorum": 1.0}})
+        variant = Variant(variant_text, await describe(variant_text))
+    except ConfigError:  # The protocol has no such setting.
+        return None
+    return variant if variant.plan.summary.terms.min_contributions(clients) > 1 else None
 
 
 async def _remove_calibrated_noise(

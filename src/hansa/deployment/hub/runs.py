@@ -33,7 +33,7 @@ from hansa.deployment.hub.lifecycle.slots import awaits_approval
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.node_history import NodeHistory
 from hansa.deployment.hub.placement import place, require_enough
-from hansa.deployment.hub.published_variants import find_published_variant
+from hansa.deployment.hub.published_variants import find_published_variant, find_quorum_variant
 from hansa.deployment.hub.result_holds import ResultHolds
 from hansa.deployment.hub.resuming.history import infer_attempt
 from hansa.deployment.hub.resuming.next_attempt import choose_parties
@@ -159,7 +159,7 @@ class Runs:
             async with self._submit_locks.setdefault(owner, asyncio.Lock()):
                 plan = await self._workers.describe(request.plan, self._policy.allowlist)
                 request = replace(request, data=request.data or plan.population or plan.name)
-                request, plan, selection = await self._meet_requirements(owner, request, plan)
+                request, plan, changes = await self._meet_requirements(owner, request, plan)
 
             if plan.files or plan.bundle:
                 if files is None:
@@ -181,8 +181,8 @@ class Runs:
             lineage = {} if files is None else files.read_lineage(uploads)
             event = events.Queued("submitted", by=f"{kind} {name}")
             run = self._add(owner, plan, request, event, uploads=uploads, lineage=lineage, bundle=bundle)
-            if selection is not None:
-                self.run_events.record(run, selection)
+            for change in changes:
+                self.run_events.record(run, change)
             return run
         finally:
             if files is not None:
@@ -190,24 +190,35 @@ class Runs:
 
     async def _meet_requirements(
         self, owner: tuple[str, str], request: Submit, plan: Described
-    ) -> tuple[Submit, Described, events.PublishedSelected | None]:
-        """Return a submission with published constructions if an invited node requires them, and the event that says so."""
-        requiring = {node for node, announced in self.requirements.items() if announced.published_only}
-        if not requiring:
-            return request, plan, None
+    ) -> tuple[Submit, Described, list[events.EventCode]]:
+        """Return a submission that is adapted to what its nodes require of every plan, and an event for each change."""
+        changes: list[events.EventCode] = []
+        if not self.requirements:
+            return request, plan, changes
 
         hosts = place(plan, request, self._list_nodes(owner)).hosts
-        requiring &= set(hosts.values())
-        if not requiring:
-            return request, plan, None
+        announced = {node: self.requirements[node] for node in hosts.values() if node in self.requirements}
 
+        async def describe(text: str) -> Described:
+            return await self._workers.describe(text, self._policy.allowlist)
+
+        requiring = sorted(node for node in announced if announced[node].published_only)
         data_owners = sum(host != HUB and not is_coordinator_name(host) for host in hosts.values())
-        variant = await find_published_variant(
-            request.plan, plan, data_owners, lambda text: self._workers.describe(text, self._policy.allowlist)
-        )
-        if variant is None:
-            return request, plan, None
-        return replace(request, plan=variant.text), variant.plan, events.PublishedSelected(tuple(sorted(requiring)))
+        variant = await find_published_variant(request.plan, plan, data_owners, describe) if requiring else None
+        if variant is not None:
+            request, plan = replace(request, plan=variant.text), variant.plan
+            changes.append(events.PublishedSelected(tuple(requiring)))
+
+        # A run that can start without the nodes that refuse its quorum keeps its plan, and so its digest.
+        clients = {party for party, host in hosts.items() if party == host}
+        refusing = {node for node in announced if getattr(announced[node], "several_parties", False)}
+        can_start = len(clients - refusing) >= (request.least or len(clients))
+        variant = None if can_start else await find_quorum_variant(request.plan, plan, clients, describe)
+        if variant is not None:
+            request, plan = replace(request, plan=variant.text), variant.plan
+            changes.append(events.QuorumRaised())
+
+        return request, plan, changes
 
     def _list_nodes(self, owner: tuple[str, str]) -> list[str]:
         """Return the nodes that a run of this owner may invite."""

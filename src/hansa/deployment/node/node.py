@@ -413,7 +413,7 @@ class Node:
             self.active_runs.enforce_policy()
             self.offers.reconsider(previous)
 
-        if self.connected.is_set() and previous.policy.requires_published != self.settings.policy.requires_published:
+        if self.connected.is_set() and previous.policy.plan_requirements != self.settings.policy.plan_requirements:
             self._announce_requirements()
 
         self.publisher.refresh()
@@ -607,7 +607,7 @@ class Node:
         if abs(skew) > MAX_CLOCK_SKEW:
             self.log.warning("clock skew", peer=HUB, seconds=round(skew, 1))
 
-        if self.settings.policy.requires_published:
+        if any(self.settings.policy.plan_requirements):
             self._announce_requirements()
 
         self.connected.set()
@@ -618,7 +618,9 @@ class Node:
 
     def _announce_requirements(self) -> None:
         """Tell the hub what the policy requires of every plan. It forgets this at each handshake."""
-        if not self._hub.predates_0_4:
+        if not self._hub.predates_0_5:
+            self.egress.send_to_hub(packets.QuorumRequirements(*self.settings.policy.plan_requirements))
+        elif not self._hub.predates_0_4:
             self.egress.send_to_hub(packets.PlanRequirements(self.settings.policy.requires_published))
 
     async def _compare_ledger(self, hub: Caller, welcome: Welcome) -> None:

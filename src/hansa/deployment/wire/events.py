@@ -70,6 +70,14 @@ class PublishedSelected(EventCode, frozen=True, tag="published-selected"):
 
 
 @final
+class QuorumRaised(EventCode, frozen=True, tag="quorum-raised"):
+    """The hub set the quorum of a plan that states none, because its nodes would have refused the default."""
+
+    def __str__(self) -> str:
+        return "a round must not end with one party's update, so the plan runs with quorum = 1.0 and waits for both"
+
+
+@final
 class Inviting(EventCode, frozen=True, tag="inviting"):
     """An attempt began, and the hub is sending its offers."""
 
@@ -381,6 +389,7 @@ class ReleaseDecided(EventCode, frozen=True, tag="release-decided"):
 EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     Queued,
     PublishedSelected,
+    QuorumRaised,
     Inviting,
     AwaitingOffline,
     Waiting,

@@ -28,7 +28,7 @@ from hansa.errors import MalformedMessage
 
 SOFTWARE: Final = version("hansa")
 """The software version, for display. Compatibility depends on :data:`PROTOCOL`."""
-PROTOCOL: Final = 3
+PROTOCOL: Final = 4
 """The newest supported protocol version; ``docs/reference/wire-protocol.md`` lists the versions."""
 OLDEST: Final = 1
 """The oldest supported protocol version."""
@@ -663,6 +663,19 @@ class PlanRequirements(Message, frozen=True):
     published_only: bool
 
 
+class QuorumRequirements(PlanRequirements, frozen=True):
+    """A :class:`PlanRequirements` that also concerns the quorum; from protocol 4 on.
+
+    Args:
+        several_parties: whether it refuses plans in which an aggregate may be one party's contribution.
+    """
+
+    tag = "hansa.control.plan-requirements/2"
+    discloses = "whether this node's policy allows only published constructions, and only aggregates of several parties"
+
+    several_parties: bool
+
+
 TO_HUB: Final[tuple[type[Message], ...]] = (
     AnswerV1,
     Answer,
@@ -674,6 +687,7 @@ TO_HUB: Final[tuple[type[Message], ...]] = (
     Cosignature,
     Catalogue,
     PlanRequirements,
+    QuorumRequirements,
 )
 """The control messages that a hub accepts from a node."""
 OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)

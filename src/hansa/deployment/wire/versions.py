@@ -27,6 +27,7 @@ FIRST_RELEASE: Final = "0.1.0"
 """The release that is incompatible with all later ones. Release 0.2.0 also announces this version."""
 _PROTOCOL_OF_0_3: Final = 2
 _PROTOCOL_OF_0_4: Final = 3
+_PROTOCOL_OF_0_5: Final = 4
 FEATURES: Final = {_PROTOCOL_OF_0_3: ("secure aggregation", "0.3.0")}
 """By protocol version: the feature that an error names unless it finds a more specific one, and the first release."""
 
@@ -82,6 +83,11 @@ class Peer:
     def predates_0_4(self) -> bool:
         """Whether it lacks protocol version 3, and with it the messages that release 0.4.0 added."""
         return self.protocol < _PROTOCOL_OF_0_4
+
+    @property
+    def predates_0_5(self) -> bool:
+        """Whether it lacks protocol version 4, and with it the messages that release 0.5.0 added."""
+        return self.protocol < _PROTOCOL_OF_0_5
 
     @property
     def release(self) -> str:

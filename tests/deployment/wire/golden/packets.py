@@ -149,6 +149,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.control.cosignature/1", {"line": "\u2014 hospital-a jWbPPw=="}),
         ("hansa.control.catalogue/1", {"publications": [{"dataset": DATASET, "submitters": ["ada"]}], "complete": True}),
         ("hansa.control.plan-requirements/1", {"published_only": True}),
+        ("hansa.control.plan-requirements/2", {"published_only": True, "several_parties": True}),
     ],
     "in-run": [
         ("hansa.run.committed/1", {"salt": b"\x07" * 32, "path": [b"\x01" * 32], "head": "hansa/updates/1/hospital-a\n"}),

@@ -305,6 +305,11 @@ class Policy:
         return all(variant.published_constructions_only for variant in self.variants)
 
     @property
+    def plan_requirements(self) -> tuple[bool, bool]:
+        """Whether every run needs published constructions, and whether it needs several parties in each aggregate."""
+        return self.requires_published, all(variant.min_parties > 1 for variant in self.variants)
+
+    @property
     def allowlist(self) -> tuple[str, ...]:
         """Every import and model that a plan may refer to."""
         return (*self.allowed_imports, *self.allowed_models)
