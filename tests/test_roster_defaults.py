@@ -5,7 +5,10 @@ import pytest
 import hansa as hs
 from hansa.deployment.machine.policy import RunRequest, list_obstacles
 from hansa.deployment.machine.settings import load_new_node_policy
+from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.plan import parse
+from hansa.remote.plan_source import read_source
+from hansa.remote.roster import resolve_for_nodes
 
 NEW = load_new_node_policy()
 REQUIRED_SETTINGS = {
@@ -38,3 +41,13 @@ def test_stated_quorum_and_plans_without_the_edition_are_unchanged():
 
 def test_cohort_of_all_keeps_the_digest_of_release_0_4():
     assert hs.Plan(hs.FedAvg(rounds=2, cohort="all"), hs.learners.Softmax()).digest.startswith("a0a795c8")
+
+
+@pytest.mark.parametrize("settings", ["", "quorum = 0.5", "quorum = { fraction = 0.5 }", 'evaluation.parties = "all"'])
+def test_submitted_text_is_the_plan_that_a_simulation_runs(tmp_path, settings):
+    file = tmp_path / "plan.toml"
+    file.write_text(f'defaults = "0.5"\nlearner = "softmax"\n[protocol]\nname = "fedavg"\nrounds = 3\n{settings}')
+    source = read_source(file, [], print)
+    submitted = resolve_for_nodes(source, [NodeEntry(name, True) for name in ("north", "south", "west")], print)
+
+    assert parse(submitted.text, {})[0].digest == source.plan.for_parties(3).digest

@@ -7,11 +7,14 @@ node is asked, and the run must then invite exactly the nodes that were counted.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import deepcopy
 from dataclasses import replace
+from operator import attrgetter
 from typing import Final
 
 from hansa import plan as plans
 from hansa.config import schema
+from hansa.config.toml import put
 from hansa.core.plurals import format_count
 from hansa.core.protocol import Protocol
 from hansa.core.terms import PartyShare
@@ -64,7 +67,13 @@ def resolve_for_nodes(source: PlanSource, nodes: Sequence[NodeEntry], notify: No
         notify(f"the resolved plan needs {needed} parties to accept, so min_parties rises from {minimum}")
         minimum = needed
 
-    table = {**source.table, "protocol": schema.write(resolved)}
+    # Only the shares are replaced. A setting that states its class's default must stay, or the edition's would apply.
+    table = deepcopy(dict(source.table))
+    if isinstance(table["protocol"], str):
+        table["protocol"] = {"name": table["protocol"]}
+    for name in list_shares(protocol):
+        put(table, f"protocol.{name}", attrgetter(name)(resolved))
+
     source = replace(source, table=table, text=plans.to_toml(table), plan=plan)
     if _CLIENT_ROLE in source.deployment.roles:
         return source.place(min_parties=minimum, roles={_CLIENT_ROLE: clients})

@@ -102,7 +102,7 @@ def test_waiting_run_is_judged_by_the_new_terms(tmp_path):
             assert [offer.run for offer in node.offers.pending()] == [run]
             reload(node, policy=replace(MANUAL, rules=(replace(unrelated, submitters=("*",)),)))
             view = await fed.end(run)
-            assert view.status == "failed" and "does not allow" in view.cause
+            assert view.status == "failed" and "protocols does not allow" in view.cause
 
             reload(node, policy=MANUAL)
             run = await fed.submit(plan, parties=("node-0",))
@@ -129,7 +129,7 @@ def test_node_withdraws_from_a_run_that_is_no_longer_allowed(tmp_path):
             assert run not in node.active
             view = await fed.end(run)
             assert view.status == "failed"
-            assert any("does not allow" in event.text for event in await fed.events(run))
+            assert any("submitters does not allow" in event.text for event in await fed.events(run))
             reload(node, policy=ANYTHING)
             await fed.caller.ask(api.ResumeRun(run), api.Submitted)
             await fed.until(lambda: run in node.active)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -175,6 +176,7 @@ def fetch(
 
 def _print_download(credentials: Credentials, view: RunView, folder: Path, fetched: Download) -> None:
     """Print what was written, the answer of an analysis, where the other results are, and the privacy guarantees."""
+    from hansa.artifacts import model_file
     from hansa.artifacts.saved_run import read_tail
     from hansa.reporting import answer_files
 
@@ -204,6 +206,10 @@ def _print_download(credentials: Credentials, view: RunView, folder: Path, fetch
         show(f"tables and figures: {folder / answer_files.FOLDER}")
     if folder / "report.html" in fetched.files:
         show(f"report: {folder / 'report.html'}")
+
+    signature = model_file.read_signature(folder / model_file.FILE) if "model" in labels else None
+    if signature is not None and signature.recipe:  # only then can the model read a raw table
+        show(f"next: hansa predict {shlex.quote(str(folder))} FILE.csv")
 
 
 def _find_answer(saved: SavedRun | None, fetched: Download) -> str:
