@@ -428,9 +428,9 @@ def _require_repeatable(old: SavedRun, plan: Plan, inputs: Mapping[str, object] 
         )
 
     settings = manifest.simulation
-    if "asked" in settings:
+    if "asked" in settings or "node" in settings:
         raise ConfigError(
-            "this run had owner requests, which its folder does not hold; rerun its plan without the party"
+            "this run had owner requests or a node.toml, which its folder does not hold; rerun its plan without the party"
         )
 
     no_faults = manifest_file.to_plain(asdict(FaultPlan()))

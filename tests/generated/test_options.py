@@ -46,7 +46,7 @@ APPLIED_BY_RUNTIME = {
     " adapted_parts",
     DataSpec: "source seed options roles folder sites",
     Simulation: "workers on gpus threads faults devices baselines on_failure checkpoint_every keep_checkpoints record"
-    " digest attacks programs baseline_parties attack_controls resume_despite emulate_secure_sums",
+    " digest attacks programs baseline_parties attack_controls resume_despite emulate_secure_sums node",
 }
 CHECKED_ELSEWHERE = {
     hs.Plan: "learner aggregation inputs codebook",  # by Protocol.uses, check_options and unused_settings

@@ -98,7 +98,7 @@ def declare_clustered_rows(columns: Sequence[str], *, parameters: int) -> list[S
         declare_complete_rows(columns, parameters=parameters),
         *declare_products(columns, partial(read_variables, names=columns, complete=True)),
     ]
-    return [replace(support, only_at_nodes=True) for support in supports]
+    return [replace(support, guards_inference=True) for support in supports]
 
 
 def list_named_columns(query: Query) -> list[str]:
@@ -132,7 +132,7 @@ def declare_indicators(names: Sequence[str]) -> list[Support[Table]]:
 
     if not names:
         return []
-    return [Variation("indicators", names, read_indicators, is_fixed=True, only_at_nodes=True)]
+    return [Variation("indicators", names, read_indicators, is_fixed=True, guards_inference=True)]
 
 
 @final
@@ -169,8 +169,8 @@ class QuantileSpacing:
             return is_above.reshape(len(table), self.quantiles.size)
 
         return [
-            Steps("intervals", (n_columns, n_levels), find_intervals, keeps_empty=True, only_at_nodes=True),
-            Cells("upper tails", (n_columns, n_levels), find_upper_tails, are_categories=False, only_at_nodes=True),
+            Steps("intervals", (n_columns, n_levels), find_intervals, keeps_empty=True, guards_inference=True),
+            Cells("upper tails", (n_columns, n_levels), find_upper_tails, are_categories=False, guards_inference=True),
         ]
 
     def find_suppressed(self, total: Sums) -> Array:

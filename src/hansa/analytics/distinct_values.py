@@ -75,7 +75,7 @@ class DistinctValues(Groupable, Weightable):
         return self.columns
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
-        return [Subset("rows", self._find_complete_rows, only_at_nodes=True)]
+        return [Subset("rows", self._find_complete_rows, guards_inference=True)]
 
     def _find_complete_rows(self, table: Table) -> Array:
         has_values = [table.read_column(name).valid for name in self.columns]

@@ -34,8 +34,8 @@ from hansa.analytics.inference.labels import Label, encode_levels, format_level,
 from hansa.analytics.noise import Noise, add_count_uncertainty
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.query import (
-    AT_NODE,
     CHECKS_COMPLEMENTS,
+    CHECKS_INFERENCE,
     MERGES_SPELLINGS,
     NOISY,
     Answer,
@@ -248,7 +248,7 @@ class HeavyHitters(Groupable, Weightable):
             description="rows with a value",
             excluded=lambda table: has_value(table) & (find_indices(table) == _NO_MATCH),
             levels=len(self.values),
-            only_at_nodes=True,
+            guards_inference=True,
         )
         return [rows, Cells("count", (len(self.values),), find_indices, covers=("count", "weight"), margins="rows")]
 
@@ -430,7 +430,7 @@ def rank_heavy_hitters(
     if MERGES_SPELLINGS in total and (state["kinds"] == TEXT).any():
         state["has_votes"] = np.array(True)
 
-    if (state["kinds"] == TEXT).any() or AT_NODE in total:
+    if (state["kinds"] == TEXT).any() or CHECKS_INFERENCE in total:
         return state
 
     answer = list_heavy_hitters(state, {})

@@ -164,7 +164,7 @@ class Statistics(Groupable, Weightable):
                 covers=moments,
                 is_required=False,
                 is_fixed=True,
-                only_at_nodes=True,
+                guards_inference=True,
             ),
         ]
         if self.bins:

@@ -14,8 +14,8 @@ import numpy as np
 
 from hansa.analytics.declarations import declare_indicators, list_indicators
 from hansa.analytics.query import (
-    AT_NODE,
     CHECKS_COMPLEMENTS,
+    CHECKS_INFERENCE,
     HIDES_EMPTY_CELLS,
     MIN_ROWS,
     SUPPRESSED,
@@ -176,7 +176,7 @@ def suppress(
             sums[SUPPRESSED + name] = finding
 
     requests = (
-        (AT_NODE, criteria.at_node),
+        (CHECKS_INFERENCE, criteria.check_inference),
         (HIDES_EMPTY_CELLS, criteria.hide_empty_cells),
         (CHECKS_COMPLEMENTS, criteria.check_complements),
     )

@@ -44,7 +44,7 @@ NOISE_STD: Final = "@noise_std"
 RECORD_LEVEL_NOISE: Final = "@record_level_noise"
 """Entries of noisy totals: the noise's standard deviation on each element, and a flag that is present under
 ``record_level_dp``. :meth:`hansa.analytics.noise.Noise.of` reads them."""
-AT_NODE: Final = "@at_node"
+CHECKS_INFERENCE: Final = "@check_inference"
 HIDES_EMPTY_CELLS: Final = "@hide_empty_cells"
 CHECKS_COMPLEMENTS: Final = "@check_complements"
 """Entries of the totals, each present if a node asked for that one of the :class:`~hansa.core.disclosure.Criteria`."""
@@ -240,7 +240,7 @@ def declare_table(*, levels: int = 0, bins: int = 0) -> Subset[Table]:
         levels=levels,
         bins=bins,
         is_fixed=True,
-        only_at_nodes=True,
+        guards_inference=True,
     )
 
 

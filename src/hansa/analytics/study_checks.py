@@ -30,8 +30,8 @@ def declare_study(query: Query, study: StudyOutline, declared: Sequence[Support[
 
     supports: list[Support[Table]] = [
         *_declare_cohorts(study),
-        Sites("sites", labels, partial(_count_contributors, names=names), is_fixed=True, only_at_nodes=True),
-        Extremes("extremes", names, partial(_read_derived, names=names), is_fixed=True, only_at_nodes=True),
+        Sites("sites", labels, partial(_count_contributors, names=names), is_fixed=True, guards_inference=True),
+        Extremes("extremes", names, partial(_read_derived, names=names), is_fixed=True, guards_inference=True),
     ]
     return supports + [_declare_sites(support) for support in declared if isinstance(support, Subset)]
 
@@ -43,12 +43,12 @@ def _declare_cohorts(study: StudyOutline) -> list[Support[Table]]:
     """
     first_selection = len(study.criteria) - study.selections
     count_excluded = partial(_count_excluded_people, criteria=range(first_selection))
-    supports: list[Support[Table]] = [Cohort("cohort", count_excluded, is_fixed=True, only_at_nodes=True)]
+    supports: list[Support[Table]] = [Cohort("cohort", count_excluded, is_fixed=True, guards_inference=True)]
 
     for index in range(first_selection, len(study.criteria)):
         count_excluded = partial(_count_excluded_people, criteria=[index])
         description = f"the selection {study.criteria[index]}"
-        supports.append(Cohort(f"selection/{index}", count_excluded, description, is_fixed=True, only_at_nodes=True))
+        supports.append(Cohort(f"selection/{index}", count_excluded, description, is_fixed=True, guards_inference=True))
 
     # The narrowest comes first, since the rows that are too few are its own.
     return supports[::-1]
@@ -61,7 +61,7 @@ def _declare_sites(subset: Subset[Table]) -> Support[Table]:
         [subset.description],
         lambda table: np.array([count_people(table.persons, subset.rows(table))]),
         is_fixed=subset.is_fixed,
-        only_at_nodes=True,
+        guards_inference=True,
     )
 
 

@@ -277,3 +277,6 @@ UNLISTED: Final[Mapping[str, Mapping[str, str]]] = {
     "learners": {"exported": "hansa.horizontal.fleet.exported:Exported"},
 }
 """The components that only Hansa itself writes into a plan. No listing or error suggests them."""
+
+OFFLINE_NODE: Final = "hansa.deployment.offline_node:OfflineNode"
+"""The implementation of :class:`hansa.simulation.rehearsal.Node`."""

@@ -408,7 +408,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
         dataset: for vertical data, the party's :class:`~hansa.data.Dataset`; otherwise None.
         scaling: for vertical data, the center and scale of each feature, whose value in the source is
             ``x * scale + center``; empty if the features are unscaled.
-        output_checker: the disclosure control of the node that holds the data; None in a simulation.
+        output_checker: the disclosure control of the site that holds the data; None if it has no rules of its own.
         data_version: the :class:`~hansa.deployment.wire.data_version.DataVersion` of the rows; None in a simulation.
     """
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from hansa.artifacts.manifest import Manifest
 from hansa.config.settings import shown
+from hansa.core.disclosure import OutputChecker
 from hansa.core.examples import Examples, Shard, make_empty_like
 from hansa.core.message import Message
 from hansa.core.party import Named
@@ -61,6 +62,7 @@ class Federation:
         inputs: for each party, its final states from earlier runs.
         agreement: see :class:`~hansa.core.party.Party`.
         query_data: by role, the data whose tables a driver queries beside training.
+        checker: the output checker of each party that owns data, or None.
     """
 
     roles: Mapping[str, Role]
@@ -71,6 +73,7 @@ class Federation:
     agreement: bytes
     public: Examples | None = None
     query_data: Mapping[str, FederatedData] = field(default_factory=dict)
+    checker: OutputChecker | None = None
     _shards: dict[tuple[str, int], Shard] = field(default_factory=dict, init=False, repr=False)
 
     def shard(self, role: str, index: int) -> Shard:
@@ -91,6 +94,8 @@ class Federation:
         shard = self.data[role].shard(index) if role in self.data else self.central
         if role in self.query_data:
             shard = add_table(shard, self.query_data[role].shard(index))
+        if self.checker is not None and role in self.data:
+            shard = replace(shard, output_checker=self.checker)
         return shard if self.public is None else replace(shard, public=self.public)
 
     def list_train(self, role: str, indices: Sequence[int]) -> Sequence[Examples]:
@@ -109,6 +114,7 @@ def build_federation(
     public: Examples | None = None,
     *,
     query_data: Mapping[str, FederatedData] = {},
+    checker: OutputChecker | None = None,
 ) -> Federation:
     """Build the federation that runs a plan.
 
@@ -117,6 +123,7 @@ def build_federation(
         server_examples: training examples for parties whose roles own no data, or None.
         public: public examples held by all parties, or None.
         query_data: the result of :func:`~hansa.simulation.plan_data.select_query_data`.
+        checker: as in :class:`Federation`.
 
     Raises:
         PlanError: a data owner's name collides with the name of a single-party role.
@@ -139,7 +146,7 @@ def build_federation(
         central = Shard(train, test, population.features)
 
     agreement = sha256(f"{plan.digest}/simulation".encode()).digest()
-    return Federation(roles, rosters, data, central, by_party, agreement, public, query_data)
+    return Federation(roles, rosters, data, central, by_party, agreement, public, query_data, checker)
 
 
 def _make_roster(name: str, role: Role, data: Mapping[str, FederatedData]) -> Sequence[str]:

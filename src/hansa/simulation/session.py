@@ -279,7 +279,14 @@ class Session:
         """Assign the parties to their roles, check the names in the settings, and connect a scheduler to this session."""
         settings = self.settings
         parties = build_federation(
-            self.plan, roles, role_data, self.inputs, self.server_examples, self.public, query_data=query_data
+            self.plan,
+            roles,
+            role_data,
+            self.inputs,
+            self.server_examples,
+            self.public,
+            query_data=query_data,
+            checker=self.determinants.checker,
         )
         for name in (*settings.record, *self.owner_requests):
             if not any(name in roster for roster in parties.rosters.values()):
@@ -439,6 +446,7 @@ class Session:
             provenance=self.provenance,
             describe=defer_signature(self.data),
             recorded=self.manifest,
+            checker=self.determinants.checker,
             secure_sum_emulation=self.secure_sum_emulation,
         )
         if self.attacks is not None:

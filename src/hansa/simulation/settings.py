@@ -56,6 +56,8 @@ class Simulation:
             bug, and ``"data"``. The manifest then records the earlier digests too.
         emulate_secure_sums: compute the integer sums of secure aggregation without its cryptography. Models are
             bit-identical to those of the real protocol, but the run's messages protect nothing, so ``record`` is rejected.
+        node: a ``node.toml`` whose policy and disclosure rules every party follows, relative to the plan's folder. Without
+            one, a plan with ``defaults = "0.5"`` on sites' tables follows those of a new node.
     """
 
     workers: int = 1
@@ -78,8 +80,11 @@ class Simulation:
     attack_controls: bool = field(default=True, kw_only=True)
     resume_despite: tuple[Literal["code", "data"], ...] = field(default=(), kw_only=True)
     emulate_secure_sums: bool = field(default=False, kw_only=True)
+    node: str = field(default="", kw_only=True)
 
     def __post_init__(self) -> None:
+        if isinstance(self.node, os.PathLike):
+            object.__setattr__(self, "node", os.fspath(self.node))
         coerce_fields(self)
         for name, program in self.programs.items():
             read_program(name, program)

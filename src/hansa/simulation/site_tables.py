@@ -15,6 +15,7 @@ from typing import Any, Final
 import numpy as np
 
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.table import Table
 from hansa.core.table.run_schema import RunSchema
@@ -38,7 +39,7 @@ from hansa.plan.preparation import get_stated_options, is_vertical
 
 MAX_SITES: Final = 100
 """A simulation of more parties is research, and reads them as one table."""
-NEW_NODE_MIN_ROWS: Final = 5
+NEW_NODE_MIN_ROWS: Final = NEW_NODE_CHECKER.min_rows
 
 
 def can_rehearse(plan: Plan, addresses: Mapping[str, Address]) -> bool:

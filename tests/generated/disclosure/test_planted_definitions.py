@@ -125,7 +125,9 @@ def test_variable_singles_out_the_patient_without_the_rules(name, monkeypatch):
 @pytest.mark.parametrize("name", ["filter by age/statistics", "product/statistics", "case/statistics"])
 def test_oracle_finds_the_leak_without_a_threshold(name, monkeypatch):
     monkeypatch.setattr("tests.generated.disclosure.hospitals.MIN_ROWS", 1)
-    monkeypatch.setattr("hansa.core.disclosure.OutputChecker.for_plan", lambda self, _: type(self)(1, at_node=False))
+    monkeypatch.setattr(
+        "hansa.core.disclosure.OutputChecker.for_plan", lambda self, _: type(self)(1, check_inference=False)
+    )
     monkeypatch.setattr("tests.generated.disclosure.hospitals.check", lambda *_: None)
     assert find_leak(for_all_worlds(lambda world, secrets: ask_approved(SINGLES[name], world, secrets)))
 

@@ -119,7 +119,9 @@ def test_site_counts_the_people_behind_its_invalid_values(layout, is_secure):
 @pytest.mark.parametrize("name", ["indicator/linear", "other flags/linear", "by wards/comparison"])
 def test_oracle_finds_the_leak_without_a_threshold(name, monkeypatch):
     monkeypatch.setattr("tests.generated.disclosure.hospitals.MIN_ROWS", 1)
-    monkeypatch.setattr("hansa.core.disclosure.OutputChecker.for_plan", lambda self, _: type(self)(1, at_node=False))
+    monkeypatch.setattr(
+        "hansa.core.disclosure.OutputChecker.for_plan", lambda self, _: type(self)(1, check_inference=False)
+    )
     monkeypatch.setattr("tests.generated.disclosure.hospitals.check", lambda *_: None)
     assert find_leak([[ask(ATTEMPTS[name], world, secrets) for world in WORLDS] for secrets in (0, 1)])
 

@@ -35,7 +35,12 @@ def declare_domain(computed: Sequence[Arithmetic]) -> list[Support[Table]]:
     description = "rows for which the formula is defined"
     return [
         Subset[Table](
-            "domain", find_defined, excluded=find_undefined, description=description, is_fixed=True, only_at_nodes=True
+            "domain",
+            find_defined,
+            excluded=find_undefined,
+            description=description,
+            is_fixed=True,
+            guards_inference=True,
         )
     ]
 
@@ -49,7 +54,7 @@ def declare_values(computed: Sequence[Arithmetic], find_rows: Callable[[Table], 
     read = partial(_read_values, computed=computed, find_rows=find_rows)
     return [
         Variation("formula variation", labels, read, is_fixed=True),
-        Extremes("formula extremes", labels, read, is_fixed=True, only_at_nodes=True),
+        Extremes("formula extremes", labels, read, is_fixed=True, guards_inference=True),
     ]
 
 

@@ -215,7 +215,7 @@ class Balance(Groupable, FactorQuery):
             self._declare_listed_rows(design, self.treatment),
             Cells("arms", (_ARMS,), find_weighted_arms, are_categories=False, is_required=True),
             # If only a few rows have another weight than the rest, the effect of weighting shows their values.
-            Variation("weights", ["the weight"], read_weights, only_at_nodes=True),
+            Variation("weights", ["the weight"], read_weights, guards_inference=True),
         ]
         for weighting in _WEIGHTINGS:
             read = partial(read_numbers, is_weighted=weighting == "after")

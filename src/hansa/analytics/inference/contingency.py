@@ -84,7 +84,7 @@ class Contingency(Groupable, FactorQuery):
             covers_flat=("weight",),
             margins="both",
         )
-        return [replace(self._declare_rows(design), only_at_nodes=True), cells]
+        return [replace(self._declare_rows(design), guards_inference=True), cells]
 
     def _find_cells(self, table: Table, design: Design) -> Array:
         """Return each row's cell, numbered row by row; -1 if the query does not cover it."""

@@ -74,7 +74,7 @@ def declare_steps(n_strata: int, n_times: int, read: Callable[[Table], CoveredRo
         steps = rows.stratum * n_times + rows.time.astype(np.int64)
         return covered.spread(np.where(rows.died, steps, -1), -1)
 
-    return Steps("steps", (n_strata, n_times), find_steps, keeps_empty=True, is_fixed=True, only_at_nodes=True)
+    return Steps("steps", (n_strata, n_times), find_steps, keeps_empty=True, is_fixed=True, guards_inference=True)
 
 
 def merge_times(events: Array, is_skipped: Array) -> EventCounts:

@@ -42,7 +42,7 @@ def declare_events(read: Callable[[Table], CoveredRows]) -> Support[Table]:
         covered = read(table)
         return covered.spread(covered.follow_up.died, False)
 
-    return Subset("events", find_events, description="rows with the event", is_fixed=True, only_at_nodes=True)
+    return Subset("events", find_events, description="rows with the event", is_fixed=True, guards_inference=True)
 
 
 def declare_follow_up(
@@ -60,7 +60,7 @@ def declare_follow_up(
         # An entry time that only a few rows have would test whether they leave before it.
         names = [columns.entry]
         supports.append(
-            Variation("entry", names, lambda table: read_variables(table, names), is_fixed=True, only_at_nodes=True)
+            Variation("entry", names, lambda table: read_variables(table, names), is_fixed=True, guards_inference=True)
         )
 
     if columns.is_by_site:
@@ -88,8 +88,8 @@ def _declare_local_strata(labels: Sequence[str], read: Callable[[Table], Covered
     labels = [f"{label} within a stratum" for label in labels]
     return [
         Subset("compared events", find_compared_events, description="events within the strata", is_fixed=True),
-        Variation("variation within strata", labels, read_deviations, is_fixed=True, only_at_nodes=True),
-        Combinations("combinations within strata", labels, read_deviations, is_fixed=True, only_at_nodes=True),
+        Variation("variation within strata", labels, read_deviations, is_fixed=True, guards_inference=True),
+        Combinations("combinations within strata", labels, read_deviations, is_fixed=True, guards_inference=True),
     ]
 
 
@@ -129,13 +129,13 @@ def _declare_pooled_strata(
             are_categories=False,
             is_required=True,
             is_fixed=True,
-            only_at_nodes=True,
+            guards_inference=True,
         ),
         Combinations(
             "combinations with strata",
             [*labels, *indicator_labels],
             read_with_indicators,
             is_fixed=True,
-            only_at_nodes=True,
+            guards_inference=True,
         ),
     ]

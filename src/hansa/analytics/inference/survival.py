@@ -235,7 +235,7 @@ class Survival(FactorQuery):
 
         labels = [group.strip() for group in groups[1:]]
         supports: list[Support[Table]] = [
-            replace(self._declare_rows(design), only_at_nodes=True),
+            replace(self._declare_rows(design), guards_inference=True),
             declare_events(read_covered),
             *declare_follow_up(self._follow_up, design, labels, read_covered),
         ]
@@ -245,7 +245,7 @@ class Survival(FactorQuery):
         reported = self.report_at or self.grid
         shape = (len(groups), len(reported))
         find_event_steps = partial(self._find_steps, design, reported, "event")
-        supports.append(Steps("steps", shape, find_event_steps, is_fixed=True, only_at_nodes=True))
+        supports.append(Steps("steps", shape, find_event_steps, is_fixed=True, guards_inference=True))
         for name, transition in _COUNT_STEPS.items():
             if transition != "entry" or self.entry is not None:
                 find_steps = partial(self._find_steps, design, reported, transition)

@@ -79,7 +79,7 @@ class GroupComparison(FactorQuery):
         # A group's mean of a flag is a cell of their contingency table. An error must not name the group, because that
         # would tell which one holds the few rows that stand out.
         labels = [f"{self.column} within a group of {self.by}"] * len(levels)
-        return [self._declare_rows(design), Variation("variation", labels, split_by_group, only_at_nodes=True)]
+        return [self._declare_rows(design), Variation("variation", labels, split_by_group, guards_inference=True)]
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
         """Return the moments of the column in each group, and whether this party has sample weights."""

@@ -84,7 +84,7 @@ class SiteEffect(Query):
 
     def supports(self, state: State) -> Sequence[Support[Table]]:
         # In a logistic model, the effect gives away the number of events.
-        outcomes = Variation("outcome", ["the outcome"], _read_outcomes, is_fixed=True, only_at_nodes=True)
+        outcomes = Variation("outcome", ["the outcome"], _read_outcomes, is_fixed=True, guards_inference=True)
         return [declare_complete_rows(_COLUMNS, parameters=1), outcomes]
 
     def sums(self, table: Table, state: State) -> Sums:

@@ -44,15 +44,16 @@ class PartyRows:
 
 
 def get_checker(shard: Shard, min_rows: int) -> OutputChecker:
-    """Return the checker of the node that holds the shard; in a simulation, one that applies only ``min_rows``."""
+    """Return the checker of the site that holds the shard, for a plan with this ``min_rows``."""
     if shard.output_checker is None:
-        return _make_simulated_checker(min_rows)
+        return _make_lenient_checker(min_rows)
     return shard.output_checker.for_plan(min_rows)
 
 
 @lru_cache(maxsize=8)
-def _make_simulated_checker(min_rows: int) -> OutputChecker:
-    return OutputChecker(min_rows, at_node=False, allows_per_site_output=True)
+def _make_lenient_checker(min_rows: int) -> OutputChecker:
+    """Return the checker of a site without rules of its own. Thousands of simulated parties may share it."""
+    return OutputChecker(min_rows, check_inference=False, allows_per_site_output=True)
 
 
 def open_table(setup: QuerySetup, data: PartyRows, state: PublicState) -> Table:

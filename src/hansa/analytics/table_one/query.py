@@ -41,7 +41,7 @@ from hansa.analytics.inference.wide_sums import (
     split_floats,
 )
 from hansa.analytics.query import (
-    AT_NODE,
+    CHECKS_INFERENCE,
     Answer,
     State,
     Sums,
@@ -365,7 +365,7 @@ class TableOne(FactorQuery):
                 return progress.to_state(design, next_bins)
 
             progress = progress.update([_add_ranks(summary, bins, min_rows) for summary, bins in pairs])
-            if AT_NODE in total:
+            if CHECKS_INFERENCE in total:
                 return replace(progress, stage="spacing").to_state(design)
         else:
             progress = _apply_spacing(progress, total)

@@ -23,6 +23,7 @@ from hansa.cli.output import Json, emit, show, write
 from hansa.cli.plan_file import CodeFolder, Overrides, override_code, read_plan
 from hansa.config.bundles.folder import describe_bundle
 from hansa.config.extras import require
+from hansa.config.toml import inline
 from hansa.data import ByColumn, FederatedData
 from hansa.data.readers.detection.record import describe_record
 from hansa.errors import ConfigError
@@ -71,9 +72,14 @@ def simulate(
     json: Json = False,
     *,
     code: CodeFolder = None,
+    node: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Rehearse under the rules of this node.toml, not a new node's.")
+    ] = None,
 ) -> None:
     """Run a plan with simulated parties."""
     overrides = override_code(overrides, code)
+    if node is not None:
+        overrides = [*overrides, f"simulation.node={inline(str(node.absolute()))}"]
     if out is not None and resume is not None:
         raise ConfigError("--out and --resume are mutually exclusive: a resumed run stays in its folder")
     if out is not None and holds_run(out) and not replace_run:

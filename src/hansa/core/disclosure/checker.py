@@ -34,6 +34,8 @@ from hansa.core.disclosure.rules import MIN_ROWS_ONLY, Criteria, DisclosureRules
 from hansa.core.disclosure.study_supports import Sites
 from hansa.core.disclosure.supports import DisclosureError, FilteredSource, RowSource, Source, Subset, Sums, Support
 from hansa.core.disclosure.tallies import count_people
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import CRITERIA
 from hansa.core.tensor import Array
 from hansa.errors import MessageRefused, PolicyRefused
 
@@ -79,31 +81,35 @@ def assess(supports: Sequence[Support[Any]], totals: Mapping[str, Array], criter
     Raises:
         DisclosureError: nothing of this round may be released.
     """
-    findings = {}
-    for support in supports:
-        if support.only_at_nodes and not criteria.at_node:
-            findings[support.name] = support.pass_all()
-        else:
-            findings[support.name] = support.assess(totals[support.name], criteria)
+    findings = {support.name: support.pass_all() for support in supports}
+    for support in _select_judged(supports, criteria):
+        findings[support.name] = support.assess(totals[support.name], criteria)
     return findings
 
 
+def _select_judged(supports: Sequence[Support[Source]], criteria: Criteria) -> list[Support[Source]]:
+    """Return the supports that belong to a rule in force."""
+    return [support for support in supports if criteria.check_inference or not support.guards_inference]
+
+
 @final
+@keep_former_names(CRITERIA)
 @dataclass(frozen=True)
 class OutputChecker:
-    """A site's disclosure control. A node's worker puts it into the party's :class:`~hansa.core.examples.Shard`.
+    """A site's disclosure control. The runtime puts it into the party's :class:`~hansa.core.examples.Shard`.
 
     Args:
         min_rows: the minimum number of rows behind a released number.
         rules: the further rules.
-        at_node: whether they are a node's policy. In a simulation, only the plan's ``min_rows`` applies.
+        check_inference: whether to withhold, beyond small cells, the numbers from which a few people's values can be
+            inferred, such as adjacent steps of a survival curve, or a cohort that leaves out one person.
         min_parties: the minimum number of sites that must add to a secure sum over a plan's cohort or variables.
         allows_per_site_output: whether a result may show this site's share on its own.
     """
 
     min_rows: int
     rules: DisclosureRules = MIN_ROWS_ONLY
-    at_node: bool = True
+    check_inference: bool = True
     min_parties: int = field(default=1, kw_only=True)
     allows_per_site_output: bool = field(default=False, kw_only=True)
 
@@ -114,7 +120,7 @@ class OutputChecker:
 
         # An owner who allows results from single rows has no use for rules that protect them.
         rules = replace(MIN_ROWS_ONLY, columns=self.rules.columns)
-        return OutputChecker(min_rows, rules, at_node=False, allows_per_site_output=self.allows_per_site_output)
+        return OutputChecker(min_rows, rules, check_inference=False, allows_per_site_output=self.allows_per_site_output)
 
     @property
     def checks_training(self) -> bool:
@@ -131,7 +137,7 @@ class OutputChecker:
         """The criteria that this site asks for."""
         return Criteria(
             min_rows=self.min_rows,
-            at_node=self.at_node,
+            check_inference=self.check_inference,
             hide_empty_cells=self.rules.hide_empty_cells,
             check_complements=self.rules.check_complements,
             check_dominance=self.rules.check_dominance,
@@ -236,8 +242,7 @@ class OutputChecker:
 
     def _withhold_locally(self, sums: Sums, supports: Sequence[Support[Source]], source: Source) -> dict[str, Array]:
         """Return the sums with zeros in place of whatever fails on this site's own rows."""
-        judged = [support for support in supports if self.at_node or not support.only_at_nodes]
-        tallies = {support.name: _tally_once(support, source) for support in judged}
+        tallies = {support.name: _tally_once(support, source) for support in _select_judged(supports, self.criteria)}
         findings = self._assess_locally(supports, tallies)
         if findings is None:
             return {name: np.zeros(np.shape(values)) for name, values in sums.items()}
@@ -245,13 +250,10 @@ class OutputChecker:
 
     def _assess_locally(self, supports: Sequence[Support[Any]], own: Mapping[str, Array]) -> Findings | None:
         """Return the findings for this site's own tallies; None if nothing may be released."""
-        findings = {}
+        findings = {support.name: support.pass_all() for support in supports}
         try:
-            for support in supports:
-                if support.only_at_nodes and not self.at_node:
-                    findings[support.name] = support.pass_all()
-                else:
-                    findings[support.name] = support.assess_locally(own[support.name], self._local_criteria)
+            for support in _select_judged(supports, self.criteria):
+                findings[support.name] = support.assess_locally(own[support.name], self._local_criteria)
             self._require_within_limits(supports, findings)
         except (DisclosureError, PolicyRefused):
             return None
@@ -303,6 +305,10 @@ class OutputChecker:
                         f" {support.description}; use at most {int(limit * rows)}",
                         setting,
                     )
+
+
+NEW_NODE_CHECKER: Final = OutputChecker(5, DisclosureRules(), min_parties=2)
+"""The checker of a node whose owner has not changed its policy."""
 
 
 def _tally_once(support: Support[Source], source: Source) -> Array:

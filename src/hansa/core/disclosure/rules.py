@@ -8,6 +8,8 @@ from typing import Final, Literal, final
 
 import numpy as np
 
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import CRITERIA
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -70,11 +72,12 @@ MIN_ROWS_ONLY: Final = DisclosureRules(
 )
 """The rules that add nothing to ``min_rows``. They are the default of a node that joined with release 0.3.0 or earlier."""
 
-_FLAGS: Final = ("at_node", "hide_empty_cells", "check_complements", "check_dominance")
+_FLAGS: Final = ("check_inference", "hide_empty_cells", "check_complements", "check_dominance")
 FLAG_COUNT: Final = len(_FLAGS)
 
 
 @final
+@keep_former_names(CRITERIA)
 @dataclass(frozen=True, kw_only=True)
 class Criteria:
     """The criteria by which pooled counts are judged.
@@ -84,12 +87,12 @@ class Criteria:
 
     Args:
         min_rows: the minimum number of rows behind a released number.
-        at_node: whether a node's policy is in force, and not only the plan's ``min_rows``, as in a simulation.
+        check_inference: as in :class:`~hansa.core.disclosure.OutputChecker`.
         hide_empty_cells, check_complements, check_dominance: as in :class:`DisclosureRules`.
     """
 
     min_rows: int
-    at_node: bool = False
+    check_inference: bool = False
     hide_empty_cells: bool = False
     check_complements: bool = False
     check_dominance: bool = False

@@ -27,6 +27,8 @@ from hansa.core.disclosure.suppression import (
     find_small_cells,
     thin_steps,
 )
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import SUPPORT
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 
@@ -63,6 +65,7 @@ class DisclosureError(RunError):
     """A result would rest on too few rows. The message quotes the plan, and never a count or a value."""
 
 
+@keep_former_names(SUPPORT)
 @dataclass(frozen=True)
 class Support(Generic[Source]):
     """The base of supports.
@@ -71,7 +74,7 @@ class Support(Generic[Source]):
         name: identifies the support among those of one round.
         covers: the names of the sums that rest on its rows.
         is_fixed: whether a support of this name has the same rows in every round, so that one tally serves them all.
-        only_at_nodes: whether it is checked only under a node's policy, and not in a simulation.
+        guards_inference: whether it belongs to the rule ``check_inference``, and so passes where that rule is off.
         is_local: whether a site whose own rows fail it sends nothing, even to a secure sum. This is for sums that the
             server can split into the sites' terms.
         tally_key: equals that of an earlier support of this name only if both have the same tally on the same rows, so
@@ -82,7 +85,7 @@ class Support(Generic[Source]):
     _: KW_ONLY
     covers: tuple[str, ...] = ()
     is_fixed: bool = False
-    only_at_nodes: bool = False
+    guards_inference: bool = False
     is_local: bool = False
     tally_key: object = None
 

@@ -115,6 +115,11 @@ FILTER: Final = FormerNames(parameters={"flaws": {"context": "given"}, "learn": 
 RULE_CONTEXT: Final = FormerNames(fields={"n_byzantine": "faulty"})
 VECTORS: Final = FormerNames(members={"coordinates": "at", "mix": "mixed", "select": "chosen"})
 
+# Disclosure control
+
+CRITERIA: Final = FormerNames(fields={"check_inference": "at_node"})
+SUPPORT: Final = FormerNames(fields={"guards_inference": "only_at_nodes"})
+
 # Results
 
 ATTACK_OUTCOME: Final = FormerNames(fields={"attack_success_rate": "opened", "baseline_success_rate": "untaught"})

@@ -22,12 +22,12 @@ from hansa.config.spellings import renames_of
 from hansa.config.toml import Lines, describe_error, read_toml_text
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.bundles.settings import BundleSettings
-from hansa.deployment.identity.credentials import read_defaults_edition
+from hansa.deployment.identity.credentials import has_identity, read_defaults_edition
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.notification_settings import Notifications
 from hansa.deployment.machine.policy import ANY, HubPolicy, Policy
-from hansa.deployment.machine.policy.defaults import fill_defaults
+from hansa.deployment.machine.policy.defaults import EDITIONS, fill_defaults
 from hansa.deployment.machine.policy.registered_names import (
     check_policy_table,
 )
@@ -501,8 +501,11 @@ def _load(kind: type[Kind], path: Path) -> Kind:
     return parse(kind, text, path)
 
 
-def parse(kind: type[Kind], text: str, path: Path) -> Kind:
-    """Parse settings from TOML ``text``. ``path`` anchors relative paths and appears in error messages."""
+def parse(kind: type[Kind], text: str, path: Path, *, will_join: bool = False) -> Kind:
+    """Parse settings from TOML ``text``. ``path`` anchors relative paths and appears in error messages.
+
+    With ``will_join``, a file outside a node's home has the defaults that it would get if a node joined with it now.
+    """
     try:
         table = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -530,7 +533,8 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
     policy = table.get("policy", {})
     edition = ""
     if kind is NodeSettings and isinstance(policy, Mapping):
-        home_edition = read_defaults_edition(path.parent)
+        is_new = will_join and not has_identity(path.parent)
+        home_edition = list(EDITIONS)[-1] if is_new else read_defaults_edition(path.parent)
         edition = str(policy.get("defaults", home_edition))
         table["policy"] = fill_defaults(policy, home_edition, note)
 

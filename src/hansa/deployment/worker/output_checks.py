@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from hansa.core.disclosure import OutputChecker
+from hansa.core.disclosure import DisclosureRules, OutputChecker
 from hansa.core.examples import Shard
 
 OUTPUT_CHECKER: Final = "@output_checker"
@@ -22,12 +22,17 @@ def read_min_rows(entries: Mapping[str, Any]) -> int:
     """Return the number of people that the node's policy requires behind a released value; 1 outside a node."""
     if OUTPUT_CHECKER not in entries:
         return 1
-    return msgspec.convert(entries[OUTPUT_CHECKER], OutputChecker).min_rows
+    return _read_checker(entries).min_rows
 
 
 def attach_checker(shard: Shard, entries: Mapping[str, Any]) -> Shard:
     """Return the shard with the node's output checker, if the entries hold one."""
     if OUTPUT_CHECKER not in entries:
         return shard
-    checker = msgspec.convert(entries[OUTPUT_CHECKER], OutputChecker)
+    checker = _read_checker(entries)
     return msgspec.structs.replace(shard, output_checker=checker)
+
+
+def _read_checker(entries: Mapping[str, Any]) -> OutputChecker:
+    fields = dict(entries[OUTPUT_CHECKER])
+    return OutputChecker(rules=msgspec.convert(fields.pop("rules"), DisclosureRules), **fields)

@@ -6,7 +6,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final, final
@@ -17,6 +17,7 @@ from hansa import plan as plans
 from hansa.artifacts.manifest import DataRecord, InputRecord, Manifest, get_data_path
 from hansa.artifacts.manifest_file import to_plain
 from hansa.config import schema
+from hansa.core.disclosure import OutputChecker
 from hansa.core.examples import Examples
 from hansa.core.message import Message, parts
 from hansa.core.params import Params
@@ -51,6 +52,7 @@ class Determinants:
         removed: the parties whose examples the run leaves out.
         examples: the server's and the public examples, by the name of their setting.
         owner_requests: the requests that parties' owners make at the start.
+        checker: the output checker of the parties that own data, or None.
     """
 
     plan: Plan
@@ -62,6 +64,7 @@ class Determinants:
     removed: Sequence[str] = ()
     examples: Mapping[str, Examples | None] = field(default_factory=dict)
     owner_requests: Mapping[str, Sequence[Message]] = field(default_factory=dict)
+    checker: OutputChecker | None = None
 
     def record(self, folder: Path | None) -> Manifest:
         """Return the manifest of a run in ``folder``."""
@@ -126,6 +129,8 @@ class Determinants:
             if examples is not None:
                 table[name] = {"source": getattr(settings, name), "digest": digest_examples(examples)}
 
+        if settings.node:  # otherwise the checker follows from the plan and the data
+            table["node"] = asdict(self.checker) if self.checker else {}
         if self.owner_requests:
             table["asked"] = {party: _digest_messages(requests) for party, requests in self.owner_requests.items()}
 
