@@ -1,0 +1,214 @@
+"""An owner's binding, which says where a site's rows are, how to parse them, and what is visible."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Literal, final
+
+from hansa.config import schema
+from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact
+from hansa.core.study import Study
+from hansa.core.table.run_schema import MAX_DESCRIPTION_CHARS, MAX_LABEL_CHARS, SHAREABLE, Shareable
+from hansa.core.table.spelling import fold
+from hansa.data.codebook import add_plan_codebook
+from hansa.data.dataset import Partitioner, check_test_fraction
+from hansa.data.forms import add_plan_study
+from hansa.data.raw import Address
+from hansa.data.readers.formats.shared_options import parse_mapping
+from hansa.data.site.request import DataRequest
+from hansa.errors import DataError
+from hansa.plan.preparation import OUTCOME_OPTIONS, list_names
+
+
+@final
+@dataclass(frozen=True)
+class Binding:
+    """One ``[data.<name>]`` table.
+
+    Without a partition, all rows of the source belong to this party. With one, the source holds the data of all parties,
+    as in a simulation, and this party takes the shard named by ``party``.
+
+    Args:
+        source: ``"scheme:rest"``, as for :func:`hansa.data.load`.
+        test: the fraction of rows held out for testing, in [0, 1).
+        seed: the seed of the split.
+        options: source-specific options.
+        classes: the class names in label order. A table with string labels encodes only the classes that it contains,
+            so parties with different classes need the same list here, or their integer labels will disagree.
+        partition: a registered partitioner.
+        parties: the number of parties that share the source, or None if the data determines it.
+        party: this party's shard, as a zero-based index or a name.
+        train: a source of training examples for a server, which otherwise has none. Used by protocols that retrain.
+        public: a public data set held by every machine of the federation, for protocols that compare models on it. A
+            table is read with the same ``options`` as the party's own.
+        publish: whether a node lists the dataset's name, columns and their types in the hub's data catalogue. A list of
+            names, or a header's digest, also confirms names; see :mod:`hansa.data.site.confirmed_names`.
+        description: a text that is published with them.
+        share: which of a table's ``"columns"``, ``"categories"`` and ``"classes"`` a node names when it accepts a run, so
+            that the sites can agree on one encoding and the submitter can use the model. By default it names all three,
+            except for levels that too few people hold. With ``publish``, those listed here are also in the catalogue.
+        person: the column that identifies each row's person, so that the policy's thresholds count people. It becomes the
+            option of that name, which only tables have.
+        version: the owner's name for the current state of the data, such as the date of an export. It is part of the
+            data's version, so changing it counts as a change of the data.
+        on_change: what an approved run does when the rows have changed: ``"withdraw"`` voids a waiting approval and leaves
+            a running run; ``"continue"`` uses the new rows, and records that.
+        columns: the mapping from the consortium's column names to expressions over this table's. Only these columns are
+            visible. It becomes the option of that name, which only tables have.
+        study: the study of the run that reads the data. It is no setting; :meth:`for_request` sets it.
+
+    Raises:
+        DataError: the settings are inconsistent.
+    """
+
+    source: str
+    test: float = 0.2
+    seed: int = 0
+    options: Mapping[str, Any] = field(default_factory=dict)
+    classes: tuple[str, ...] = ()
+    partition: Partitioner | None = None
+    parties: int | None = None
+    party: int | str | None = None
+    train: str = ""
+    public: str = ""
+    publish: bool | str | tuple[str, ...] = field(default=False, kw_only=True)
+    description: str = field(default="", kw_only=True)
+    share: tuple[Shareable, ...] | None = field(default=None, kw_only=True)
+    person: str = field(default="", kw_only=True)
+    version: str = field(default="", kw_only=True)
+    on_change: Literal["withdraw", "continue"] = field(default="withdraw", kw_only=True)
+    columns: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    study: Study = field(default=Study(), kw_only=True, metadata={schema.ASIDE: True})
+
+    def __post_init__(self) -> None:
+        for name in ("source", "train", "public"):
+            object.__setattr__(self, name, add_scheme(getattr(self, name)))
+
+        if ":" not in self.source:
+            raise DataError(
+                f"invalid data source {redact(self.source)!r}; write scheme:location, such as sklearn:digits or csv:table.csv"
+            )
+
+        check_test_fraction(self.test)
+        if self.share is not None:
+            object.__setattr__(self, "share", tuple(self.share))
+            if not set(self.share) <= set(SHAREABLE):
+                raise DataError(f"share must be a list of any of {', '.join(SHAREABLE)}, not {list(self.share)}")
+        if isinstance(self.publish, list):
+            object.__setattr__(self, "publish", tuple(self.publish))
+        if isinstance(self.publish, str) and not self.publish.startswith("sha256:"):
+            raise DataError('publish must be true, false, a list of column names, or the "sha256:..." of hansa doctor')
+        if len(self.description) > MAX_DESCRIPTION_CHARS:
+            raise DataError(f"description has {len(self.description)} characters; the limit is {MAX_DESCRIPTION_CHARS}")
+        if len(self.version) > MAX_LABEL_CHARS or not self.version.isprintable():
+            raise DataError(f"version must be one line of at most {MAX_LABEL_CHARS} characters")
+        if len(set(self.classes)) < len(self.classes):
+            raise DataError("classes contains a duplicate name")
+
+        if self.partition is None:
+            for name in ("party", "parties"):
+                if getattr(self, name) is not None:
+                    raise DataError(f"{name} is set, but the binding has no partition")
+        elif self.party is None:
+            raise DataError("partition requires party: set it to this party's index or name")
+
+        if isinstance(self.party, int) and self.party < 0:
+            raise DataError(f"party must be a non-negative index or a name, not {self.party}")
+        if self.parties is not None and self.parties < 1:
+            raise DataError(f"parties must be at least 1, not {self.parties}")
+
+        is_table = self.source.partition(":")[0] in TABLE_SCHEMES
+        if is_table and "study" in self.source_options and self.study == Study():
+            raise DataError("each plan sets the option study; to offer only some rows, bind a file or query with those")
+
+        if self.person:
+            self._pass_person_to_source()
+        if self.columns or isinstance(self.options.get("columns"), Mapping):
+            self._pass_columns_to_source()
+
+    def _pass_columns_to_source(self) -> None:
+        """Move the mapping to the source's options, as JSON text, because a message would sort the keys of a table."""
+        scheme, _, _ = self.source.partition(":")
+        if scheme not in TABLE_SCHEMES:
+            if self.columns:
+                raise DataError(f"columns maps the columns of a table, and a {scheme}: source has none; bind a table")
+            return  # the option belongs to the user's own code
+        if self.columns and "columns" in self.options:
+            raise DataError("columns and options.columns are both set; remove one")
+
+        mapping = self.columns or self.options["columns"]
+        parse_mapping(mapping)
+        object.__setattr__(
+            self, "options", {**self.options, "columns": json.dumps(mapping, ensure_ascii=False, default=str)}
+        )
+        object.__setattr__(self, "columns", {})
+
+    def _pass_person_to_source(self) -> None:
+        """Add ``person`` to the source's options."""
+        scheme, _, _ = self.source.partition(":")
+        if scheme not in TABLE_SCHEMES:
+            raise DataError(
+                f"person names a column of a table, and a {scheme}: source has no such columns; bind a table"
+                f" ({', '.join(TABLE_SCHEMES)}), or remove person, so that each row counts as one person"
+            )
+        if self.options.get("person", self.person) != self.person:
+            raise DataError("person and options.person name different columns; remove one")
+
+        object.__setattr__(self, "options", {**self.options, "person": self.person})
+
+    def __repr__(self) -> str:
+        return f"Binding({redact(repr(vars(self)))})"
+
+    @property
+    def source_options(self) -> dict[str, Any]:
+        """The source's options, from its query string and from ``options``."""
+        return Address(self.source, self.options).all_options
+
+    @property
+    def target(self) -> str:
+        """The column that the source names as its target; empty for none."""
+        return str(self.source_options.get("target", ""))
+
+    def for_request(self, request: DataRequest) -> Binding:
+        """Return the binding as a run with this request reads it."""
+        if self.source.partition(":")[0] not in TABLE_SCHEMES:
+            return replace(self, study=request.study)
+
+        study = request.study.with_options(self._select_fallbacks(request.fallbacks))
+        return replace(self.for_study(study), **request.split)
+
+    def _select_fallbacks(self, fallbacks: Mapping[str, Any]) -> dict[str, Any]:
+        """Return those of a plan's source options that say something which the binding does not."""
+        own = self.source_options
+        selected = {option: value for option, value in fallbacks.items() if option not in own}
+        if not set(list_names(fallbacks.get("drop", ()))) <= set(list_names(own.get("drop", ()))):
+            selected["drop"] = fallbacks["drop"]
+
+        has_other_target = self.target and fold(self.target) != fold(str(fallbacks.get("target", self.target)))
+        if has_other_target:
+            return {option: value for option, value in selected.items() if option not in OUTCOME_OPTIONS}
+        return selected
+
+    def for_study(self, study: Study) -> Binding:
+        """Return the binding with a study among its source's options."""
+        # The binding's classes belong to its own target.
+        classes = () if study.replaces_target(self.target) else self.classes
+        return replace(self, options=add_plan_study(self.source, self.options, study), classes=classes, study=study)
+
+    def shares(self, kind: Shareable) -> bool:
+        """Return whether an accepted run may learn the names of the table's columns, categories or classes."""
+        return self.share is None or kind in self.share
+
+    def plain(self, codebook: Mapping[str, Any] | None = None) -> dict[str, Any]:
+        """Serialize the binding to plain data for a message.
+
+        Args:
+            codebook: the plan's codebook, applied to a table unless the binding has its own.
+        """
+        options = add_plan_codebook(self.source, self.options, codebook or {})
+        table: dict[str, Any] = schema.write(replace(self, options=options))
+        return table
+
+

@@ -1,0 +1,81 @@
+"""What a plan asks of each site's data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, final
+
+from hansa.core.held_out import HeldOut
+from hansa.core.learner import TreeLearner
+from hansa.core.study import Study
+from hansa.data.forms import Form, choose_form
+from hansa.data.lazy.choice import reads_lazily
+from hansa.plan import Plan
+from hansa.plan.preparation import get_split_settings, get_stated_options, prepares_examples, resolve_options
+from hansa.plan.queries import trains_and_queries
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class DataRequest:
+    """The parts of a plan that decide how a site's rows become examples. The default reads a source as it is.
+
+    Args:
+        study: the plan's cohort, variables, target and features, with its modelling options.
+        fallbacks: the modelling options in the source of a plan without ``[preparation]``. Such a plan has always left them
+            to the bindings, so each applies only where the binding has none.
+        split: the plan's ``test`` fraction and ``seed``, where they replace the binding's.
+        form: the form of :mod:`hansa.data.forms` that the plan reads.
+        with_table: whether the plan's driver also queries the typed table.
+        lazy: which data stays lazy if it also has an array form.
+        dp_unit: the unit for which invalid rows are skipped, and the split is stable; empty without DP.
+        trains: whether the plan trains a learner. Only then do the DP unit and ``held_out`` change the split.
+        held_out: the fold or the site that replaces the test rows.
+        is_horizontal: whether a table with ids is split at its site. Vertical FL splits the intersection instead.
+        handles_gaps: whether the learner needs no imputation.
+        keeps_persons_together: whether the split does so.
+    """
+
+    study: Study = field(default=Study())
+    fallbacks: Mapping[str, Any] = field(default_factory=dict)
+    split: Mapping[str, Any] = field(default_factory=dict)
+    form: Form = "features"
+    with_table: bool = False
+    lazy: Literal["", "all", "unless in memory"] = ""
+    dp_unit: str = ""
+    trains: bool = True
+    held_out: HeldOut | None = None
+    is_horizontal: bool = False
+    handles_gaps: bool = False
+    keeps_persons_together: bool = True
+
+    @staticmethod
+    def of(plan: Plan) -> DataRequest:
+        """Return a plan's request."""
+        request = DataRequest(
+            study=plan.study,
+            form=choose_form(plan),
+            with_table=trains_and_queries(plan),
+            dp_unit=plan.dp_unit,
+            trains="learner" in plan.protocol.uses,
+            held_out=plan.held_out,
+            is_horizontal=prepares_examples(plan.protocol),
+            handles_gaps=isinstance(plan.learner, TreeLearner),
+        )
+        if reads_lazily(plan):
+            request = replace(request, lazy="all" if reads_lazily(plan, prefers_arrays=True) else "unless in memory")
+
+        if not request.is_horizontal:
+            return request
+        if not plan.preparation:
+            return replace(request, fallbacks=get_stated_options(plan))
+        return replace(request, study=plan.study.with_options(resolve_options(plan)), split=get_split_settings(plan))
+
+    def as_before_0_5(self) -> DataRequest:
+        """Return the request of a run that an earlier release began, which must keep its rows and columns."""
+        return replace(self, fallbacks={}, is_horizontal=False, keeps_persons_together=False)
+
+
+AS_BOUND = DataRequest()
+"""The request that takes a source as its binding describes it."""

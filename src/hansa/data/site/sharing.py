@@ -1,0 +1,65 @@
+"""What a site discloses of its table when it accepts a run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from hansa.core.table.run_schema import RunSchema
+from hansa.data.federated import FederatedData, Packed
+from hansa.data.readers.detection.categories import fold
+from hansa.data.signature.site_schema import Sharing, describe_site, get_target, has_schema
+from hansa.data.site.binding import Binding
+from hansa.data.site.confirmed_names import select_confirmed
+
+
+def describe_shared(
+    binding: Binding, data: FederatedData, encoded: FederatedData, min_people: int | None
+) -> RunSchema | None:
+    """Return what an acceptance discloses of the data; None if it has no named columns.
+
+    Args:
+        binding: the data's binding, with the plan's codebook.
+        data, encoded: as for :func:`~hansa.data.signature.site_schema.describe_site`.
+        min_people: as in :class:`~hansa.data.signature.site_schema.Sharing`.
+    """
+    if not has_schema(data) or not has_schema(encoded):
+        return None
+
+    # A plan's codebook is the only one that adjusts by default. Its author knows what it says.
+    options = binding.source_options
+    codebook = options.get("codebook")
+    has_plan_codebook = options.get("codebook_mismatch") == "adjust" and isinstance(codebook, Mapping)
+    public = set(map(fold, codebook)) if has_plan_codebook and codebook else set()
+
+    names = [name for name in (*data.recipe["columns"], get_target(data)) if name]
+    sharing = Sharing(
+        columns=frozenset(_select_shared_names(binding, data, names, has_plan_codebook)),
+        formats=binding.shares("columns"),
+        categories=binding.shares("categories"),
+        classes=binding.shares("classes"),
+        public=[name for name in names if fold(name) in public],
+        min_people=min_people,
+        declares_classes=bool(binding.classes),
+        has_own_codebook=bool(codebook) and not has_plan_codebook,
+    )
+    return describe_site(data, encoded, sharing)
+
+
+def _select_shared_names(binding: Binding, data: Packed, names: list[str], has_plan_codebook: bool) -> list[str]:
+    """Return the column names that may leave. Those of a file without a header would be a patient's row."""
+    if not binding.shares("columns"):
+        return []
+
+    table = data.origin.raw.table
+    if table is None or "columns" in binding.source_options:  # the source's code or the owner's mapping names them
+        return names
+
+    # A plan's codebook could name a cell of the first row. Its target cannot, since a class also occurs in other rows.
+    study = data.origin.study
+    plan_target = "" if study.find_variable(study.target) else study.target
+    options = {**binding.source_options, "target": [name for name in (table.target, plan_target) if name]}
+    if has_plan_codebook:
+        del options["codebook"]
+    return select_confirmed(names, table, True, options) or select_confirmed(
+        names, table, binding.publish or (), options
+    )
