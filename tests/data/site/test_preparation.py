@@ -1,0 +1,145 @@
+"""What a plan can and cannot do to a site's table, and which rows a split keeps together."""
+
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import hansa as hs
+from hansa.data.dataset import forget_persons
+from hansa.data.site.binding import Binding
+from hansa.data.site.preparation import prepare_site
+from hansa.data.site.request import DataRequest
+from hansa.deployment.wire.data_version import VersionCheck
+from hansa.deployment.wire.plan_summary import summary_of
+from hansa.deployment.worker.binding import ENCODING_ONLY, REQUEST
+from hansa.deployment.worker.bound_data import read_bound_data
+from hansa.deployment.worker.measuring import measure
+from hansa.deployment.worker.setup import add_plan_entries
+from hansa.errors import DataError, PlanError
+from hansa.plan import DataSpec
+from hansa.simulation.parties import assign_for_plan
+
+ROWS = np.arange(240)
+VISITS = pd.DataFrame(
+    {
+        "mrn": [f"P{row // 4}" for row in ROWS],
+        "patient": ROWS // 4 / 60,
+        "dose": np.sin(ROWS),
+        "rare": 1.0 * (ROWS < 8),
+        "sick": np.where(ROWS % 3, "no", "yes"),
+    }
+)
+SITES = {"north": VISITS[::2], "south": VISITS[1::2]}
+FEDAVG = hs.Plan(hs.FedAvg(rounds=2, cohort=2), hs.learners.Softmax())
+
+
+@pytest.fixture
+def source(tmp_path):
+    VISITS.to_csv(tmp_path / "visits.csv", index=False)
+    return f"csv:{tmp_path / 'visits.csv'}"
+
+
+def plan_trees(**preparation):
+    trees = hs.learners.BoostedTrees()
+    return hs.Plan(
+        hs.FederatedGBDT(rounds=1), trees, hs.secure_sum(), defaults="0.5", target="sick", preparation=preparation
+    )
+
+
+def list_patients(data, side):
+    return {value for party in range(len(data)) for value in getattr(data.shard(party), side).x[:, 0].tolist()}
+
+
+def load_visits(source):
+    return hs.data.load(source, target="sick", person="mrn")
+
+
+@pytest.mark.parametrize("unit", ["", "example", "client"])
+@pytest.mark.parametrize(
+    "divide",
+    [
+        lambda: load_visits(VISITS).partition(hs.data.IID(), parties=3),
+        lambda: load_visits(VISITS).partition(hs.data.IID(examples=200), parties=3),
+        lambda: load_visits(SITES).partition(hs.data.ByColumn("file")),
+        lambda: hs.data.from_parties({site: load_visits(table) for site, table in SITES.items()}),
+        lambda: assign_for_plan(plan_trees(), load_visits(SITES))["client"],
+    ],
+)
+def test_no_person_is_on_both_sides(divide, unit):
+    data = hs.data.split_for_unit(divide(), unit)
+    assert 5 <= len(list_patients(data, "test")) <= 20
+    assert list_patients(data, "train").isdisjoint(list_patients(data, "test"))
+
+
+def test_removing_a_person_moves_nobody_under_dp():
+    def list_trained(table):
+        data = load_visits(table).partition(hs.data.IID(), parties=1)
+        return list_patients(hs.data.split_for_unit(data, "example", secret=b"secret"), "train")
+
+    assert list_trained(VISITS) ^ list_trained(VISITS[4:]) <= {0.0}
+
+
+def test_a_run_that_was_split_by_row_resumes_with_its_rows(tmp_path):
+    by_row = forget_persons(load_visits(SITES))
+    longer = replace(FEDAVG, protocol=hs.FedAvg(rounds=4, cohort=2))
+    hs.simulate(FEDAVG, by_row, folder=tmp_path)
+
+    resumed = hs.simulate(longer, load_visits(SITES), folder=tmp_path, resume=True)
+    assert resumed.metrics == hs.simulate(longer, by_row).metrics != hs.simulate(longer, load_visits(SITES)).metrics
+
+
+def test_a_node_keeps_the_rows_and_columns_of_an_earlier_release(source):
+    binding = Binding(f"{source}?target=sick", person="mrn")
+    request = DataRequest.of(replace(FEDAVG, data=DataSpec("csv:pilot.csv?target=sick&drop=dose")))
+    now, before = (read_bound_data(binding, VersionCheck("00", "", predates_0_5=old), request) for old in (False, True))
+
+    assert now.site.examples.features == ("patient", "rare")
+    assert before.site.examples.features == ("patient", "dose", "rare")
+    assert list_patients(before.site.examples, "train") & list_patients(before.site.examples, "test")
+    assert now.version.fingerprint == before.version.fingerprint
+
+
+@pytest.mark.parametrize("option", [{"weight": "rare"}, {"exposure": "rare"}, {"split_by": "column:rare"}])
+def test_a_plan_cannot_reach_a_hidden_column(source, option):
+    with pytest.raises(DataError, match="does not offer"):
+        prepare_site(Binding(f"{source}?drop=rare,mrn"), DataRequest.of(plan_trees(**option)))
+
+
+def test_replacing_an_owners_option_uncovers_no_column(source):
+    binding = Binding(f"{source}?weight=rare&split_by=group:mrn&drop=dose")
+    plan = plan_trees(weight="", split_by="random", drop=[], encode=["dose"])
+    assert prepare_site(binding, DataRequest.of(plan)).examples.features == ("patient",)
+
+
+def test_weights_that_single_out_people_are_a_small_cohort(source):
+    plan = plan_trees(weight="rare")
+    assert measure(Binding(source, person="mrn", test=0.0), DataRequest.of(plan)).cohort_people == 2
+    assert "weight = rare" in [item.text for item in summary_of(plan).definitions.items]
+
+
+def test_a_source_that_no_owner_reads_only_encodes():
+    plan = replace(FEDAVG, data=DataSpec("csv:pilot.csv?target=sick&weight=rare&missing=mean"))
+    assert add_plan_entries({ENCODING_ONLY: True}, plan)[REQUEST].fallbacks == {"missing": "mean"}
+
+
+def test_rows_without_a_target_are_counted_and_left_out(tmp_path):
+    VISITS.assign(sick=VISITS.sick.mask(ROWS < 7)).to_csv(tmp_path / "gaps.csv", index=False)
+    with pytest.warns(UserWarning, match="left out 7 rows"):
+        site = prepare_site(Binding(f"csv:{tmp_path / 'gaps.csv'}", test=0.0), DataRequest.of(plan_trees()))
+    assert site.examples.sizes.tolist() == [233]
+
+
+def test_a_dropped_column_must_exist_at_some_site():
+    sites = hs.data.load({"north": VISITS.assign(xyz="x"), "south": VISITS})
+    assert assign_for_plan(plan_trees(drop=["mrn", "xyz"]), sites)["client"].features == ("patient", "dose", "rare")
+
+    with pytest.raises(DataError, match="no site has the column 'doze'"), pytest.warns(UserWarning, match="'dose'"):
+        assign_for_plan(plan_trees(drop=["mrn", "xyz", "doze"]), sites)
+
+
+@pytest.mark.parametrize("preparation", [{"person": "mrn"}, {"missing": "median"}, {"drop": {"a": 1}}])
+def test_invalid_preparation(preparation):
+    with pytest.raises(PlanError, match=next(iter(preparation))):
+        plan_trees(**preparation)
