@@ -6,15 +6,36 @@ left out: other machines' keys, attestation, the budget that is already spent, a
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from typing import final
 
+from msgspec import structs
+
 from hansa.config import schema
 from hansa.config.toml import read_toml_text
+from hansa.data import FederatedData
+from hansa.deployment.identity.coordinator_names import make_coordinator_name
+from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.policy import ANY
+from hansa.deployment.machine.policy.definition_checks import find_threshold
+from hansa.deployment.machine.policy.refusal import collect_into
 from hansa.deployment.machine.settings import NodeSettings, parse, template_node
+from hansa.deployment.node.data_floors import require_floors
+from hansa.deployment.node.driver_runs import select_local_code
+from hansa.deployment.node.offer_checks import list_offer_obstacles
+from hansa.deployment.node.release.checks import needs_hold, require_holdable
+from hansa.deployment.wire.definitions import Comparison
+from hansa.deployment.wire.packets import Offer, OfferWithBundle
+from hansa.deployment.wire.plan_summary import DRIVER_ROLE, summary_of
+from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle, format_obstacles
+from hansa.deployment.wire.releases import RELEASE_PROTOCOL
+from hansa.deployment.wire.worker_messages import Described, Unusable
+from hansa.deployment.worker.definition_review import review_definitions
+from hansa.deployment.worker.measuring import count_rows
+from hansa.deployment.worker.setup import describe
 from hansa.errors import ConfigError
 from hansa.plan import Plan
 
@@ -24,7 +45,7 @@ class OfflineNode:
     """Implements :class:`hansa.simulation.rehearsal.Node`.
 
     Args:
-        plan: the plan.
+        plan: the plan, whose protocol selects among the policy's rules.
         file: the node's ``node.toml``; None for the one that a new node gets.
 
     Raises:
@@ -32,7 +53,6 @@ class OfflineNode:
     """
 
     def __init__(self, plan: Plan, file: Path | None) -> None:
-        self._plan = plan
         self._settings = _load_settings(file)
 
         # A simulation has neither a submitter nor a dataset name, so it takes the first that may run the protocol.
@@ -40,10 +60,94 @@ class OfflineNode:
         protocol = schema.display_name(type(plan.protocol))
         grants = [grant for variant in policy.variants for grant in product(variant.data, variant.submitters)]
         usable = [grant for grant in grants if policy.select(*grant, protocol).covers(*grant, protocol)]
-        self._data, self._submitter = (usable or grants)[0]
+        self._data, submitter = (usable or grants)[0]
+        self._submitter = "submitter" if submitter == ANY else submitter
 
         self._policy = policy.select(self._data, self._submitter, protocol)
         self.checker = self._policy.output_checker
+
+    def refuses_site_output(self, plan: Plan) -> bool:
+        """Return whether the node refuses the whole plan for showing single sites' shares, and not only some analyses."""
+        safeguards = summary_of(plan).safeguards
+        return (
+            bool(safeguards and safeguards.outline and safeguards.outline.per_site) and not self._policy.per_site_output
+        )
+
+    def review(
+        self, plan: Plan, role_data: Mapping[str, FederatedData], *, reads_rows: bool
+    ) -> tuple[list[str], list[str]]:
+        """Return why nodes with these settings would refuse a plan, and what they would point out to their owners."""
+        # The simulation has already imported the plan's code. Whether a node would is among the policy's obstacles.
+        described = describe(plan.to_toml(), (ANY,))
+        if isinstance(described, Unusable):
+            return [f"a node cannot read the plan: {described.reason}"], []
+
+        offer = self._make_offer(plan, described, role_data)
+        obstacles: dict[str, list[Obstacle]] = {}
+        concerns: dict[str, list[str]] = {}
+        for role, data in role_data.items():
+            for index, site in enumerate(offer.roles[role]):
+                obstacles[site] = self._examine(offer, described, site)
+                if reads_rows:
+                    with collect_into(obstacles[site]):
+                        require_floors(self._policy, self._data, described, count_rows(data.shard(index)))
+                    concerns[site] = self._list_concerns(plan, described, data, index)
+
+        return format_obstacles(obstacles, all_sites=obstacles), format_obstacles(concerns, all_sites=concerns)
+
+    def _make_offer(self, plan: Plan, described: Described, role_data: Mapping[str, FederatedData]) -> Offer:
+        """Return the offer of a submission that places each role by default."""
+        roles = {name: (name,) for name in described.roles}
+        hosts = {name: HUB for name in roles if name not in role_data}
+        for name, data in role_data.items():
+            if described.roles[name].many:
+                roles[name] = tuple(data.names)
+            hosts |= {party: party for party in roles[name]}
+
+        if described.driver:
+            hosts[DRIVER_ROLE] = make_coordinator_name(self._submitter.removeprefix("operator/"))
+
+        # A second server has no default, but it needs a machine other than the hub.
+        cast = {party: role for role, parties in roles.items() for party in parties}
+        colocated = structs.replace(described, cast=cast).together(hosts)
+        if colocated is not None:
+            hosts[colocated[0]] = next((name for name in self._policy.aggregators if name != HUB), colocated[0])
+
+        offer = Offer(
+            run="",
+            attempt=1,
+            name=plan.name,
+            plan=described.plan,
+            digest=described.summary.digest,
+            submitter=self._submitter,
+            data=self._data,
+            roles=roles,
+            hosts=hosts,
+            certificates={},
+            seconds=0.0,
+        )
+        return offer if plan.bundle is None else OfferWithBundle(**structs.asdict(offer), bundle=plan.bundle.encoded)
+
+    def _examine(self, offer: Offer, described: Described, site: str) -> list[Obstacle]:
+        """Return the obstacles that need no rows. The simulation's data stands in for the node's binding."""
+        described = select_local_code(offer, described, site)
+        obstacles = list_offer_obstacles(self._settings, offer, described, site)
+        if needs_hold(self._policy, offer, described, site):
+            with collect_into(obstacles):
+                require_holdable(self._policy, offer, described, RELEASE_PROTOCOL)
+
+        return [obstacle for obstacle in obstacles if not isinstance(obstacle, DatasetNotBound)]
+
+    def _list_concerns(self, plan: Plan, described: Described, data: FederatedData, index: int) -> list[str]:
+        """Return how the plan's cohort and variables set a few of one site's people apart."""
+        if described.summary.definitions is None or data.origin.tables is None:
+            return []
+
+        threshold = find_threshold(
+            self._policy, described.summary, described.statement.dp if described.statement else ()
+        )
+        findings = review_definitions(plan.study, data.origin.tables(index).hide_auxiliary(), Comparison(threshold))
+        return [concern.text for concern in findings.concerns]
 
 
 def _load_settings(file: Path | None) -> NodeSettings:

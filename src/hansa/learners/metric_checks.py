@@ -55,7 +55,7 @@ def check_metrics(
     """Return the metrics that may leave a party, and the number of examples to report with them.
 
     Args:
-        checker: the node's; None in a simulation.
+        checker: the site's; None if it has no rules.
         metrics: the metrics, with their sufficient statistics.
         examples: the examples on which they were measured.
         count: their number, which for lazy data only the learner knows.

@@ -103,11 +103,14 @@ def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
 
 def is_rehearsal(plan: Plan, data: FederatedData) -> bool:
     """Return whether a simulation stands for a run on nodes, because each of a few parties has a table of its own."""
+    return bool(plan.preparation) and has_site_tables(data)
+
+
+def has_site_tables(data: FederatedData) -> bool:
+    """Return whether each of a few parties has a table that no random partition has made."""
     partition = data.origin.partition
     is_drawn = partition is not None and partition.is_drawn
-    return (
-        bool(plan.preparation) and data.origin.tables is not None and not is_drawn and len(data) <= _MAX_CHECKED_PARTIES
-    )
+    return data.origin.tables is not None and not is_drawn and len(data) <= _MAX_CHECKED_PARTIES
 
 
 def count_parties(plan: Plan) -> int | None:

@@ -2,17 +2,36 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Protocol
+from typing import Any, Final, Protocol, final
 
 from hansa._installation import install_command
+from hansa.artifacts.records import RoundRecord
 from hansa.config.built_in_entries import OFFLINE_NODE
 from hansa.core.disclosure import OutputChecker
+from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.platforms import require_posix
-from hansa.errors import ConfigError
+from hansa.data import FederatedData
+from hansa.errors import ConfigError, PolicyRefused, join_names
 from hansa.plan import Plan
+from hansa.plan.editions import LATEST
+from hansa.plan.queries import only_queries
+from hansa.presentation.answer_view import AnswerView, format_path
+from hansa.presentation.plots.choice import COLLECTIONS
+from hansa.reporting.methods.withheld import list_withheld
+from hansa.simulation.engine.scheduler import Failure
+from hansa.simulation.plan_data import has_site_tables, is_rehearsal, list_queried_columns
 from hansa.simulation.settings import Simulation
+from hansa.simulation.site_tables import MAX_SITES
+
+_HINT: Final = f'hint: nodes apply further rules; add defaults = "{LATEST}" to the plan to rehearse them'
+_MIN_ROWS: Final = "min_rows"
+"""The setting that a note or a remark names if the output checker has changed a result."""
 
 
 class Node(Protocol):
@@ -21,6 +40,14 @@ class Node(Protocol):
     @property
     def checker(self) -> OutputChecker:
         """The output checker that the node gives the plan's runs."""
+
+    def refuses_site_output(self, plan: Plan) -> bool:
+        """Return whether the node refuses the whole plan for showing single sites' shares."""
+
+    def review(
+        self, plan: Plan, role_data: Mapping[str, FederatedData], *, reads_rows: bool
+    ) -> tuple[list[str], list[str]]:
+        """Return why such nodes would refuse a plan, and what they would point out to their owners, merged across sites."""
 
 
 def open_node(plan: Plan, file: Path | None) -> Node:
@@ -43,6 +70,126 @@ def open_given_node(plan: Plan, settings: Simulation) -> Node | None:
     """Return the node of the setting ``node``, if it is set."""
     if not settings.node:
         return None
+    if plan.protocol.terms().has_devices:
+        raise ConfigError("[simulation] node has no effect on a fleet, whose data is on devices; remove it")
 
     folder = plan.data.folder if plan.data is not None else None
     return open_node(plan, Path(folder or "", Path(settings.node).expanduser()))
+
+
+def choose_checker(plan: Plan, data: FederatedData, node: Node | None) -> OutputChecker | None:
+    """Return the output checker of each simulated site: the given node's, a new node's in a rehearsal, or none."""
+    if node is None and not is_rehearsal(plan, data):
+        return None
+
+    # An obstacle of the policy is named at the end and does not stop the run, but the checker enforces this one too.
+    checker = NEW_NODE_CHECKER if node is None else node.checker
+    if only_queries(plan) and "@site" in list_queried_columns(plan, data):
+        with suppress(ConfigError):
+            if (node or open_node(plan, None)).refuses_site_output(plan):
+                return replace(checker, allows_per_site_output=True)
+    return checker
+
+
+@final
+@dataclass(frozen=True)
+class Rehearsal:
+    """What nodes would make of a run. They are asked only on a call, so the many runs of a grid or an audit pay nothing.
+
+    Args:
+        plan, role_data: the run's plan, and its data by role.
+        node: the node of the setting ``node``; None for a new node.
+        follows_rules: whether the parties had that node's output checker.
+        losses: the result of :func:`list_losses`.
+        has_failed: whether the run failed.
+    """
+
+    plan: Plan
+    role_data: Mapping[str, FederatedData]
+    node: Node | None
+    follows_rules: bool
+    losses: Sequence[str]
+    has_failed: bool
+
+    def __call__(self) -> tuple[str, ...]:
+        """Return the lines with which the run's summary ends."""
+        try:
+            node = self.node or open_node(self.plan, None)
+        except ConfigError as error:
+            return (f"rehearsal: {error}", *_indent(self.losses)) if self.follows_rules else ()
+
+        obstacles, concerns = node.review(self.plan, self.role_data, reads_rows=self.follows_rules)
+        if not (obstacles or self.follows_rules):
+            return ()
+
+        details = [f"refused: {obstacle}" for obstacle in obstacles]
+        details += [f"owners are warned: {concern}" for concern in concerns]
+        details += self.losses
+        details += [f"note: {note}" for data in self.role_data.values() for note in data.origin.notes]
+
+        nodes = "new nodes" if self.node is None else "nodes with these settings"
+        verdict = "refuse this plan" if obstacles else "admit this plan"
+        if self.has_failed and not obstacles:
+            verdict += ", but the run fails"
+        return (f"rehearsal: {nodes} would {verdict}", *_indent(details))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, (self(),)  # a pickled run must not hold the parties' data
+
+    def conclude(self) -> Rehearsal | tuple[str, ...]:
+        """Return this function if nodes are to be asked, and otherwise the lines with which the summary ends."""
+        if self.plan.protocol.terms().has_devices:  # devices hold its data, and no node does
+            return ()
+
+        is_cross_silo = sum(map(len, self.role_data.values())) <= MAX_SITES
+        if self.follows_rules or (self.plan.preparation and is_cross_silo):
+            return self
+        return (_HINT,) if all(map(has_site_tables, self.role_data.values())) else ()
+
+
+def list_losses(history: Sequence[RoundRecord], answer: AnswerView | None, failures: Sequence[Failure]) -> list[str]:
+    """Return what the output checkers stopped, withheld or changed in a run, with the remedies."""
+    sites_by_error: dict[str, set[str]] = {}
+    for failure in failures:
+        if isinstance(failure.error, PolicyRefused):
+            sites_by_error.setdefault(str(failure.error), set()).add(failure.party)
+    losses = [
+        f"stopped at {join_names(sorted(sites))}: {error}; leave such sites out, or ask their owners"
+        for error, sites in sites_by_error.items()
+    ]
+
+    # Rounds repeat their notes with other counts, so the last of each form stands for all.
+    notes = [note.partition(": ") for record in history for note in record.note.split("; ")]
+    changes = {re.sub(r"\d+", "", text): text for topic, _, text in notes if topic == _MIN_ROWS}
+    losses += [f"changed: {text}; more rows or a lower min_rows avoid this" for text in changes.values()]
+
+    return losses if answer is None else [*losses, *_list_answer_losses(answer)]
+
+
+def _list_answer_losses(answer: AnswerView) -> Iterator[str]:
+    """Yield each reason for which tables of an answer are missing or incomplete, once, with those tables."""
+    missing: dict[str, list[str]] = {}
+    changed: dict[str, list[str]] = {}
+    for path, table in answer.walk():
+        name = format_path(path) or "answer"
+        if table.kind == "withheld":
+            missing.setdefault(" ".join(table.remarks), []).append(name)
+        elif table.kind not in COLLECTIONS:  # a collection repeats the failures of its parts
+            for remark in table.remarks:
+                if _MIN_ROWS in remark:
+                    changed.setdefault(remark, []).append(name)
+
+    named = {name for names in (*missing.values(), *changed.values()) for name in names}
+    with_gaps = [name for name, _ in list_withheld(answer, may_suppress=True) if name not in named]
+    if with_gaps:
+        changed["Some values or counts are suppressed or undefined."] = with_gaps
+
+    for label, names_by_reason in (("withheld", missing), ("changed", changed)):
+        for reason, names in names_by_reason.items():
+            yield f"{label}: {', '.join(names)}: {reason}"
+    if changed:
+        yield "to avoid these changes, use coarser groups, bins or grids, or more rows"
+
+
+def _indent(lines: Sequence[str]) -> list[str]:
+    return [f"  {line}" for line in lines]

@@ -79,6 +79,7 @@ from hansa.simulation.parties import Earlier, build_federation
 from hansa.simulation.plan_data import select_query_data
 from hansa.simulation.provenance import Provenance, fingerprint_data
 from hansa.simulation.recording.build import Determinants
+from hansa.simulation.rehearsal import Node, Rehearsal, list_losses
 from hansa.simulation.resume import Resumption
 from hansa.simulation.run import Run
 from hansa.simulation.secure_sums import accept_plaintext
@@ -115,6 +116,7 @@ class Session:
         attacks: the attacks of the settings, prepared for this run; None if there are none.
         run_control: runs the control runs that show whether the attacks are harmful; None skips them.
         secure_sum_emulation: how the run emulates its secure sums; None if it does not.
+        node: the node of the setting ``node``, if it is set.
     """
 
     plan: Plan
@@ -137,6 +139,7 @@ class Session:
     attacks: InjectedAttacks | None = None
     run_control: RunControl | None = None
     secure_sum_emulation: SecureSumEmulation | None = None
+    node: Node | None = None
 
     def __post_init__(self) -> None:
         self.started = perf_counter()
@@ -422,6 +425,13 @@ class Session:
         results = dict(scheduler.results)
         final = _find_final_model(scheduler)
         best = _find_best_model(scheduler, self.data)
+        answer = result_table.describe_answer(results.get("server"))
+
+        follows_rules = self.determinants.checker is not None
+        losses = []
+        if follows_rules:
+            losses = list_losses(self.history, result_table.read_answer({"answer": answer}), self.failures)
+        rehearsal = Rehearsal(self.plan, self.role_data, self.node, follows_rules, losses, status == "failed")
 
         run = Run(
             plan=self.plan,
@@ -446,6 +456,7 @@ class Session:
             provenance=self.provenance,
             describe=defer_signature(self.data),
             recorded=self.manifest,
+            rehearsed=rehearsal.conclude(),
             checker=self.determinants.checker,
             secure_sum_emulation=self.secure_sum_emulation,
         )
@@ -459,7 +470,6 @@ class Session:
 
         traffic = {name: {"messages": counts.messages, "bytes": counts.nbytes} for name, counts in run.traffic.items()}
         failures = {failure.party: f"{type(failure.error).__name__}: {failure.error}" for failure in self.failures}
-        answer = result_table.describe_answer(results.get("server"))
         gains = {} if run.gains is None else run.gains.to_dict()
         end = RunEnd(run.status, run.cause, run.seconds, traffic, failures, run.baselines, answer=answer, gains=gains)
         for tracker in self.trackers:

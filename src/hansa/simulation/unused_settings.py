@@ -55,7 +55,8 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     texts += list_size_warnings(plan, size)
     for data in role_data.values():
         texts += _list_scale_warnings(plan, data)
-    texts += _list_refusal_warnings(plan.protocol)
+    if not (plan.preparation or settings.node):  # otherwise the run ends with the verdict of a node
+        texts += _list_refusal_warnings(plan.protocol)
     texts += _check_role_settings(plan)
     texts += _list_codebook_warnings(plan, role_data)
     for data in role_data.values():

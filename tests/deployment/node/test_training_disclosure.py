@@ -59,7 +59,7 @@ def test_boosting_does_not_isolate_the_oldest_patient(tmp_path, scope, protocol)
             assert fed.model(run)["edges"].max() < 60
 
             notes = " ".join(event.text for event in await fed.events(run, "round"))
-            assert "can differ from that of a simulation" in notes
+            assert "merged" in notes
             assert "withheld" in notes
 
             if not protocol:

@@ -255,4 +255,4 @@ def _read_criteria(setup: QuerySetup, total: Sums) -> Criteria:
 
 
 def _describe_withholding(partial_parties: int) -> str:
-    return f"{partial_parties} of the parties withheld sums that rest on too few of their own rows"
+    return f"{partial_parties} of the parties withheld sums that rest on too few of their own rows for min_rows"

@@ -199,12 +199,16 @@ def analyze(
     if plot is not None and not plot.parent.is_dir():
         raise ConfigError(f"--plot: the folder {plot.parent} does not exist")
 
-    run = simulating.simulate(plan, settings=settings, progress=False).raise_if_failed()
-    answer: Any = run.results["server"]
+    run = simulating.simulate(plan, settings=settings, progress=False)
+    if run.error is not None:
+        _show_rehearsal(run)
+
+    answer: Any = run.raise_if_failed().results["server"]
     if json:
         emit(msgspec.to_builtins(answer) if is_fleet_query else _answer_to_json(answer))
     else:
         show(str(answer))
+    _show_rehearsal(run)
 
     if plot is not None and is_fleet_query:
         charts = [svg_charts.bars(title, values) for title, values in answer.group_values().items()]
@@ -216,6 +220,12 @@ def analyze(
             hint("the answer has nothing to plot")
             plots = [Plot((), render_empty(plan.name or "Answer"))]
         write(plot, make_figure(plots).svg)
+
+
+def _show_rehearsal(run: Run) -> None:
+    """Print what nodes would make of a run to standard error, which keeps it out of an answer or JSON."""
+    for line in run.rehearsal:
+        hint(line)
 
 
 def _answer_to_json(answer: Any) -> dict[str, Any]:
@@ -261,7 +271,9 @@ def finish(run: Run, folder: Path, json: bool, resume_command: str = "", resumed
         resume_command: the command that resumes the run.
         resumed: whether this run was itself resumed.
     """
-    if not json:
+    if json:
+        _show_rehearsal(run)
+    else:
         show(run.summary())
         if resume_command:
             _suggest_resuming(run, folder, resume_command, resumed)

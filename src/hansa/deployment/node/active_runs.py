@@ -25,7 +25,7 @@ from hansa.deployment.machine.policy.definition_checks import follows_plan_sourc
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor
 from hansa.deployment.node import driver_runs
-from hansa.deployment.node.data_review import require_floors
+from hansa.deployment.node.data_floors import require_floors
 from hansa.deployment.node.direct_links import DirectLinks
 from hansa.deployment.node.egress import ActiveRun, NodeEgress
 from hansa.deployment.node.offer_checks import (

@@ -12,20 +12,20 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, final
 
-from msgspec import UNSET, to_builtins
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from hansa.core.examples import require_independent_rows
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.machine.data_guard import DataGuard, audit_change
-from hansa.deployment.machine.policy import Policy, check_lazy_batches, check_local_data, importable
-from hansa.deployment.machine.policy.definition_checks import check_training_cohort, find_threshold, follows_plan_source
+from hansa.deployment.machine.policy import Policy, importable
+from hansa.deployment.machine.policy.definition_checks import find_threshold, follows_plan_source
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.node.audit_fields import describe_data_use, describe_sharing
+from hansa.deployment.node.data_floors import require_floors
 from hansa.deployment.node.ledger.query_history import QueryHistory
 from hansa.deployment.node.offer_checks import select_policy
-from hansa.deployment.node.person_privacy import check_noise_for_persons
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.node_runs import DataReview
@@ -33,7 +33,7 @@ from hansa.deployment.wire import versions
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.definitions import Comparison
 from hansa.deployment.wire.packets import Offer
-from hansa.deployment.wire.worker_messages import Described, Measured, RowCounts
+from hansa.deployment.wire.worker_messages import Described, Measured
 from hansa.deployment.worker import output_checks, signatures
 from hansa.deployment.worker.binding import COMPARISON, DECLARED_ONLY, ENCODING_ONLY, PLAN
 from hansa.deployment.worker.schema_sharing import DECLARED_LEVELS_ONLY
@@ -250,22 +250,3 @@ def _require_data_allowed(policy: Policy, offer: Offer, described: Described, me
     if summary.hides_rows:
         unstable_split = measured.unstable_split if summary.learner else ""
         require_independent_rows(measured.mixed_by or unstable_split)
-
-
-def require_floors(policy: Policy, data: str, described: Described, measured: Measured | RowCounts) -> None:
-    """Check every floor of the policy that depends on the rows of the dataset ``data``.
-
-    Raises:
-        PolicyRefused: one is violated. The message depends on the rows, so only the owner may see it.
-    """
-    summary = described.summary
-    smallest_batch = None if measured.smallest_batch is UNSET else measured.smallest_batch
-    if measured.lazy is not UNSET and measured.lazy:
-        check_lazy_batches(policy, summary, smallest_batch)
-
-    rows = None if smallest_batch else measured.train_rows  # the party's own loader ignores the plan's batch_size
-    check_local_data(policy, summary, data, rows, measured.labelled)
-
-    claims = described.statement.dp if described.statement else ()
-    check_noise_for_persons(policy, summary, claims, measured.most_rows)
-    check_training_cohort(policy, summary, claims, measured.cohort_people)

@@ -6,7 +6,7 @@ therefore read a row, or depend on a row that was read before. The checks that n
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import final
 
 from msgspec.structs import replace
@@ -19,10 +19,8 @@ from hansa.deployment.node.driver_runs import select_local_code
 from hansa.deployment.node.hub_attestation import AttestedHub
 from hansa.deployment.node.offer_checks import (
     find_data_owner,
-    list_policy_obstacles,
-    require_bundle_allowed,
+    list_offer_obstacles,
     require_consistent,
-    require_gateway,
     require_listed_peers,
     select_policy,
 )
@@ -33,7 +31,7 @@ from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import Offer, OfferWithLineage
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
-from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle
+from hansa.deployment.wire.reasons import Obstacle
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import VersionMismatch
 
@@ -96,7 +94,7 @@ class Examiner:
                 raise VersionMismatch(outdated)
 
         owns_data = bool(find_data_owner(offer, described, self._name))
-        refuse_if_any(await self._list_obstacles(offer, described, owns_data))
+        refuse_if_any(await self._list_obstacles(offer, described))
 
         # Check the other machines' keys, and the hub's attestation.
         self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))
@@ -106,17 +104,13 @@ class Examiner:
             await self._budgets.query_history.examine(offer, described.summary, self._have_members_changed)
             self._budgets.require_budget(offer, described.summary)
 
-    async def _list_obstacles(self, offer: Offer, described: Described, owns_data: bool) -> list[Obstacle]:
+    async def _list_obstacles(self, offer: Offer, described: Described) -> list[Obstacle]:
         """Return all that the node's settings have against an offer, as far as its submitter may know it."""
         settings = self._settings()
-        obstacles = list_policy_obstacles(settings.policy, offer, described, roster=offer, me=self._name)
+        obstacles = list_offer_obstacles(settings, offer, described, self._name)
         if not settings.policy.grants(offer.data, offer.submitter):
             return obstacles
 
-        with collect_into(obstacles):
-            require_gateway(settings, offer, described, self._name)
-        with collect_into(obstacles):
-            require_bundle_allowed(settings, offer, described)
         with collect_into(obstacles):
             require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
 
@@ -125,8 +119,6 @@ class Examiner:
             with collect_into(obstacles):
                 require_holdable(policy, offer, described, (await self._hub_version()).protocol)
 
-        if owns_data:
-            obstacles += _find_missing_bindings(settings, offer, described)
         return obstacles
 
     def read_coordinator_key(self, offer: Offer) -> str:
@@ -162,18 +154,3 @@ class Examiner:
         recorded = offer.lineage if isinstance(offer, OfferWithLineage) else {}
         resolved = replace(described, inputs={**offer.inputs, **described.files})
         return replace(described, statement=resolved.with_lineage(offer.data, earlier, recorded).statement)
-
-
-def _find_missing_bindings(settings: NodeSettings, offer: Offer, described: Described) -> Iterator[Obstacle]:
-    """Yield the run's dataset and the programs that its plan launches, unless ``node.toml`` defines them."""
-    if offer.data not in settings.data:
-        yield DatasetNotBound(offer.data)
-
-    safeguards = described.summary.safeguards
-    programs = safeguards.programs if safeguards else ()
-    for program in programs:
-        if program not in settings.programs:
-            yield (
-                f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
-                " with a command"
-            )

@@ -9,7 +9,7 @@ which this node exchanges no message may stay unnamed; ``others`` only counts th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
 from typing import Final
 
@@ -17,12 +17,12 @@ from hansa.deployment.bundles.admission import require_acceptable
 from hansa.deployment.identity.coordinator_names import to_policy_name
 from hansa.deployment.identity.names import HUB, party_name
 from hansa.deployment.machine.policy import Policy, RunRequest, check_peers, list_obstacles
-from hansa.deployment.machine.policy.refusal import refuse_if_any
+from hansa.deployment.machine.policy.refusal import collect_into, refuse_if_any
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.driver_runs import require_valid_coordinator
 from hansa.deployment.wire.charges import make_placeholders
 from hansa.deployment.wire.packets import Offer, Start
-from hansa.deployment.wire.reasons import Obstacle
+from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle
 from hansa.deployment.wire.worker_messages import Described
 from hansa.device.task import HELPER
 from hansa.errors import IdentityError, MessageRefused, PolicyRefused
@@ -180,6 +180,36 @@ def select_policy(settings: NodeSettings, offer: Offer, plan: Described | None) 
 def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer | Start, me: str) -> None:
     """Raise ``PolicyRefused`` if :func:`list_policy_obstacles` finds any."""
     refuse_if_any(list_policy_obstacles(policy, offer, plan, roster, me))
+
+
+def list_offer_obstacles(settings: NodeSettings, offer: Offer, plan: Described, me: str) -> list[Obstacle]:
+    """Return the obstacles that follow from the settings of the node ``me`` alone, as far as the submitter may know them."""
+    obstacles = list_policy_obstacles(settings.policy, offer, plan, roster=offer, me=me)
+    if not settings.policy.grants(offer.data, offer.submitter):
+        return obstacles
+
+    with collect_into(obstacles):
+        require_gateway(settings, offer, plan, me)
+    with collect_into(obstacles):
+        require_bundle_allowed(settings, offer, plan)
+    if find_data_owner(offer, plan, me):
+        obstacles += _find_missing_bindings(settings, offer, plan)
+    return obstacles
+
+
+def _find_missing_bindings(settings: NodeSettings, offer: Offer, described: Described) -> Iterator[Obstacle]:
+    """Yield the run's dataset and the programs that its plan launches, unless ``node.toml`` defines them."""
+    if offer.data not in settings.data:
+        yield DatasetNotBound(offer.data)
+
+    safeguards = described.summary.safeguards
+    programs = safeguards.programs if safeguards else ()
+    for program in programs:
+        if program not in settings.programs:
+            yield (
+                f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
+                " with a command"
+            )
 
 
 def list_policy_obstacles(

@@ -112,8 +112,12 @@ def split_refusal(code: object, sentence: str) -> tuple[Obstacle, ...]:
     return (code if isinstance(code, PolicyViolation | DatasetNotBound) else sentence,)
 
 
-def format_obstacles(obstacles_by_site: Mapping[str, Iterable[Obstacle]]) -> list[str]:
-    """Return a line for each distinct obstacle, which names its sites unless all that have obstacles share it.
+def format_obstacles(
+    obstacles_by_site: Mapping[str, Iterable[Obstacle]], *, all_sites: Iterable[str] = ()
+) -> list[str]:
+    """Return a line for each distinct obstacle, which names its sites unless they are ``all_sites``.
+
+    By default, those are the sites that have any obstacle.
 
     >>> learner = PolicyViolation("node.toml line 9", "learners", "does not allow mlp")
     >>> format_obstacles({"north": [learner], "south": [learner, "no program named 'train'"], "west": []})
@@ -127,7 +131,7 @@ def format_obstacles(obstacles_by_site: Mapping[str, Iterable[Obstacle]]) -> lis
                 text = text.removeprefix(f"{obstacle.location}: ")
             sites_by_text.setdefault(text, set()).add(site)
 
-    refusing = {site for sites in sites_by_text.values() for site in sites}
+    refusing = set(all_sites) or {site for sites in sites_by_text.values() for site in sites}
     return [
         text if sites == refusing else f"at {join_names(sorted(sites))}: {text}"
         for text, sites in sites_by_text.items()

@@ -3,7 +3,7 @@
 The server knows no node's policy. A client whose node checks training therefore sends a *notice* before each answer in the
 setup, with its ``min_rows`` and whether it alters its sums (:mod:`hansa.horizontal.gbdt.site_checks`). The server applies the
 largest ``min_rows``: it merges smaller bins, whose edges the model would publish, and discards a tree whose sample of rows
-is smaller. It tells the run's owner whenever this, or a client, makes the model differ from that of a simulation.
+is smaller. It tells the run's owner whenever this, or a client, changes the model.
 
 A notice is a :class:`~hansa.horizontal.engine.evaluation.Scores` message for round 0, in which no client evaluates. A server of
 release 0.3.0 thus accepts it and ignores it, where a new kind of message would end the run.
@@ -53,7 +53,7 @@ class PooledChecks(NamedTuple):
         return PooledChecks(*map(int, tensors[CHECKS_KEY].array)) if CHECKS_KEY in tensors else PooledChecks()
 
     def describe_setup(self) -> list[str]:
-        """Return the ways in which the checks make every tree differ from that of a simulation."""
+        """Return the ways in which the checks change every tree."""
         changes = []
         if self.merged_columns:
             changes.append(

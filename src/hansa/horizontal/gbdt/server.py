@@ -453,7 +453,7 @@ class _Server:
 
         if not changes:
             return {}
-        return {"min_rows": f"{', and '.join(changes)}, so the model can differ from that of a simulation"}
+        return {"min_rows": ", and ".join(changes)}
 
     def _has_discarded_tree(self, state: GroveState) -> bool:
         """Return whether the root of a tree of the last round covers no rows."""

@@ -51,14 +51,14 @@ class SiteChecks:
 
     @staticmethod
     def of(me: Party, aggregation: Aggregation[Any, Any]) -> SiteChecks | None:
-        """Return the checks of the party's node; None if it has none for training, as in a simulation."""
+        """Return the checks of the party's node; None if it has none for training."""
         checker = me.data.output_checker
         if checker is None or not checker.checks_training:
             return None
         return SiteChecks(checker.min_rows, is_local=checker.rules.scope == "site" or not aggregation.is_secure)
 
     def alters_sums(self, data: Examples) -> bool:
-        """Return whether the client's sums differ from those of a simulation."""
+        """Return whether the client's sums differ from its exact ones."""
         return self.is_local or not select_first_rows(data.persons, len(data)).all()
 
     def select_for_binning(self, data: Examples, has_classes: bool) -> Examples:

@@ -1,5 +1,6 @@
-"""What a record-level guarantee means for a person with several rows.
+"""The floors of a policy that depend on a dataset's rows and people.
 
+One of them concerns a record-level guarantee for a person with several rows.
 By group privacy, rho-zCDP for one row is (k^2 rho)-zCDP for k rows (Bun and Steinke, "Concentrated Differential Privacy",
 TCC 2016). This applies to ``record_level_dp``, the only record-level noise that can replace the output checker.
 """
@@ -9,12 +10,35 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from msgspec import UNSET
+
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.strength import MAX_STRONG_EPSILON
-from hansa.deployment.machine.policy import Policy
+from hansa.deployment.machine.policy import Policy, check_lazy_batches, check_local_data
+from hansa.deployment.machine.policy.definition_checks import check_training_cohort
 from hansa.deployment.machine.policy.noise_checks import replaces_output_checker
 from hansa.deployment.wire.plan_summary import PlanSummary
+from hansa.deployment.wire.worker_messages import Described, Measured, RowCounts
 from hansa.errors import PolicyRefused
+
+
+def require_floors(policy: Policy, data: str, described: Described, measured: Measured | RowCounts) -> None:
+    """Check every floor of the policy that depends on the rows of the dataset ``data``.
+
+    Raises:
+        PolicyRefused: one is violated. The message depends on the rows, so only the owner may see it.
+    """
+    summary = described.summary
+    smallest_batch = None if measured.smallest_batch is UNSET else measured.smallest_batch
+    if measured.lazy is not UNSET and measured.lazy:
+        check_lazy_batches(policy, summary, smallest_batch)
+
+    rows = None if smallest_batch else measured.train_rows  # the party's own loader ignores the plan's batch_size
+    check_local_data(policy, summary, data, rows, measured.labelled)
+
+    claims = described.statement.dp if described.statement else ()
+    check_noise_for_persons(policy, summary, claims, measured.most_rows)
+    check_training_cohort(policy, summary, claims, measured.cohort_people)
 
 
 def check_noise_for_persons(policy: Policy, plan: PlanSummary, claims: Sequence[DPClaim], most_rows: int) -> None:

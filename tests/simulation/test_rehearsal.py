@@ -1,0 +1,204 @@
+"""A rehearsal follows a node's rules, and ends by naming what nodes would refuse, withhold or change."""
+
+import pickle
+import subprocess
+import sys
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import hansa as hs
+from hansa.analytics import Analysis, Cox, PerSite, Regression, Statistics, Study
+from hansa.core.disclosure import OutputChecker, Subset
+from hansa.core.disclosure.checker import NEW_NODE_CHECKER
+from hansa.deployment.offline_node import OfflineNode
+from hansa.errors import ConfigError, ResumeError
+from hansa.learners import Softmax
+
+SECURE = hs.clip(1.0) | hs.secure_sum()
+STUDY = Study(
+    {
+        "cox": Cox(formula="age", time="days", event="died", grid=tuple(range(100))),
+        "model": Regression(formula="died ~ age + C(grade)", family="logistic"),
+    }
+)
+PLAN_FILE = """
+defaults = "0.5"
+protocol = { name = "analysis", query = { name = "statistics", columns = ["age"] } }
+data.source = "csv:*.csv"
+"""
+
+
+def make_tables(west=60):
+    rng = np.random.default_rng(0)
+    ranges = {"grade": (0, 3), "age": (40, 85), "days": (1, 99), "died": (0, 2)}
+    tables = {
+        site: pd.DataFrame({name: rng.integers(*bounds, size) for name, bounds in ranges.items()})
+        for site, size in {"north": 60, "south": 60, "west": west}.items()
+    }
+    tables["north"].loc[0, ["grade", "age"]] = 3, 99
+    return tables
+
+
+def ask(query, *, node="", west=60, **settings):
+    plan = hs.Plan(Analysis(query=query), aggregation=SECURE, **settings)
+    return hs.simulate(plan, hs.data.load(make_tables(west)), node=node)
+
+
+def make_training(**settings):
+    return hs.Plan(hs.FedAvg(rounds=2, cohort=3), Softmax(), target="died", defaults="0.5", **settings)
+
+
+def write_node(folder, policy=""):
+    (folder / "node.toml").write_text(f'[policy]\nprotocols = ["stable"]\nlearners = ["stable"]\n{policy}\n')
+    return folder / "node.toml"
+
+
+def write_plan(folder):
+    for site, table in make_tables().items():
+        table.to_csv(folder / f"{site}.csv", index=False)
+    (folder / "plan.toml").write_text(PLAN_FILE)
+
+
+def run_python(folder, *arguments):
+    process = subprocess.run([sys.executable, *arguments], cwd=folder, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr
+    return process
+
+
+def find_line(run, *words):
+    (line,) = [line for line in run.rehearsal if all(word in line for word in words)]
+    return line
+
+
+def test_default_checker_is_that_of_a_node_that_joins(tmp_path):
+    assert OfflineNode(make_training(), None).checker == NEW_NODE_CHECKER
+    assert OfflineNode(make_training(), write_node(tmp_path)).checker == NEW_NODE_CHECKER
+
+
+def test_released_keywords_select_the_rule_against_inference():
+    assert not OutputChecker(5, at_node=False).criteria.check_inference
+    assert Subset("rows", len, only_at_nodes=True).guards_inference
+
+
+def test_plan_without_obstacles_gets_one_line():
+    run = ask(Statistics(("age",)), defaults="0.5")
+
+    assert run.rehearsal == ("rehearsal: new nodes would admit this plan",)
+    assert run.rehearsal[0] in run.summary() and run.rehearsal[0] in run._repr_html_()
+    assert pickle.loads(pickle.dumps(run.rehearsed)) == run.rehearsal
+
+
+@pytest.mark.slow
+def test_study_names_what_is_withheld_and_merged(tmp_path):
+    lenient = ask(STUDY)
+    assert lenient.results["server"].tables["model"].kind == "regression"
+    assert lenient.rehearsal == (find_line(lenient, 'defaults = "0.5"'),)
+
+    for run in (ask(STUDY, defaults="0.5"), ask(STUDY, node=write_node(tmp_path))):
+        assert run.results["server"].tables["model"].kind == "withheld"
+        assert find_line(run, "withheld: model") and find_line(run, "changed: cox", "grid")
+
+
+def test_output_per_site_is_an_obstacle_or_costs_one_analysis():
+    ages = Statistics(("age",))
+    alone = ask(PerSite(ages), defaults="0.5").raise_if_failed()
+    assert find_line(alone, "refused:", "per_site_output")
+
+    study = ask(Study({"all": ages, "each": PerSite(ages)}), defaults="0.5").raise_if_failed()
+    assert "admit" in study.rehearsal[0] and find_line(study, "withheld: each", "per_site_output")
+
+
+def test_small_site_is_named():
+    run = ask(Statistics(("age",)), defaults="0.5", west=4)
+
+    assert run.status == "failed" and "fails" in run.rehearsal[0]
+    assert "north" not in find_line(run, "west", "min_site_rows")
+
+
+def test_cohort_that_sets_one_person_apart_is_named():
+    run = ask(Statistics(("days",)), defaults="0.5", cohort={"younger": "age < 99"})
+
+    assert find_line(run, "at north", "younger")
+
+
+@pytest.mark.slow
+def test_obstacles_are_all_named_and_do_not_stop_training(tmp_path):
+    node = write_node(tmp_path, 'max_rounds = 1\nrequire_stages = ["secure_sum"]\nmin_rows = 30')
+    plan = make_training(cohort={"adults": "age >= 18"})
+    run = hs.simulate(plan, hs.data.load(make_tables(west=20)), node=node).raise_if_failed()
+
+    assert "refuse" in run.rehearsal[0]
+    assert find_line(run, "refused: [policy] max_rounds") and find_line(run, "refused: [policy] require_stages")
+    assert find_line(run, "refused: at west", "min_rows") and find_line(run, "changed:", "metrics")
+
+
+@pytest.mark.slow
+def test_levels_are_named_by_the_given_threshold(tmp_path):
+    tables = {site: table.assign(ward=["icu"] * 8 + ["day"] * 52) for site, table in make_tables().items()}
+    usual, strict = (
+        hs.simulate(make_training(), hs.data.load(tables), node=node)
+        for node in ("", write_node(tmp_path, "min_rows = 10"))
+    )
+
+    assert "ward" not in " ".join(usual.rehearsal)
+    assert find_line(strict, "ward", "codebook")
+
+
+def test_research_run_has_no_rules_and_no_remark():
+    pooled = hs.data.load(pd.concat(make_tables().values()), target="died")
+    run = hs.simulate(make_training(), pooled.partition(hs.data.IID(), parties=10)).raise_if_failed()
+
+    assert run.checker is None and run.rehearsal == ()
+
+
+def test_rule_for_the_protocol_applies(tmp_path):
+    rule = '[[policy.rules]]\nsubmitters = ["ada"]\ndata = ["{}"]\nprotocols = ["{}"]\nmin_rows = {}\n'
+    node = write_node(tmp_path, rule.format("a", "fedavg", 7) + rule.format("b", "analysis", 9))
+
+    assert ask(Statistics(("age",)), node=node).checker.min_rows == 9
+
+
+def test_missing_or_invalid_file_is_rejected(tmp_path):
+    with pytest.raises(ConfigError, match=r"absent\.toml"):
+        ask(STUDY, node=tmp_path / "absent.toml")
+    with pytest.raises(ConfigError, match=r"line 4.*min_row"):
+        ask(STUDY, node=write_node(tmp_path, "min_row = 3"))
+
+
+@pytest.mark.slow
+def test_run_resumes_only_under_its_rules(tmp_path):
+    arguments = {"plan": make_training(), "data": hs.data.load(make_tables()), "folder": tmp_path / "run"}
+    hs.simulate(**arguments, node=write_node(tmp_path))
+    hs.simulate(**arguments, node=write_node(tmp_path), resume=True).raise_if_failed()
+
+    with pytest.raises(ResumeError, match="min_rows"):
+        hs.simulate(**arguments, node=write_node(tmp_path, "min_rows = 6"), resume=True)
+
+
+@pytest.mark.slow
+def test_commands_end_with_the_verdict(
+    tmp_path,
+):
+    write_plan(tmp_path)
+    write_node(tmp_path, "min_parties = 4")
+
+    assert "would admit" in run_python(tmp_path, "-m", "hansa", "analyze", "plan.toml").stderr
+    simulated = run_python(tmp_path, "-m", "hansa", "simulate", "plan.toml", "--node", "node.toml")
+    assert "refused: [policy] min_parties = 4" in simulated.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("absent", "words"), [("", "would admit"), ("cryptography", "needs cryptography")])
+def test_rehearsal_works_without_the_extra_net(tmp_path, absent, words):
+    write_plan(tmp_path)
+    script = f"""
+import sys
+sys.modules.update(dict.fromkeys("grpc h11 prometheus_client requests urllib3 pyrage websockets {absent}".split()))
+import hansa as hs
+run = hs.simulate("plan.toml").raise_if_failed()
+assert run.checker.checks_training and "hansa.deployment" not in sys.modules
+print(run.summary())
+"""
+    assert words in run_python(tmp_path, "-c", script).stdout
