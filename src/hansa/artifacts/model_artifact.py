@@ -22,13 +22,14 @@ from hansa.artifacts import model_file, prediction
 from hansa.artifacts.prediction import Prediction, Predictions
 from hansa.config import registry, schema
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
+from hansa.core.model.scaling import Scaling, remove_scaling
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
 from hansa.data.preprocessor import allow_empty_cells
 from hansa.data.readers import inference_rows
-from hansa.data.signature.affine import Affine, list_columns
+from hansa.data.signature.affine import Affine, add_scaling, list_columns
 from hansa.data.signature.signature import UNKNOWN, Signature, describe
 from hansa.errors import ConfigError, DataError
 from hansa.plan import Plan
@@ -92,7 +93,17 @@ class ModelArtifact:
         learner = self.learner
         if isinstance(learner, SupportsNativeModel):
             return with_standard_names(learner).to_native(self.params)
-        return self.params.tensors()
+        return remove_scaling(learner, self.params).tensors()
+
+    def with_scaling_in_recipe(self) -> ModelArtifact:
+        """Return an equivalent model whose preprocessor, rather than its learner, applies what the sites agreed on."""
+        if not self.params.layout.scaling:
+            return self
+
+        signature = structs.replace(self.signature, recipe=add_scaling(self.recipe, Scaling.of(self.params)))
+        if self.params.flat.dtype != "float64":
+            signature = structs.replace(signature, dtype="float32")
+        return replace(self, params=remove_scaling(self.learner, self.params), signature=signature, party="")
 
     def transform(self, table: Any, *, scale: bool = True, strict: bool = False) -> Array:
         """Return a table's features, in the order of ``signature.features``, without rows that ``missing=drop`` skips.
@@ -102,6 +113,9 @@ class ModelArtifact:
             scale: if False, return the table's own numbers with encoded categories, as an exported model takes them.
             strict: as for :meth:`predict`.
         """
+        if self.params.layout.scaling:
+            return self.with_scaling_in_recipe().transform(table, scale=scale)
+
         recipe = self._require_recipe()
         if not scale:
             recipe = _remove_scales(recipe)

@@ -213,6 +213,7 @@ def build_params(layout_json: Mapping[str, Any], tensors: Sequence[Array]) -> Pa
         buffers=frozenset(layout_json["buffers"]),
         frozen=bytes.fromhex(layout_json["frozen"]),
         groups={group: tuple(names) for group, names in dict(layout_json.get("groups", {})).items()},
+        scaling=bytes.fromhex(layout_json.get("scaling", "")),
     )
     flat = np.concatenate([np.ravel(tensor) for tensor in tensors]) if tensors else np.zeros(0, np.float32)
     return Params(flat, layout).replaced(flat)  # `replaced` casts the values to the layout's dtype.

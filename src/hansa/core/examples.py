@@ -410,6 +410,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
             ``x * scale + center``; empty if the features are unscaled.
         output_checker: the disclosure control of the site that holds the data; None if it has no rules of its own.
         data_version: the :class:`~hansa.deployment.wire.data_version.DataVersion` of the rows; None in a simulation.
+        recipe: how a table's columns became the features; see :mod:`hansa.data.readers.inference_rows`.
     """
 
     train: Examples
@@ -424,6 +425,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
     scaling: tuple[tuple[float, float], ...] = ()
     output_checker: OutputChecker | None = None
     data_version: Any = None
+    recipe: Mapping[str, Any] | None = None
 
 
 def attach_site(shard: Shard, site: Site) -> Shard:

@@ -53,6 +53,8 @@ def serialize_layout(layout: Layout) -> dict[str, Any]:
     }
     if layout.groups:
         data["groups"] = dict(layout.groups)
+    if layout.scaling:
+        data["scaling"] = layout.scaling.hex()
     return data
 
 

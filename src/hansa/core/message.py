@@ -426,7 +426,9 @@ def _decode_custom(expected: type, value: Any) -> Any:
     if not all(map(names.issuperset, wire.groups.values())):
         raise MalformedMessage("parameters whose layer groups name unknown tensors")
 
-    layout = Layout(wire.names, wire.shapes, wire.dtype, wire.buffers, wire.frozen, groups=wire.groups)
+    layout = Layout(
+        wire.names, wire.shapes, wire.dtype, wire.buffers, wire.frozen, groups=wire.groups, scaling=wire.scaling
+    )
     if wire.flat.shape != (layout.size,) or wire.flat.dtype != dtype_of(wire.dtype):
         raise MalformedMessage("parameters whose values do not fit their layout")
     return Params(wire.flat.array, layout)
@@ -442,6 +444,7 @@ class _WireParams(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True
     buffers: frozenset[str]
     frozen: bytes = b""
     groups: dict[str, tuple[str, ...]] = {}
+    scaling: bytes = b""
 
 
 def _to_wire_params(params: Params) -> _WireParams:
@@ -456,6 +459,7 @@ def _to_wire_params(params: Params) -> _WireParams:
         buffers=layout.buffers,
         frozen=layout.frozen,
         groups=dict(layout.groups),
+        scaling=layout.scaling,
     )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, final
 
 import numpy as np
@@ -49,6 +49,7 @@ class Layout:
             rebuild and verify them. Empty if there are none.
         groups: the tensors of layers that the run's algorithm needs, such as ``"head"``, as the learner declared them;
             see :mod:`hansa.core.model.layers`. They take no part in comparisons.
+        scaling: the model's serialized :class:`~hansa.core.model.scaling.Scaling`; empty if it takes features as they are.
     """
 
     names: tuple[str, ...]
@@ -57,10 +58,14 @@ class Layout:
     buffers: frozenset[str] = frozenset()
     frozen: bytes = b""
     groups: Mapping[str, tuple[str, ...]] = field(default_factory=dict, compare=False, repr=False, kw_only=True)
+    scaling: bytes = field(default=b"", repr=False, kw_only=True)
     offsets: tuple[int, ...] = field(init=False, compare=False)
     trained: int = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
+        if self.scaling and len(self.scaling) % 24 != 16:
+            raise ValueError("a scaling has two float64 values for the target, and three for each feature")
+
         offsets = [0]
         for shape in self.shapes:
             offsets.append(offsets[-1] + math.prod(shape))
@@ -148,6 +153,10 @@ class Params:
         if flat.shape != (self.layout.size,):
             raise ValueError(f"expected {self.layout.size} values, got shape {flat.shape}")
         return Params(_cast_to_buffer(flat, self.layout.dtype), self.layout)
+
+    def with_scaling(self, scaling: bytes) -> Params:
+        """Return the same values with this :attr:`Layout.scaling`."""
+        return self if scaling == self.layout.scaling else Params(self.flat, replace(self.layout, scaling=scaling))
 
     def __add__(self, delta: Array) -> Params:
         updated: Any = self.flat + delta.astype(self.flat.dtype, copy=False)

@@ -293,7 +293,9 @@ class Packed(FederatedData):
         persons = self.origin.persons
         train = Examples(self.x, self.y, self.rows[start:middle], (party, TRAIN), weights=self.weights, persons=persons)
         test = Examples(self.x, self.y, self.rows[middle:end], (party, TEST), weights=self.weights, persons=persons)
-        return Shard(train, test, self.features, classes=self.classes, mixed_by=self.mixed_by)
+        return Shard(
+            train, test, self.features, classes=self.classes, mixed_by=self.mixed_by, recipe=self.recipe or None
+        )
 
     def list_train(self, parties: Sequence[int]) -> list[Examples]:
         if not parties or min(parties) < 0 or max(parties) >= len(self.train):

@@ -61,6 +61,10 @@ def choose_form(plan: Plan) -> Form:
     if getattr(plan.protocol, "reads_source", False):
         return "source"
 
+    names_table = plan.data is not None or plan.target
+    if names_table and plan.protocol.scaling_request.standardizes:  # float32 would round a column with a large offset
+        return "float64"
+
     readers: list[object] = [plan.protocol]
     if "learner" in plan.protocol.uses:
         readers.append(plan.learner)
@@ -79,8 +83,8 @@ def check_support(plan: Plan, data: FederatedData) -> list[str]:
         ConfigError: a component would ignore an option that changes the result.
     """
     options = _list_options(data)
-    if plan.dp_unit:
-        options.discard("missing")  # it would reveal that a row has a gap
+    if plan.dp_unit or plan.protocol.scaling_request.imputes:
+        options.discard("missing")  # under DP it would reveal that a row has a gap
 
     warnings = check_options(plan, options)
     if "missing" in options and "learner" in plan.protocol.uses:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final, Literal, Self, get_args
 
 from hansa.aggregation.clipping import clip
-from hansa.aggregation.statistics.exact_sum import is_noisy
+from hansa.aggregation.statistics.exact_sum import is_noisy, make_summation
 from hansa.aggregation.weighted_mean import mean
 from hansa.config import registry, schema, validation
 from hansa.config.settings import coerce_fields
@@ -24,7 +24,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, sent_by
 from hansa.core.terms import Drawing, Terms
 from hansa.driver.client import make_client_role
-from hansa.driver.limits import DEFAULT_CLIP_NORM, Limits, Visibility, make_summation
+from hansa.driver.limits import DEFAULT_CLIP_NORM, Limits, Visibility
 from hansa.driver.messages import CoordinatorState, MetricNames, PartyMetrics
 from hansa.errors import ConfigError
 

@@ -14,6 +14,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.aggregation.compression.downlink import hash_model
+from hansa.aggregation.statistics.exact_sum import make_summation
 from hansa.analytics.analysis import Question
 from hansa.core.learner import Learner
 from hansa.core.learner.script_reports import RunsScripts
@@ -22,7 +23,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.protocol import Role, Withdraw, sent_by
 from hansa.core.update import Update
-from hansa.driver.limits import DEFAULT_CLIP_NORM, Limits, make_summation
+from hansa.driver.limits import DEFAULT_CLIP_NORM, Limits
 from hansa.driver.local_settings import LocalSettings, decode_settings
 from hansa.driver.messages import ClientState, EvaluateCall, HeldMetrics, MetricNames, PartyMetrics, SumMetrics
 from hansa.driver.metric_sums import bind_to_call, contribute_metrics

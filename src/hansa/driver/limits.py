@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final, Literal, TypeAlias, final
 
-from hansa.aggregation.clipping import clip
-from hansa.aggregation.weighted_mean import mean
+from hansa.aggregation.statistics.exact_sum import make_summation
 from hansa.analytics.analysis import Analysis
 from hansa.core.learner import Learner, uses_dp_sgd
-from hansa.core.pipeline import Pipeline, stages
+from hansa.core.pipeline import Pipeline
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.protocol import Aggregation
 from hansa.core.rng import Key
@@ -100,23 +99,6 @@ class Limits:
         """Return the cohort of a round if the driver sees only aggregates. Every party can derive it from the roster."""
         size = self.terms.target_contributions(parties)
         return RoundRobin().draw(Key.root(0), parties, size, round)  # it draws nothing from the key
-
-
-def make_summation(aggregation: Aggregation[Any, Any], terms: Terms) -> Aggregation[Any, Any]:
-    """Return the aggregation for metrics and queries: a plain sum that is secure if the plan's aggregation is.
-
-    The plan's own stages are meant for model updates, and would clip, compress or filter such numbers.
-    """
-    if not aggregation.is_secure:
-        return mean()
-
-    from hansa.aggregation.secure.secagg import SecureSum  # it imports cryptography
-
-    (secure_sum,) = (stage for stage in stages(aggregation) if isinstance(stage, SecureSum))
-    unweighted = replace(secure_sum, weights="uniform", max_weight=None, follows_algorithm=False)
-
-    # An exact sum is encoded to fit the clip norm, so any norm will do.
-    return Pipeline((clip(1.0), unweighted), terms)
 
 
 def _make_range_after(previous: range, count: int) -> range:

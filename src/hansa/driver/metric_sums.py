@@ -18,12 +18,12 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.aggregation.statistics.exact_sum import ExactSum
+from hansa.aggregation.statistics.exact_sum import ExactSum, make_summation
 from hansa.core.message import Message, encode
 from hansa.core.party import Party
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.terms import Terms
-from hansa.driver.limits import Limits, make_summation
+from hansa.driver.limits import Limits
 from hansa.driver.messages import HeldMetrics, MetricNames, SumMetrics, wrap_bytes
 from hansa.driver.replies import list_failures, require_quorum
 from hansa.learners.metric_distribution import TOTAL_WEIGHT

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Literal, final
 
+from hansa.aggregation.statistics.exact_sum import make_summation
 from hansa.analytics.analysis import Analysis
 from hansa.analytics.query import Query
 from hansa.config import schema, validation
@@ -22,7 +23,7 @@ from hansa.driver import api, coordinator
 from hansa.driver.base import DriverProtocol, check_reference, make_roles
 from hansa.driver.calls import evaluation, models, queries, training
 from hansa.driver.client import make_algorithm
-from hansa.driver.limits import Limits, make_summation
+from hansa.driver.limits import Limits
 from hansa.driver.local_models import add_personal_model, compute_honest_update
 from hansa.driver.runners import ProcessRunner, Runner, ThreadRunner, find_bundled_code
 from hansa.errors import ConfigError

@@ -15,11 +15,12 @@ from typing import Any, Final
 import numpy as np
 
 from hansa.core.learner import Learner, SupportsNativeModel, SupportsPredict
+from hansa.core.model.scaling import Scaling, remove_scaling
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
-from hansa.data.signature.affine import Affine
+from hansa.data.signature.affine import Affine, add_scaling
 from hansa.errors import ConfigError, MissingExtra
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.numpy import MLP, Linear, Softmax
@@ -80,6 +81,10 @@ def to_onnx(
         import onnx
     except ImportError:
         raise MissingExtra("an ONNX file", "export") from None
+
+    if params.layout.scaling:
+        recipe = add_scaling(recipe or {}, Scaling.of(params))
+        params = remove_scaling(learner, params)
 
     model = _build_checked_graph(learner, params, tuple(shape), are_integers=np.dtype(dtype).kind in "iu")
     del model.metadata_props[:]

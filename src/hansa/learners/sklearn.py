@@ -34,6 +34,7 @@ from hansa.config.settings import coerce_fields, plain_value, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
+from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
@@ -68,6 +69,7 @@ _ESTIMATORS: dict[str, Any] = {kind.__name__: kind for kind in (*SGD_MODELS, *NE
 @final
 @keep_former_names(LEARNER)
 @dataclass(frozen=True, slots=True)
+@applies_scaling
 class Sklearn:
     """Train a scikit-learn linear model or MLP.
 

@@ -43,6 +43,7 @@ from hansa.plan.editions import apply_edition
 from hansa.plan.parsing import parse_file
 from hansa.plan.party_counts import list_shares, resolve_shares
 from hansa.plan.preparation import adapt_to_outcome, check_preparation
+from hansa.plan.scaling import adapt_to_scaling
 from hansa.plan.study_outline import outline_study
 
 _ADAPTABLE_PARTS: Final = ("protocol", "learner", "aggregation", "privacy")
@@ -155,6 +156,7 @@ class Plan:
         if errors:
             raise PlanError(errors)
 
+        self._set(**adapt_to_scaling(self))
         self._set(adapted_parts={name: (original, getattr(self, name)) for name, original in originals.items()})
 
     def get_original(self, part: str) -> Any:

@@ -19,6 +19,7 @@ from hansa.errors import nearest
 from hansa.plan.data_spec import DataSpec
 
 if TYPE_CHECKING:
+    from hansa.plan.data_spec import DataSpec
     from hansa.plan.plan import Plan
 
 AUTO: Final = "auto"
@@ -87,6 +88,11 @@ def list_selecting_options(plan: Plan) -> dict[str, tuple[str, ...]]:
     return selecting
 
 
+def may_read_table(data: DataSpec | None) -> bool:
+    """Return whether a plan with this ``[data]`` table trains on the rows of tables, or leaves that open."""
+    return data is None or split_source(add_scheme(data.source))[0] in TABLE_SCHEMES
+
+
 def get_stated_options(plan: Plan) -> dict[str, Any]:
     """Return the modelling options that a plan states, in ``[preparation]`` or in its source."""
     options: dict[str, Any] = {}
@@ -122,9 +128,10 @@ def resolve_options(plan: Plan) -> dict[str, Any]:
         return {}
 
     options = get_stated_options(plan)
-    if options.get("missing") == AUTO:
-        options["missing"] = "keep" if isinstance(plan.learner, TreeLearner) else "mean"
-    if options.get("standardize") == AUTO:
+    agreed = plan.protocol.scaling_request  # the model itself applies what the sites agree on
+    if agreed.imputes or options.get("missing") == AUTO:
+        options["missing"] = "keep" if agreed.imputes or isinstance(plan.learner, TreeLearner) else "mean"
+    if agreed.standardizes or options.get("standardize") == AUTO:
         options["standardize"] = "none"
     return options
 

@@ -7,6 +7,7 @@ import math
 from hansa.core.examples import LocalData, require_numbers
 from hansa.core.initial_model import SupportsAddedLayers
 from hansa.core.learner import check_weights, has_local_statistics, uses_dp_sgd
+from hansa.core.model.scaling import fill_gaps
 from hansa.core.params import Params
 from hansa.core.pipeline_typing import check_size
 from hansa.core.protocol import Protocol
@@ -71,6 +72,8 @@ def _check_metrics(plan: Plan, data: FederatedData, params: Params) -> None:
     """Evaluate the initial model on a sample, and check that the learner computes the metrics that the protocol needs."""
     # DP-SGD skips invalid rows, so a real row must not make this check fail.
     sample = data.example.make_placeholder() if uses_dp_sgd(plan.learner) else data.example
+    if plan.protocol.scaling_request.reads_rows:
+        sample = fill_gaps(sample)
     metrics = values(plan.learner.evaluate(params, sample))
     is_regression = of_numbers(metrics)
     if is_regression:
@@ -106,4 +109,4 @@ def _init_params(plan: Plan, data: FederatedData) -> Params:
         params = plan.learner.init_at_party(rng, data.shard(0).train)
         if params is not None:
             return params
-    return plan.learner.init(rng, data.example)
+    return plan.learner.init(rng, fill_gaps(data.example) if plan.protocol.scaling_request.reads_rows else data.example)

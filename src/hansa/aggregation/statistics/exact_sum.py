@@ -23,6 +23,7 @@ from msgspec import structs
 from hansa.aggregation.clipping import Clip
 from hansa.aggregation.robust.rule import Rule
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS, LimbEncoding, check_magnitudes
+from hansa.aggregation.weighted_mean import WeightedMean
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party
 from hansa.core.pipeline import ClientStage, Pipeline, stages
@@ -30,6 +31,7 @@ from hansa.core.pipeline_typing import is_verified
 from hansa.core.privacy.events import Mechanism, is_mechanism
 from hansa.core.protocol import NOTHING, Aggregation, CollectRequest, RoundContext, StageState
 from hansa.core.tensor import Array, Tensor
+from hansa.core.terms import Terms
 from hansa.core.update import Mean, Noised, Update, get_mean
 from hansa.crypto.secagg.thresholds import NO_RECOVERY
 from hansa.errors import ConfigError, DataError
@@ -46,6 +48,23 @@ def is_noisy(aggregation: Aggregation[Any, Any]) -> bool:
 def find_clip_norm(aggregation: Aggregation[Any, Any]) -> float:
     """Return the norm to which each party's vector is clipped before any noise is added; infinity if it is not."""
     return min((stage.clip_norm for stage in stages(aggregation) if isinstance(stage, Clip)), default=math.inf)
+
+
+def make_summation(aggregation: Aggregation[Any, Any], terms: Terms) -> Aggregation[Any, Any]:
+    """Return the aggregation for metrics, moments and queries: a plain sum that is secure if the plan's aggregation is.
+
+    The plan's own stages are meant for model updates, and would clip, compress or filter such numbers.
+    """
+    if not aggregation.is_secure:
+        return WeightedMean()
+
+    from hansa.aggregation.secure.secagg import SecureSum  # it imports cryptography
+
+    (secure_sum,) = (stage for stage in stages(aggregation) if isinstance(stage, SecureSum))
+    unweighted = replace(secure_sum, weights="uniform", max_weight=None, follows_algorithm=False)
+
+    # An exact sum is encoded to fit the clip norm, so any norm will do.
+    return Pipeline((Clip(1.0), unweighted), terms)
 
 
 def require_linear(name: str, aggregation: Aggregation[Any, Any]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from fractions import Fraction
 from typing import Final
 
 import numpy as np
@@ -47,6 +48,24 @@ def sum_to_limbs(values: Array, groups: Array | None = None, count: int = 1) -> 
         limbs[:, index - 1] += carry
 
     return limbs
+
+
+def sum_squares_to_limbs(values: Array) -> Array:
+    """Return the sum of the squares of float64 values, shape (1, LIMBS), without rounding a square.
+
+    >>> to_fraction(sum_squares_to_limbs(np.array([2.0**40 + 1]))[0]) == (2**40 + 1) ** 2
+    True
+    """
+    # Veltkamp's splitting gives two halves of 26 bits, whose products are exact.
+    shifted = values * (2.0**27 + 1)
+    high = shifted - (shifted - values)
+    low = values - high
+    return sum_to_limbs(np.concatenate([high * high, 2 * high * low, low * low]))
+
+
+def to_fraction(limbs: Array) -> Fraction:
+    """Return the exact value of one sum, from the parties' added limbs."""
+    return sum((Fraction(term) for term in (limbs * _UNITS).tolist() if term), Fraction())
 
 
 def from_limbs(limbs: Array) -> Array:

@@ -112,6 +112,8 @@ def apply_inputs(party: str, inputs: Mapping[str, Message], learner: Learner, fr
 
     if earlier is not None and "layers" in inputs:
         raise ConfigError("[inputs] model names a whole model, so remove layers")
+    if isinstance(earlier, HasParams):
+        fresh = fresh.with_scaling(earlier.params.layout.scaling)
     if earlier is not None:
         return _load_whole_model(party, earlier, learner, fresh)
     if "layers" in inputs:

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Literal, Self
 
 from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
+from hansa.core.model.scaling import ScalingRequest
 from hansa.core.params import Layout
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import DPClaim
@@ -70,6 +71,25 @@ class Protocol(ABC):
     def study_outline(self) -> StudyOutline:
         """The criteria and labels of the protocol's plan, which the answers to its queries account for."""
         return getattr(self, "_study_outline", StudyOutline())
+
+    @property
+    def agrees_on_scaling(self) -> bool:
+        """Whether the protocol carries out its :attr:`scaling_request` before round 1."""
+        return False
+
+    def with_scaling(self, request: ScalingRequest) -> Self:
+        """Return the protocol with :attr:`scaling_request`, which like the study's outline is no field."""
+        if request == self.scaling_request:
+            return self
+
+        bound = copy.copy(self)
+        object.__setattr__(bound, "_scaling_request", request)
+        return bound
+
+    @property
+    def scaling_request(self) -> ScalingRequest:
+        """The scales and fill values that the plan's ``[preparation]`` leaves to the protocol."""
+        return getattr(self, "_scaling_request", ScalingRequest())
 
     @property
     def rests_on(self) -> int | None:

@@ -80,7 +80,7 @@ class RoundContext(_PlannedRound, frozen=True, dict=True):
             len(self.told),
             *sorted(layout.groups.items()),
         ]
-        hasher.update(_length_prefix(repr(header).encode()))
+        hasher.update(_length_prefix(repr(header).encode() + layout.scaling))
         hasher.update(self.params.flat.ravel().view("u1").data)
 
         for name, tensor in sorted(self.told.items()):

@@ -8,7 +8,9 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from hansa.core.model.scaling import Scaling
 from hansa.core.tensor import Array
+from hansa.data.imputation import replace_fills
 from hansa.data.raw import MAX_OFFSET
 
 
@@ -138,6 +140,18 @@ class _FeatureMap(NamedTuple):
 def _read_code(code: Mapping[str, Any], imputes: bool) -> _FeatureMap:
     fill = code.get("fill") if imputes else None
     return _FeatureMap(code.get("mean", 0.0), code.get("deviation", 1.0), np.nan if fill is None else fill)
+
+
+def add_scaling(recipe: Mapping[str, Any], scaling: Scaling) -> dict[str, Any]:
+    """Return the recipe that also does what a model's own scaling does to the features."""
+    if not scaling.mean.size or "mean" in recipe:  # sites agree on nothing for features that are standardized already
+        return dict(recipe)
+
+    fills = {column.name: scaling.fill.item(column.start) for column in list_columns(recipe) if not column.categories}
+    if fills and not np.isnan(scaling.fill).any():
+        recipe = replace_fills(recipe, fills)
+        recipe["reading"]["missing"] = "mean"
+    return {**recipe, "mean": scaling.mean.tolist(), "deviation": scaling.std.tolist()}
 
 
 def list_features(recipe: Mapping[str, Any]) -> list[str]:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from hansa.aggregation.statistics.exact_sum import make_summation
 from hansa.analytics.query import Answer
 from hansa.driver.coordinator import Coordinator
-from hansa.driver.limits import make_summation
 from hansa.driver.nested_party import NestedParty
 from hansa.errors import ConfigError, nearest
 

@@ -46,6 +46,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Tensor
 from hansa.core.update import Update, reclip_half, sanitize_update
 from hansa.errors import PlanError
+from hansa.horizontal.engine.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, count_update_elements
 from hansa.horizontal.engine.commit import prepare_contribution
 from hansa.horizontal.engine.emulation import needs_emulation
@@ -116,6 +117,9 @@ class ChangeTask(Message, frozen=True):
     task: TrainTask
     changes: list[Change]
     digest: bytes
+
+
+_INVITATIONS: Final[Any] = (TrainTask, ChangeTask, EvaluateTask, MomentsTask)
 
 
 def make_client_role(
@@ -289,6 +293,7 @@ class _Client(CohortProgram):
     broadcast: Codec[Any, Any] | None
     comparison: PersonalizationBaselines | None
     origin: Origin | None
+    agreement: ScalingAgreement | None = None
 
     def __call__(self, me: Party) -> Coroutine[Any, Any, None]:
         return _run_client(self, me)
@@ -453,7 +458,7 @@ class _Client(CohortProgram):
 
 async def _run_client(client: _Client, me: Party) -> None:
     """Answer one invitation: evaluate a model, or train it and contribute the update."""
-    server, invitation = await me.recv((TrainTask, ChangeTask, EvaluateTask), within=None)
+    server, invitation = await me.recv(_INVITATIONS, within=None)
     if isinstance(invitation, EvaluateTask):
         if is_finish_task(invitation) or client.allowance is not None:
             # How a script ends may depend on its data, which a privacy budget does not cover.
@@ -465,6 +470,10 @@ async def _run_client(client: _Client, me: Party) -> None:
         return
 
     saved = me.saved if isinstance(me.saved, PartyState) else load_initial_state(me)
+    if type(invitation) is MomentsTask:
+        await _answer_moments_task(client, me, server, saved)
+        return
+
     task = invitation.task if isinstance(invitation, ChangeTask) else invitation
 
     # The task is stale if the server has already invited this client to a later round.
@@ -499,6 +508,16 @@ async def _run_client(client: _Client, me: Party) -> None:
         # Withdraw so that the server stops waiting. The runtime keeps the traceback for the client's owner.
         await me.send(server, Withdraw(task.round, type(error).__name__))
         raise
+
+
+async def _answer_moments_task(client: _Client, me: Party, server: str, saved: PartyState) -> None:
+    """Contribute to the agreement on scaling. Two secure sums over different parties would reveal their difference."""
+    if client.agreement is None or saved.round or has_answered(saved, 0, me.agreement):
+        return
+
+    if client.once:
+        await me.save(replaced(saved, memory_before=make_attempt(me.agreement)))
+    await client.agreement.contribute(me, server)
 
 
 def _is_plain_round(client: _Client, me: Party, task: TrainTask, previous: PartyState) -> bool:

@@ -50,6 +50,7 @@ def omit_local_tensors(context: RoundContext, learner: Learner) -> RoundContext:
         buffers=layout.buffers - local,
         frozen=layout.frozen,
         groups=groups,
+        scaling=layout.scaling,
     )
     told = {**context.told, _MODEL_HASH: Tensor(np.frombuffer(hash_model(model), np.uint8))}
     fields = asdict(context) | {"params": Params(model.flat[~is_local], sent), "told": told}

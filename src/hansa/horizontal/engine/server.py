@@ -32,7 +32,7 @@ from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Layout, Params
-from hansa.core.party import Party, get_initial_model, require_fits
+from hansa.core.party import Party, require_fits
 from hansa.core.pipeline import Codec, needs_secret_cohorts, stages
 from hansa.core.pipeline_typing import is_verified
 from hansa.core.privacy.allowance import Allowance
@@ -50,6 +50,7 @@ from hansa.core.rng import Key
 from hansa.core.terms import Drawing, PartyShare, Quorum, Terms, share_of
 from hansa.errors import ConfigError, QuorumNotReached, RunError
 from hansa.horizontal.engine import roster_change
+from hansa.horizontal.engine.agreed_scaling import ScalingAgreement
 from hansa.horizontal.engine.algorithm import Algorithm, unwrap_mean
 from hansa.horizontal.engine.client import (
     compute_stateless_update,
@@ -194,6 +195,10 @@ class Synchronous(Protocol):
     def make_local_step(self, learner: Learner) -> LocalStep:
         algorithm = add_local_tensors(self.algorithm(learner), learner)
         return partial(compute_stateless_update, algorithm, learner)
+
+    @property
+    def agrees_on_scaling(self) -> bool:
+        return self.init_seed is None  # with it, clients accept nothing that they cannot rebuild
 
     def terms(self) -> Terms:
         skips = self.missed_quorum == "skip"
@@ -345,7 +350,7 @@ class Synchronous(Protocol):
                 ),
             ),
         }
-        return aggregation.roles(roles, "client", "server")
+        return aggregation.roles(ScalingAgreement(self, learner, aggregation).extend_roles(roles), "client", "server")
 
 
 async def serve(
@@ -384,10 +389,14 @@ async def serve(
     # A run begins with round 0, which only evaluates. A restarted server continues from its checkpoint.
     state = me.saved
     if not isinstance(state, RoundState):
-        state = _init_state(protocol, algorithm, learner, aggregation, me)
+        origin = make_origin(protocol.init_seed, protocol.rounds, algorithm, aggregation)
+        key = me.rng("init") if origin is None else origin.key
+        params, scaling_notes = await ScalingAgreement(protocol, learner, aggregation).make_model(me, clients, key)
+        state = _init_state(protocol, algorithm, learner, aggregation, me, params)
+        del params  # a large model must be freed once the first round has replaced it
         if _depends_on_clients(algorithm, state, allowance):
             state = replaced(state, counted=roster_change.record_clients(state.counted, clients))
-        notes = {**(notes or {}), **_name_head(algorithm, state.params.layout)}
+        notes = {**(notes or {}), **scaling_notes, **_name_head(algorithm, state.params.layout)}
         state = await _finish_round(protocol, algorithm, learner, me, state, {}, notes, last=False)
     elif state.agreement != me.agreement:
         if me.has_lost_messages_since(state.agreement) and _depends_on_clients(algorithm, state, allowance):
@@ -601,11 +610,14 @@ def _reset_downlink(state: RoundState) -> RoundState:
 
 
 def _init_state(
-    protocol: Synchronous, algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any], me: Party
+    protocol: Synchronous,
+    algorithm: Algorithm,
+    learner: Learner,
+    aggregation: Aggregation[Any, Any],
+    me: Party,
+    params: Params,
 ) -> RoundState:
-    """Return the state before the first round."""
-    origin = make_origin(protocol.init_seed, protocol.rounds, algorithm, aggregation)
-    params = get_initial_model(me, learner, me.rng("init") if origin is None else origin.key, me.data.test)
+    """Return the state before the first round, given the initial model."""
     params = declare_groups(learner, params, me.data.test, [*algorithm.groups, *list_stage_groups(aggregation)])
     require_group_support(me, params.layout)
     algorithm.frozen_layers(params.layout)  # a selection that does not fit the model fails here, not at every client

@@ -17,6 +17,7 @@ from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabiliti
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, get_initial_values
 from hansa.core.model.layers import LayerGroup
+from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
 from hansa.core.platforms import WINDOWS
 from hansa.core.renames.classes import keep_former_names
@@ -65,6 +66,7 @@ if not WINDOWS:
 @final
 @keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
+@applies_scaling
 class Jax:
     """Train a Flax module, a Keras model, or any model given as two pure functions.
 

@@ -22,6 +22,7 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
+from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
@@ -41,6 +42,7 @@ _EPOCHS: Final = "epochs"
 @final
 @keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
+@applies_scaling
 class Keras:
     """Train a Keras 3 model with its own ``fit``: its compiled optimizer, loss and metrics, on any backend.
 

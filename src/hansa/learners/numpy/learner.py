@@ -21,6 +21,7 @@ from hansa.core.learner import (
     apply_start_values,
     get_initial_values,
 )
+from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
 from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.renames.classes import keep_former_names
@@ -49,6 +50,7 @@ _MAX_PARTIES_PER_CALL = 128
 
 
 @keep_former_names(LEARNER)
+@applies_scaling
 class NetworkLearner(ABC):
     """A dense-network learner. Subclasses are frozen dataclasses that define these fields and the architecture."""
 
@@ -212,6 +214,14 @@ class NetworkLearner(ABC):
     def loss_and_grad(self, output: Array, y: Array) -> tuple[float, Array]:
         """Return the mean loss of ``output`` against ``y``, and its gradient with respect to ``output``."""
         return mean_loss_and_grad(self._name, self.shaped(1, output.shape[-1]), output, y)
+
+    def rescale_outputs(self, params: Params, mean: float, std: float) -> Params:
+        """Return the model whose outputs are ``mean + std * outputs``."""
+        rescaled = params.replaced(params.flat.copy())
+        *_, weight, bias = rescaled.tensors().values()
+        weight *= std
+        bias[:] = mean + std * bias
+        return rescaled
 
     def network(self, params: Params) -> Network:
         """Return the network of these parameters.

@@ -10,6 +10,7 @@ from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.core.capabilities import Feature
 from hansa.core.examples import Examples
+from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -158,6 +159,7 @@ class Softmax(NetworkLearner):
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, slots=True)
+@applies_scaling
 class MLP(NetworkLearner):
     """A multilayer perceptron for classification or regression.
 

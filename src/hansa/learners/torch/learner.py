@@ -32,6 +32,7 @@ from hansa.core.learner import (
 )
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
+from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
 from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.renames.classes import keep_former_names
@@ -123,6 +124,7 @@ _SMALL_MODEL_SIZE = 10_000
 @accepts_former_spellings
 @keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
+@applies_scaling
 class Torch:
     """Train any ``torch.nn.Module``.
 

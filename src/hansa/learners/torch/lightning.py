@@ -22,6 +22,7 @@ from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
 from hansa.core.learner.work import apply_start_value
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
+from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
@@ -70,6 +71,7 @@ _MUTED: Final = (
 @final
 @keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
+@applies_scaling
 class Lightning:
     """Train a ``LightningModule``, of ``lightning`` or ``pytorch_lightning``, under a real ``Trainer``.
 

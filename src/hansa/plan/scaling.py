@@ -1,0 +1,70 @@
+"""Where a plan's scales and fill values come from: the sites' agreement before round 1, or the public codebook."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from hansa.config import schema
+from hansa.core.learner import TreeLearner
+from hansa.core.model.scaling import UNSCALED, ScalingRequest
+from hansa.core.pipeline import stages
+from hansa.errors import PlanError
+from hansa.plan.preparation import AUTO, get_stated_options, may_read_table
+
+if TYPE_CHECKING:
+    from hansa.plan.plan import Plan
+
+
+def adapt_to_scaling(plan: Plan) -> dict[str, Any]:
+    """Return the plan's protocol with its :class:`ScalingRequest`, and the codebook with the entries that it implies.
+
+    Raises:
+        PlanError: a regression under differential privacy lacks a public scale for its target.
+    """
+    trains_on_table = "learner" in plan.protocol.uses and may_read_table(plan.data)
+    if not plan.preparation or not trains_on_table or isinstance(plan.learner, TreeLearner):
+        return {"protocol": plan.protocol.with_scaling(ScalingRequest())}
+
+    options = get_stated_options(plan)
+    standardize = options.get("standardize")
+    can_carry = plan.protocol.agrees_on_scaling and hasattr(plan.learner, "applies_scaling")
+
+    # Moments have no noise and no defence against a Byzantine party, so only a plain or a secure sum may add them.
+    adds_up = any(schema.display_name(type(stage)) in ("mean", "secure_sum") for stage in stages(plan.aggregation))
+    request = ScalingRequest()
+    codebook = plan.codebook
+    if can_carry and adds_up and not plan.dp_unit and standardize != "party":
+        request = ScalingRequest(standardize in (AUTO, "global"), options.get("missing") in (AUTO, "mean"))
+    elif standardize == AUTO:
+        codebook = {column: _complete_entry(entry) for column, entry in codebook.items()}
+
+    if can_carry and standardize == AUTO and hasattr(plan.learner, "rescale_outputs"):
+        target = plan.target or options.get("target", "")
+        entry = codebook.get(target, {})
+        request = request._replace(target=(entry.get("mean", UNSCALED[0]), entry.get("deviation", UNSCALED[1])))
+        if plan.dp_unit and target and options.get("task") == "regression" and not entry:
+            remedy = f'add "{target}" = {{ range = [MIN, MAX] }} under [codebook], or its mean and std'
+            raise PlanError([f"under differential privacy, the target needs a public scale; {remedy}"])
+
+    return {"protocol": plan.protocol.with_scaling(request), "codebook": codebook}
+
+
+def _complete_entry(entry: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an entry in which a range implies the moments of a uniform distribution, and a mean the fill value.
+
+    >>> _complete_entry({"range": [0, 12], "deviation": 2})
+    {'range': [0, 12], 'deviation': 2, 'mean': 6.0, 'fill': 6.0}
+    """
+    completed = dict(entry)
+    with suppress(TypeError, ValueError):  # there is no range, or an invalid one, which the codebook's reader reports
+        low, high = entry.get("range", ())
+        if -math.inf < low < high < math.inf:
+            completed.setdefault("mean", (low + high) / 2)
+            completed.setdefault("deviation", (high - low) / math.sqrt(12))
+
+    if "mean" in completed:
+        completed.setdefault("fill", completed["mean"])
+    return completed
