@@ -16,6 +16,8 @@ ENVIRONMENT: Final = FileFormat("hansa.environment", 1)
 FEATURES: Final = FileFormat("hansa.features", 1)
 MODEL: Final = FileFormat("hansa.model", 2)
 """Version 1 has no layout."""
+SCALED_MODEL: Final = FileFormat("hansa.model", 3)
+"""A model with a scaling, which a reader of version 2 would ignore."""
 PART: Final = FileFormat("hansa.part", 1)
 STATES: Final = FileFormat("hansa.states", 2)
 """Version 1 has no digest."""

@@ -95,15 +95,6 @@ class ModelArtifact:
             return with_standard_names(learner).to_native(self.params)
         return remove_scaling(learner, self.params).tensors()
 
-    def with_scaling_in_recipe(self) -> ModelArtifact:
-        """Return an equivalent model whose preprocessor, rather than its learner, applies what the sites agreed on."""
-        if not self.params.layout.scaling:
-            return self
-
-        signature = structs.replace(self.signature, recipe=add_scaling(self.recipe, Scaling.of(self.params)))
-        if self.params.flat.dtype != "float64":
-            signature = structs.replace(signature, dtype="float32")
-        return replace(self, params=remove_scaling(self.learner, self.params), signature=signature, party="")
 
     def transform(self, table: Any, *, scale: bool = True, strict: bool = False) -> Array:
         """Return a table's features, in the order of ``signature.features``, without rows that ``missing=drop`` skips.
@@ -113,14 +104,15 @@ class ModelArtifact:
             scale: if False, return the table's own numbers with encoded categories, as an exported model takes them.
             strict: as for :meth:`predict`.
         """
-        if self.params.layout.scaling:
-            return self.with_scaling_in_recipe().transform(table, scale=scale)
-
         recipe = self._require_recipe()
+        dtype = self.signature.dtype
+        if self.params.layout.scaling:
+            recipe = add_scaling(recipe, Scaling.of(self.params))
+            dtype = self.params.layout.dtype
         if not scale:
             recipe = _remove_scales(recipe)
 
-        needs_float64 = not scale or self.signature.dtype == "float64"
+        needs_float64 = not scale or dtype == "float64"
         may_skip = self.recipe.get("reading", {}).get("missing") in ("drop", "mean")
         _, features, _ = inference_rows.read(
             _to_source(table), recipe, float64=needs_float64, strict=strict, may_skip=may_skip

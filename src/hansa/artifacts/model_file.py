@@ -196,7 +196,8 @@ def update_metadata(path: Path, entries: Mapping[str, str]) -> None:
 
 def _serialize_format(layout: Layout) -> dict[str, str]:
     """Return the metadata entries that every model file has: its format's markers, and the layout."""
-    return {"format": "pt", TENSORS_KEY: formats.MODEL.marker, LAYOUT_KEY: json.dumps(serialize_layout(layout))}
+    version = formats.SCALED_MODEL if layout.scaling else formats.MODEL
+    return {"format": "pt", TENSORS_KEY: version.marker, LAYOUT_KEY: json.dumps(serialize_layout(layout))}
 
 
 def build_params(layout_json: Mapping[str, Any], tensors: Sequence[Array]) -> Params:
@@ -301,7 +302,7 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
     try:
         with safe_open(path, framework="np") as file:
             metadata = file.metadata() or {}
-            formats.MODEL.check(metadata.get(TENSORS_KEY), source)
+            formats.SCALED_MODEL.check(metadata.get(TENSORS_KEY), source)
             has_recorded_layout = LAYOUT_KEY in metadata
             dtypes = {name: file.get_slice(name).get_dtype() for name in file.keys()}  # noqa: SIM118 - no mapping
             if not has_recorded_layout:
@@ -372,7 +373,7 @@ def _read_unverified(path: Path) -> Params:
             metadata = file.metadata()
             if not metadata:  # Version 1 has no layout, so it is recovered from the run's folder.
                 return assemble(load_file(path), path.parent)
-            formats.MODEL.check(metadata.get(TENSORS_KEY), path)
+            formats.SCALED_MODEL.check(metadata.get(TENSORS_KEY), path)
             layout_json = json.loads(metadata[LAYOUT_KEY])
             tensors = [file.get_tensor(name) for name in layout_json["names"]]
         return build_params(layout_json, tensors)

@@ -19,6 +19,7 @@ import msgspec
 from msgspec import structs
 
 from hansa import plan as plans
+from hansa.core.model.scaling import remove_scaling
 from hansa._compat import run_folder
 from hansa.artifacts import formats, manifest_file, model_file, part_file, personal_models, pretrained_folder
 from hansa.artifacts.gains import Gains, read_gains
@@ -423,7 +424,7 @@ class SavedRun:
         resolved = learner or self.learner
         if isinstance(resolved, SupportsNativeModel):
             return with_standard_names(resolved).to_native(params)
-        return params.tensors()
+        return remove_scaling(resolved, params).tensors()
 
     def save_pretrained(
         self,

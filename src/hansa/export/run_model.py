@@ -98,9 +98,6 @@ def _read_folder(run: Run | SavedRun) -> SavedRun:
 
 def _write(artifact: ModelArtifact, file: Path, shape: Sequence[int]) -> None:
     """Write one model in the format of the file's extension."""
-    if file.suffix != ".safetensors":
-        artifact = artifact.with_scaling_in_recipe()
-
     learner = artifact.learner
     params = artifact.params
     if file.suffix == ".md":

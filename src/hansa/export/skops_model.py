@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from hansa.core.model.scaling import Scaling
+from hansa.data.signature.affine import add_scaling
 from hansa.core.learner import Learner, SupportsNativeModel
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
@@ -48,6 +50,9 @@ def to_skops(learner: Learner, params: Params, recipe: Mapping[str, Any] | None 
         raise ConfigError(
             f"skops export needs a scikit-learn estimator, but {type(learner).__name__} has none; use .onnx or .safetensors"
         )
+
+    if params.layout.scaling:
+        recipe = add_scaling(recipe or {}, Scaling.of(params))
 
     # The imputer replaces every NaN, so it would invent a zero for a column that has no fill. Without it, NaN is an error.
     affine = Affine.of({**(recipe or {}), "imputes_partly": False})

@@ -42,13 +42,18 @@ def make_plain_mean() -> Aggregation[Any, Any]:
     return aggregation
 
 
-def add_implied_clip(protocol: object, parts: Sequence[Any]) -> list[Any]:
+def add_implied_clip(protocol: object, parts: Sequence[Any], is_standardized: bool = False) -> list[Any]:
     """Return the stages, with the ``clip`` that a secure sum of histograms or counts does not need to state.
 
     A secure sum takes its fixed-point scale from the clip norm. Exact sums are encoded to fit any norm, so it has no effect on
     them. It does set the sensitivity of a noise stage, so a longer pipeline must state it.
+
+    The updates of a model whose features and target are standardized have a norm near 1. They get a clip norm far above that,
+    at which 32 bits still resolve 1e-6 for twenty parties.
     """
     is_bare_secure_sum = len(parts) == 1 and isinstance(parts[0], Aggregation) and parts[0].is_secure
     if is_bare_secure_sum and isinstance(protocol, Protocol) and protocol.sums:
         return [registry.find("stages", "clip")(1.0), *parts]
+    if is_bare_secure_sum and is_standardized:
+        return [registry.find("stages", "clip")(100.0), *parts]
     return list(parts)

@@ -125,8 +125,7 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
         values["privacy"] = schema.read(registry.find("budgets", "privacy"), document["privacy"], "privacy", note)
 
     values |= parse_study(document, note).to_dict()
-    values["aggregation"] = _parse_aggregation(
-        document.get("aggregation", [{"name": "mean"}]), values.get("protocol"), note
+    values["aggregation"] = _parse_aggregation(document, values.get("protocol"), note
     )
     if "data" in document:
         values["data"] = _parse_data_spec(document["data"], folder, note)
@@ -178,8 +177,9 @@ def _parse_inputs(table: Any, folder: Path | None, note: schema.Note) -> dict[st
     return {"inputs": inputs, "files": files}
 
 
-def _parse_aggregation(tables: Any, protocol: object, note: schema.Note) -> Any:
+def _parse_aggregation(document: Mapping[str, Any], protocol: object, note: schema.Note) -> Any:
     """Return the pipeline of the ``[[aggregation]]`` tables, after checking the order of its stages."""
+    tables = document.get("aggregation", [{"name": "mean"}])
     if not isinstance(tables, list) or not tables:
         note("aggregation", "expected a list of stages: [[aggregation]] tables with a name each")
         return schema.MISSING
@@ -190,6 +190,9 @@ def _parse_aggregation(tables: Any, protocol: object, note: schema.Note) -> Any:
 
     names = [registry.standard_name("stages", table["name"]) for table in tables]
     parts = add_implied_clip(protocol, parts)
+    if names == ["secure_sum"] and len(parts) == 1 and document.keys() & {"defaults", "preparation"}:
+        return parts[0]  # the plan chooses the clip norm, which depends on its other parts
+
     names = ["clip"] * (len(parts) - len(names)) + names
     try:
         return compose(parts, names)

@@ -265,7 +265,10 @@ class Plan:
         """Change the protocol and the aggregation as the privacy budget, the constructions and the weights require."""
         self._set(**self.protocol.fill_defaults(self.aggregation, self.privacy), learner=adapt_to_outcome(self))
 
-        parts = add_implied_clip(self.protocol, stages(self.aggregation))
+        # A budget for whole clients adds its own clipping, whose norm scales the noise.
+        is_standardized = bool(self.preparation) and hasattr(self.learner, "rescale_outputs")
+        has_client_budget = getattr(self.privacy, "unit", "") == "client"
+        parts = add_implied_clip(self.protocol, stages(self.aggregation), is_standardized and not has_client_budget)
         if len(parts) > len(stages(self.aggregation)):
             self._set(aggregation=_compose(parts))
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace as replaced
 
 from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
-from hansa.config.schema import ASIDE, ONCE_REQUIRED
+from hansa.config.schema import ASIDE, ONCE_REQUIRED, ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import (
     TRAINING_OPTIONS,
@@ -113,7 +113,7 @@ class Synchronous(Protocol):
         allowance: the privacy budget. It is set from the plan's budget and never appears here in a plan file.
     """
 
-    rounds: int
+    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
     cohort: int = field(default_factory=PartyShare, metadata={ONCE_REQUIRED: True})
     sampling: Sampling = field(default_factory=Uniform)
     over_selection: float = 1.0

@@ -171,7 +171,7 @@ class NetworkLearner(ABC):
 
     def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
         """Evaluate each party as :meth:`evaluate` does, in one pass."""
-        return evaluate_parties(self._name, self.network(params), params, datas, self._metrics())
+        return evaluate_parties(self._name, self.network(params), params, datas, self._metrics(params))
 
     def check_weights(self) -> None:
         """Reject explicit metrics, which ignore sample weights."""
@@ -249,12 +249,14 @@ class NetworkLearner(ABC):
     def _name(self) -> str:
         return type(self).__name__
 
-    def _metrics(self) -> dict[str, Metric] | None:
+    def _metrics(self, params: Params | None = None) -> dict[str, Metric] | None:
         """Return the configured metrics, or None for the defaults."""
         if self.metrics is None:
             return None
         specs = (self.metrics,) if isinstance(self.metrics, str) else self.metrics
-        return resolved(f"{self._name}.metrics", specs, numbers=self.shaped(1, 1).loss == "mse")
+        network = self.shaped(1, 1) if params is None else self.network(params)
+        is_task_open = params is None and getattr(self, "loss", "") == "auto"
+        return resolved(f"{self._name}.metrics", specs, numbers=None if is_task_open else network.loss == "mse")
 
     def _init_params(self, rng: Key, example: Examples, num_outputs: int) -> Params:
         """Return initial parameters for the features of ``example`` and ``num_outputs`` outputs or classes."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import final
+from typing import Literal, final
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
@@ -54,6 +54,7 @@ class Linear(NetworkLearner):
             ``mse`` and ``mae``.
         dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
         keep_optimizer: whether each party keeps its optimizer's momentum or moments, and its step count, between rounds.
+        loss: ``mse``, or ``auto``, which fits the model of :class:`Softmax` if the targets are classes.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -69,19 +70,21 @@ class Linear(NetworkLearner):
     metrics: tuple[MetricSpec, ...] | None = None
     dp_sgd: DPSGDConfig | None = None
     keep_optimizer: bool = field(default=False, kw_only=True)
+    loss: Literal["mse", "auto"] = field(default="mse", kw_only=True)
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
         validation.not_negative("Linear.l2", self.l2)
+        validation.choice("Linear.loss", self.loss, ("mse", "auto"))
         self._metrics()  # resolving the metrics validates them
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return zeros, for the features and outputs of ``example``."""
-        return self._init_params(rng, example, _count_outputs(example))
+        return self._init_params(rng, example, _count_last_layer("Linear", self.loss, None, example))
 
     def shaped(self, features: int, last: int) -> Network:
         """Return the network for this many features and outputs."""
-        return Network((features, last), "relu", "mse", self.l2)
+        return Network((features, last), "relu", _resolve_loss(self.loss, last), self.l2)
 
 
 @final
@@ -176,7 +179,7 @@ class MLP(NetworkLearner):
     Args:
         hidden: the widths of the hidden layers, each at least 1.
         activation: ``relu`` or ``tanh``.
-        loss: ``cross_entropy`` for classification, ``mse`` for regression.
+        loss: ``cross_entropy`` for classification, ``mse`` for regression, or ``auto`` for the one that suits the targets.
         classes: as for :class:`Softmax`; only with ``cross_entropy``.
         class_weights: a loss weight per class, such as ``(1.0, 50.0)``; ``"balanced"`` weights by inverse local class
             frequency; None weights all classes by 1.
@@ -197,7 +200,7 @@ class MLP(NetworkLearner):
 
     hidden: tuple[int, ...] = (32,)
     activation: Activation = "relu"
-    loss: Loss = "cross_entropy"
+    loss: Literal["cross_entropy", "mse", "auto"] = "cross_entropy"
     classes: int | None = None
     optimizer: Optimizer = field(default_factory=lambda: SGD(0.1))
     batch_size: int = 32
@@ -220,7 +223,7 @@ class MLP(NetworkLearner):
             validation.count(f"MLP.hidden[{index}]", width)
 
         validation.choice("MLP.activation", self.activation, ("relu", "tanh"))
-        validation.choice("MLP.loss", self.loss, ("cross_entropy", "mse"))
+        validation.choice("MLP.loss", self.loss, ("cross_entropy", "mse", "auto"))
         self._metrics()  # resolving the metrics validates them
         _check_class_weights("MLP", self.class_weights, self.dp_sgd)
         if self.classes is not None:
@@ -232,13 +235,12 @@ class MLP(NetworkLearner):
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return random weights from ``rng``, for the features of ``example`` and its outputs or classes."""
-        num_outputs = _count_outputs(example) if self.loss == "mse" else _count_classes("MLP", self.classes, example)
-        return self._init_params(rng, example, num_outputs)
+        return self._init_params(rng, example, _count_last_layer("MLP", self.loss, self.classes, example))
 
     def shaped(self, features: int, last: int) -> Network:
         """Return the network for this many features, and outputs or classes."""
         widths = (features, *self.hidden, last)
-        return Network(widths, self.activation, self.loss, class_weights=self.class_weights)
+        return Network(widths, self.activation, _resolve_loss(self.loss, last), class_weights=self.class_weights)
 
     def _list_features(self) -> frozenset[Feature]:
         return NetworkLearner._list_features(self) | {Feature.REPRESENTATIONS}
@@ -266,6 +268,22 @@ def _check_class_weights(name: str, class_weights: ClassWeights, dp_sgd: DPSGDCo
             f"{name}.class_weights 'balanced' leaks the party's label distribution, which voids the DP guarantee of"
             f" {name}.dp_sgd; give explicit weights"
         )
+
+
+def _resolve_loss(loss: Loss | Literal["auto"], outputs: int) -> Loss:
+    """Return the loss of a network. A classifier has two outputs or more, so ``auto`` can tell it from a regression."""
+    if loss == "auto":
+        return "mse" if outputs == 1 else "cross_entropy"
+    return loss
+
+
+def _count_last_layer(name: str, loss: str, classes: int | None, example: Examples) -> int:
+    """Return the number of outputs or classes."""
+    if loss == "mse":
+        return _count_outputs(example)
+
+    has_numbers = loss == "auto" and classes is None and example.base[1].dtype.kind == "f"
+    return 1 if has_numbers and _count_outputs(example) == 1 else _count_classes(name, classes, example)
 
 
 def _count_outputs(example: Examples) -> int:

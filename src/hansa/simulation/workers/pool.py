@@ -90,7 +90,7 @@ class WorkerPool:
     """
 
     def __init__(self, workers: Workers, params: Params) -> None:
-        self.layout = params.layout
+        self.layout = params.with_scaling(b"").layout
         self.dtype = params.flat.dtype
         self.workers = workers
         self._loads = [_WorkerLoad() for _ in range(workers.count)]
@@ -109,7 +109,7 @@ class WorkerPool:
         """Start a batch; return False if workers cannot get its examples, model or work, so that it must run locally."""
         examples = [call[0] for call in batch.calls]
         refs = [data.ref for data in examples]
-        if any(ref is None for ref in refs) or batch.params is None or batch.params.layout != self.layout:
+        if any(ref is None for ref in refs) or batch.params is None or batch.params.with_scaling(b"").layout != self.layout:
             return False
 
         works = []
@@ -270,6 +270,7 @@ class WorkerPool:
             works=submitted.works,
             keys=submitted.keys,
             sites=submitted.sites,
+            scaling=submitted.params.layout.scaling,
         )
         self.workers.send(worker, encode(request), slot)
 

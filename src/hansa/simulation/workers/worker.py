@@ -77,6 +77,7 @@ class Run(Message, frozen=True):
     keys: list[bytes]
     sites: list[tuple[str, int | None]] = []
     """Each call's state folder and evaluation round, if the learner uses sites."""
+    scaling: bytes = b""
 
 
 class Sum(Message, frozen=True):
@@ -268,7 +269,7 @@ class Worker:
         match request:
             case Run():
                 assert model is not None
-                return self._run(request, self.params.replaced(model))
+                return self._run(request, self.params.replaced(model).with_scaling(request.scaling))
             case Call():
                 return _call(request)
             case Sum():
