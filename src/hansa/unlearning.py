@@ -191,11 +191,12 @@ def unlearn_party(
     traces += _list_other_traces(full_data, current)
 
     # Exact unlearning resumes from a checkpoint that precedes the party. Calibration starts a new run from stored states.
+    # No checkpoint precedes the agreement on scaling.
     since = 0
     if epochs is not None:
         plan, starts["history"] = _prepare_calibration(folder, plan, party, epochs)
         traces.append(_CALIBRATION)
-    elif _can_reuse_checkpoints(recorded, current):
+    elif _can_reuse_checkpoints(recorded, current) and not plan.protocol.scaling_request.reads_rows:
         since = _copy_checkpoint(folder, out, _find_first_round(plan, full_data, party))
 
     if since:

@@ -505,7 +505,10 @@ def suggest_remedy(step: str) -> str:
     if step.startswith(fitted_steps.INFERRED_CATEGORIES):
         return "list the column's categories in a codebook"
     if step.startswith(fitted_steps.MEAN_IMPUTATION):
-        return "give every numeric column a fill in a codebook, even one without missing values, or use missing=drop"
+        return (
+            "give every numeric column a fill in a codebook, even one without missing values, or use missing=drop. With"
+            ' defaults = "0.5", a public range serves as both fill and scale, as in age = { range = [18, 100] }'
+        )
     if step.startswith(fitted_steps.STANDARDIZATION):
         return "remove it, and give each numeric column a mean and a std in a codebook instead"
 

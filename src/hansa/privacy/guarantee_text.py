@@ -139,6 +139,9 @@ def _describe_aggregator_view(plan: Plan, stages: Sequence[Any]) -> str:
     if stages and plan.aggregation.group_size is not None:
         group_size = plan.aggregation.group_size
         view += f", but the aggregating party sees the mean of each group of at least {group_size} parties"
+    if plan.protocol.scaling_request.reads_rows:
+        whose = "the pooled" if plan.aggregation.is_secure else "each party's"
+        view += f"; it also learns {whose} count, mean and variance of a table's numeric columns"
     return view
 
 

@@ -10,6 +10,7 @@ import numpy as np
 
 from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import LocalData
+from hansa.core.model.scaling import UNSCALED
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.protocol import Protocol
@@ -25,6 +26,8 @@ from hansa.simulation.settings import Simulation
 
 _MAX_MAGNITUDE: Final = 1e3
 """The mean absolute value of a feature above which gradient descent is likely to lose accuracy."""
+_MAX_TABLE_MAGNITUDE: Final = 1e2
+"""The same for a table, whose columns, unlike pixels, are in different units."""
 _MAX_CHECKED_PARTIES: Final = 100
 _SAMPLE_ROWS: Final = 200
 """The approximate number of rows from which the features' magnitudes are estimated."""
@@ -93,23 +96,37 @@ def list_size_warnings(plan: Plan, size: int) -> list[str]:
 
 
 def _list_scale_warnings(plan: Plan, data: FederatedData) -> list[str]:
-    """Warn of a column in a unit, such as yen or seconds since 1970, in which gradient descent cannot converge."""
+    """Warn of a column in a unit, such as yen or minutes, in which gradient descent cannot converge."""
     has_optimizer = "learner" in plan.protocol.uses and get_capabilities(plan.learner).optimizer is not None
     if not (has_optimizer and isinstance(data, Packed) and data.features and data.x.dtype.kind == "f"):
         return []
 
-    stride = max(1, len(data.x) // _SAMPLE_ROWS)
-    sample = data.x[::stride]
-    magnitudes = np.nan_to_num(np.abs(sample).mean(axis=0, dtype=np.float64))
-    if magnitudes.max() <= _MAX_MAGNITUDE:
+    request = plan.protocol.scaling_request
+    is_table = "reading" in data.recipe
+    is_agreed = is_table and request.standardizes
+    sample = slice(None, None, max(1, len(data.x) // _SAMPLE_ROWS))
+    columns = {}
+    if not is_agreed:
+        columns = {f"the column '{name}'": x for name, x in zip(data.features, data.x[sample].T, strict=False)}
+
+    has_scaled_target = request.target != UNSCALED or (is_agreed and hasattr(plan.learner, "rescale_outputs"))
+    if plan.preparation and is_table and not data.classes and not has_scaled_target:
+        columns["the target"] = data.y[sample]
+
+    magnitudes = {name: np.abs(np.nan_to_num(values)).mean(dtype=np.float64) for name, values in columns.items()}
+    name = max(magnitudes, key=magnitudes.__getitem__, default="")
+    if not name or magnitudes[name] <= (_MAX_TABLE_MAGNITUDE if is_table else _MAX_MAGNITUDE):
         return []
 
-    column = data.features[int(magnitudes.argmax())]
-    text = (
-        f"gradient descent can lose much accuracy, because the column '{column}' has"
-        f" values near {magnitudes.max():.1g}; set standardize=party, or its mean and deviation in a codebook"
-    )
-    return [text]
+    if not is_table:
+        remedy = "set standardize=party"
+    elif name == "the target":
+        remedy = "predict a variable that divides it by its usual size"
+    elif plan.preparation or plan.dp_unit or not plan.protocol.agrees_on_scaling:
+        remedy = "the sites of this plan do not agree on scales, so give it a mean and a std in the codebook"
+    else:
+        remedy = 'add defaults = "0.5" to the plan, and the sites agree on scales'
+    return [f"gradient descent can lose much accuracy, because {name} has values near {magnitudes[name]:.1g}; {remedy}"]
 
 
 def _check_role_settings(plan: Plan) -> list[str]:

@@ -19,6 +19,7 @@ from hansa.config.spellings import renames_of
 from hansa.core.capabilities import Feature, Requirements
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import Learner, LocalWork, SupportsPredict
+from hansa.core.model.scaling import fill_gaps
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.tensor import Array
@@ -267,7 +268,7 @@ def _init_local_model(learner: Learner, me: Party, params: Params) -> Params:
         last_class = max(1, outputs - 1)
         example = Examples(example.x, np.full(1, last_class, example.y.dtype))
 
-    fresh = learner.init(me.rng("local-init"), example)
+    fresh = learner.init(me.rng("local-init"), fill_gaps(example)).with_scaling(params.layout.scaling)
     if fresh.layout != params.layout:
         raise ConfigError(
             "PersonalizationBaselines: the learner cannot initialize a model with the global model's layout;"
