@@ -7,14 +7,16 @@ into the plan as it is read, so its text and digest show them, and no other code
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from hansa.config import schema
 from hansa.config.spellings import renames_of
+from hansa.core.pipeline import stages
+from hansa.core.privacy.events import is_mechanism
 from hansa.errors import PlanError
-from hansa.plan.preparation import AUTO
+from hansa.plan.preparation import AUTO, may_read_table
 
 
 class Default(NamedTuple):
@@ -25,12 +27,14 @@ class Default(NamedTuple):
         names: the components that get them; empty for any that has the setting.
         values: the values as TOML would give them. A dotted key, such as ``evaluation.every``, is a nested setting.
         is_private: whether they are only for plans with ``[privacy]``, or only for those without; None for both.
+        when: a further condition on the plan's fields, as the earlier rows have left them.
     """
 
     part: str
     names: tuple[str, ...]
     values: Mapping[str, Any]
     is_private: bool | None = None
+    when: Callable[[Mapping[str, Any]], bool] = bool
 
 
 class Edition(NamedTuple):
@@ -40,6 +44,41 @@ class Edition(NamedTuple):
     components: tuple[Default, ...]
 
 
+def _reads_table(fields: Mapping[str, Any]) -> bool:
+    return may_read_table(fields.get("data"))
+
+
+def _averages_tables(fields: Mapping[str, Any]) -> bool:
+    """Return whether the sites train on tables, under an algorithm that works with any local optimizer."""
+    return _reads_table(fields) and schema.display_name(type(fields["protocol"])) in ("fedavg", "fedprox")
+
+
+def _protects_rows(fields: Mapping[str, Any]) -> bool:
+    return _averages_tables(fields) and fields["privacy"].unit == "example"
+
+
+def _regresses_privately(fields: Mapping[str, Any]) -> bool:
+    return _protects_rows(fields) and fields["preparation"].get("task") == "regression"
+
+
+def _has_few_parties(fields: Mapping[str, Any]) -> bool:
+    """Return whether a budget leaves its unit open, and nothing suggests that each party is one person or device."""
+    budget = fields["privacy"]
+    terms = fields["protocol"].terms()
+    if getattr(budget, "states_unit", True) or budget.population or terms.has_devices:
+        return False
+
+    parties = max(terms.cohort or 0, getattr(fields.get("data"), "population", 0) or 0)
+    return parties < _MANY_PARTIES and not any(map(is_mechanism, stages(fields["aggregation"])))
+
+
+def _anneal(name: str, learning_rate: float, weight_decay: float = 0.0) -> dict[str, Any]:
+    """Return an optimizer whose rate decays over the default 30 rounds, so that the last ones average out the noise."""
+    schedule = {"name": "cosine", "total": 30, "floor": 0.02}
+    return {"name": name, "learning_rate": learning_rate, "weight_decay": weight_decay, "schedule": schedule}
+
+
+_MANY_PARTIES: Final = 100
 LATEST: Final = "0.5"
 EDITIONS: Final[Mapping[str, Edition]] = {
     "0.5": Edition(
@@ -51,8 +90,25 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             Default("protocol", ("fedavgm", "fedadagrad", "fedadam", "fedyogi"), {"quorum": 0.66}),
             # Evaluation
             # Boosted trees
-            # Linear models and MLPs
-            # Differential privacy
+            # Linear models and MLPs. The squared error has unbounded gradients, so the largest stable rate of SGD depends on
+            # the table. Adam's steps are bounded. Other algorithms get SGD with the cautious rate of a linear regression.
+            Default("learner", ("linear", "mlp"), {"loss": "auto"}, when=_reads_table),
+            Default("learner", ("mlp",), {"optimizer": {"name": "sgd", "learning_rate": 0.01}}, when=_reads_table),
+            Default("learner", ("softmax",), {"optimizer": _anneal("sgd", 0.1, 1e-3)}, when=_averages_tables),
+            Default("learner", ("linear",), {"optimizer": _anneal("adam", 0.02, 1e-3)}, when=_averages_tables),
+            Default("learner", ("mlp",), {"optimizer": _anneal("adam", 0.005, 0.02)}, when=_averages_tables),
+            # Differential privacy. With d standardized columns, an example's gradient has a norm near sqrt(d), and a far
+            # smaller clip norm would silence a rare class. Large batches divide the noise, and their few steps need a high rate.
+            Default("privacy", (), {"unit": "example"}, when=_has_few_parties),
+            Default(
+                "learner",
+                ("linear", "softmax", "mlp"),
+                {"batch_size": 256, "dp_sgd": {"max_grad_norm": 4.0}, "optimizer": _anneal("sgd", 0.5)},
+                is_private=True,
+                when=_protects_rows,
+            ),
+            # The squared error has four times the largest curvature of the cross-entropy.
+            Default("learner", ("linear", "mlp"), {"optimizer": _anneal("sgd", 0.125)}, True, _regresses_privately),
         ),
     ),
 }
@@ -81,6 +137,8 @@ def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, A
         original = fields.get(default.part)
         is_named = not default.names or schema.display_name(type(original)) in default.names
         if original is None or not is_named or default.is_private not in (None, is_private):
+            continue
+        if not default.when({**fields, **changes}):
             continue
 
         for path, value in default.values.items():

@@ -38,6 +38,8 @@ from hansa.privacy.opacus_config import TrainsWithOpacus
 
 _DEFAULT_CLIP_NORM: Final = 1.0
 """The clip norm for a plan that sets none."""
+_UNSTATED_UNIT: Final[Any] = "CLIENT".lower()
+"""It equals ``"client"``, but is another object than any that a caller passes."""
 _DIGITS: Final = 4
 """Significant digits of a calibrated multiplier, rounded up so that another machine's rounding stays in budget."""
 _EPSILON_EVALUATIONS: Final = 10
@@ -76,7 +78,8 @@ class PrivacyBudget(Budget):
         epsilon: the maximum epsilon of the whole run.
         delta: the target delta; choose it well below 1 / (number of parties).
         unit: the privacy unit. ``"client"`` protects a party with all its examples; ``"example"`` protects each
-            example, by DP-SGD in the party's local training.
+            example, by DP-SGD in the party's local training. With ``defaults = "0.5"``, the latter is the default for
+            fewer than 100 parties.
         population: the minimum number of data-owning parties needed to start the run. A population larger than the
             cohort needs less noise. Defaults to the number of parties in ``[data]``, or else the cohort size.
 
@@ -86,8 +89,13 @@ class PrivacyBudget(Budget):
 
     epsilon: float
     delta: float = 1e-5
-    unit: Literal["client", "example"] = "client"
+    unit: Literal["client", "example"] = _UNSTATED_UNIT
     population: int | None = None
+
+    @property
+    def states_unit(self) -> bool:
+        """Whether the unit was given. An edition of defaults must never weaken one that was."""
+        return self.unit is not _UNSTATED_UNIT
 
     def __post_init__(self) -> None:
         coerce_fields(self)
