@@ -556,7 +556,11 @@ def _read_split_column(name: str, table: RawTable, options: TableOptions) -> Col
     if is_time and name not in value_format.parse_dates and not column_types.are_numbers(cells, markers):
         value_format = replace(value_format, parse_dates=(*value_format.parse_dates, name))
 
-    return column_types.read(name, cells, table.origins, value_format, categories=not is_time, categorical_option="")
+    column = column_types.read(name, cells, table.origins, value_format, categories=not is_time, categorical_option="")
+    if options.split_by.startswith("group") and options.missing in ("mean", "keep"):
+        # Rows without an identifier may be those of one person, so they form one group.
+        return replace(column, absent=np.zeros_like(column.absent))
+    return column
 
 
 def _to_array(column: Column) -> Array:
