@@ -177,7 +177,7 @@ def test_training(tmp_path, options, split, learner):
     for folder in folders:
         model = hs.read_run(folder)
         predict = model.predict if options == "regression" else model.predict_proba
-        predictions.append(predict(make_table("north")))
+        predictions.append(pd.DataFrame(predict(make_table("north"))))
     np.testing.assert_allclose(*predictions, rtol=1e-3)
 
 
@@ -192,7 +192,7 @@ def test_query(tmp_path, query, options):
         assert "min_rows" in rehearsed and "min_rows" in fetched
     else:
         first, second = (read_answer(hs.read_run(folder).status) for folder in (rehearsed, fetched))
-        assert first.sentences == second.sentences
+        assert first.notes == pytest.approx(second.notes, nan_ok=True)
         np.testing.assert_allclose(first.values, second.values, rtol=1e-6)
 
 
