@@ -126,8 +126,8 @@ def test_query_gives_the_answer_of_a_simulation(tmp_path: Path) -> None:
             fed.submit(plan)
         with pytest.raises(RunError, match=r"failed: .*'hearts' cannot be used with this plan"):
             fed.ask(Statistics(columns=("agee",)), "hearts", aggregation=hs.mean(), check=False)
-        with pytest.raises(ConfigError, match="Secure aggregation sets this minimum"):
-            fed.ask(query, "hearts")
+        with pytest.warns(UserWarning, match="sum of two sites"):
+            np.testing.assert_allclose(fed.ask(query, "hearts").values, expected.values)
 
     use_federation(tmp_path, cell)
 

@@ -79,13 +79,17 @@ from hansa.errors import ConfigError, DataError, MessageRefused, PolicyRefused, 
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, plus the assumptions of the plan's aggregation. With ``mean()`` the server sees each party's"
-    " local sums; with ``secure_sum`` it sees only their total.",
+    " local sums. With ``secure_sum`` the server sees only the total of the parties' sums.",
     if_exact=(
         "If the query has no DP noise, the server of a secure sum also sees the pooled number of rows behind each value,"
         " even if that is one. Nodes trust it to report those that are too few, unless their policy has the site scope."
         " Answers without noise are open to differencing attacks: two answers, one with a person's row and one without,"
         " reveal that row. Only DP noise limits this."
     ),
+    only_if={
+        "With ``mean()``": lambda run: not run.is_secure,
+        ("With ``secure_sum``", "If the query has no DP", "Nodes trust it"): lambda run: run.is_secure,
+    },
 )
 _LAYOUT: Final = 2
 """The current value of :attr:`Inquiry.layout`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
@@ -196,6 +197,9 @@ def _measure(plan: Plan) -> _Measurements:
     """Load the plan's data and build its model, if it trains one, to learn their sizes."""
     measured = _Measurements()
     if "learner" not in plan.protocol.uses:
+        if plan.aggregation.is_secure and not plan.dp_unit:  # its thresholds depend on the number of parties
+            with suppress(ConfigError):
+                measured.population = count_parties(plan)
         return measured
 
     # A plan is explained even if its data cannot be loaded here. What was measured before the error is kept.
@@ -235,6 +239,7 @@ def explanation(plan: Plan) -> Explanation:
         )
 
     measured = _measure(plan)
+    plan = plan.for_parties(measured.population)
     datasets = []
     if measured.data is not None:
         require_stable_preprocessing(plan, measured.data)

@@ -102,6 +102,9 @@ def check_options(plan: Plan, options: Collection[str] = ()) -> list[str]:
     inputs = {f"inputs.{name}" for name in plan.inputs}
     data = DataDescription(options={*options, *(inputs & OPTIONS.keys())})
     warnings = check_components(plan.protocol, plan.learner, stages=stages(plan.aggregation), data=data)
+    for stage in stages(plan.aggregation):
+        if getattr(stage, "two_parties", False):  # the user may not have written this setting
+            query_warnings += stage.privacy_warnings
     return [*warnings, *dict.fromkeys(query_warnings), *_describe_unknown_inputs(plan)]
 
 

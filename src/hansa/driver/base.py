@@ -41,7 +41,13 @@ THREAT_MODEL: Final = ThreatModel(
     " With local noise and no secure sum, the coordinator sees each noised update. As in any analysis, a party bounds a"
     " query's exchanges, but not their public state, which without a secure sum may differ in a resumed run. Under a secure"
     " sum the coordinator also sees a query's small counts, and a node trusts it to suppress them unless its policy has the"
-    ' disclosure scope ``"site"``.'
+    ' disclosure scope ``"site"``.',
+    only_if={
+        "With ``visibility": lambda run: run.component.visibility == "replies",
+        ('With ``"sums"', "A sum can still", "Only "): lambda run: run.component.visibility != "replies",
+        ("The parties then", "With local noise"): lambda run: run.component.visibility == "noised",
+        "Under a secure": lambda run: run.is_secure,
+    },
 )
 
 

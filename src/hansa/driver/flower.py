@@ -39,6 +39,7 @@ THREAT_MODEL: Final = ThreatModel(
     'With ``visibility = "replies"``, a ``ClientApp`` replies whatever its code says, and no output checker can read that.'
     " Its owner must trust that code, and Hansa claims no privacy, even if the app uses Flower's own SecAgg+ or DP.",
     extends="hansa.driver.base",
+    only_if={"With ``visibility": lambda run: run.component.visibility == "replies"},
 )
 
 _AGGREGATE_SETTINGS: Final = ("cohort", "weights", "quorum", "missed_quorum", "assume_averaging")

@@ -7,11 +7,14 @@ the run's parties are known, and the parties agree on the resulting plan. No pro
 from __future__ import annotations
 
 import dataclasses
+from functools import reduce
+from operator import or_
 from typing import Any
 
 from hansa.config.schema import list_setting_fields
 from hansa.config.spellings import renames_of
-from hansa.core.protocol import Protocol
+from hansa.core.pipeline import stages
+from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.terms import PartyShare
 from hansa.errors import ConfigError
 
@@ -66,3 +69,12 @@ def _read_settings(component: object) -> dict[str, Any]:
     if not dataclasses.is_dataclass(component) or isinstance(component, type):
         return {}
     return {field.name: getattr(component, field.name) for field in list_setting_fields(component)}
+
+
+def allow_two_parties(aggregation: Aggregation[Any, Any]) -> Aggregation[Any, Any]:
+    """Return the aggregation for a cohort of two, which a secure sum must state; the same object if nothing changes."""
+    parts = list(stages(aggregation))
+    allowed = [
+        part if getattr(part, "two_parties", True) else dataclasses.replace(part, two_parties=True) for part in parts
+    ]
+    return aggregation if allowed == parts else reduce(or_, allowed)

@@ -41,7 +41,7 @@ from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults import NoLearner, add_implied_clip, make_plain_mean
 from hansa.plan.editions import apply_edition
 from hansa.plan.parsing import parse_file
-from hansa.plan.party_counts import list_shares, resolve_shares
+from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
 from hansa.plan.preparation import adapt_to_outcome, check_preparation
 from hansa.plan.scaling import adapt_to_scaling
 from hansa.plan.study_outline import outline_study
@@ -272,6 +272,10 @@ class Plan:
         if len(parts) > len(stages(self.aggregation)):
             self._set(aggregation=_compose(parts))
 
+        terms = self.protocol.terms()
+        if (len(terms.named) if terms.named else terms.cohort) == 2:
+            self._set(aggregation=allow_two_parties(self.aggregation))
+
         if self.published_constructions_only:  # before the budget, which depends on the accounting
             self._select_published()
 
@@ -433,6 +437,8 @@ class Plan:
     def for_parties(self, parties: int | None = None) -> Plan:
         """Return the plan of a run with this many parties, in which each share is a number. Its parties agree on that plan.
 
+        If only two of them contribute, its secure sum has ``two_parties``.
+
         Args:
             parties: the number of parties; None for the number that the plan's ``data`` states.
 
@@ -440,7 +446,9 @@ class Plan:
             ConfigError: the plan has shares, and that number is unknown or makes it invalid.
         """
         if not self.shares:
-            return self
+            is_pair = parties is not None and parties - (self.protocol.terms().held_out or 0) == 2
+            aggregation = allow_two_parties(self.aggregation) if is_pair else self.aggregation
+            return self if aggregation is self.aggregation else replace(self, aggregation=aggregation)
 
         if parties is None and self.data is not None:
             parties = self.data.population

@@ -33,6 +33,7 @@ from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.construction import MATURITY_LABELS, Construction
 from hansa.core.privacy.events import Mechanism
+from hansa.core.privacy.threat_model import Situation
 from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
@@ -358,8 +359,15 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
 
     # The threat models of clipping and noise assume a trusted server. That of a fleet's aggregation covers both instead.
     own_threats = [stage for stage in pipeline if isinstance(stage, Aggregation) or not terms.has_devices]
+    if _has_fixed_point_sums(plan):
+        own_threats = [stage for stage in own_threats if not stage.effect_on_sums.startswith(phrases.NO_EFFECT)]
     components = (plan.protocol, plan.protocol.question, *_list_query_components(plan), *own_threats)
-    threats = dict.fromkeys(text for component in components for text in find_threat_model(component))
+    cohort = _count_cohort(plan, population)
+    threats: list[str] = []
+    for component in components:
+        threats += find_threat_model(
+            component, situation=Situation(component, plan.learner, plan.aggregation.is_secure, cohort)
+        )
     constructions = _list_constructions(plan, population)
 
     result = Statement(
@@ -368,7 +376,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
         disclosures=disclosures,
         protections=_list_protections(plan, pipeline, population, find_payload(roles)),
         guarantee=". ".join(sentences),
-        threats=tuple(threats),
+        threats=tuple(dict.fromkeys(threats)),
         settings=plain(plan, defaults=True),
         dp=claims,
         visibility=describe_visibility(plan, pipeline, claims),
@@ -398,23 +406,29 @@ def _list_constructions(plan: Plan, population: int | None) -> tuple[Constructio
     return tuple(construction for construction in plan.constructions if population >= construction.min_parties)
 
 
+def _has_fixed_point_sums(plan: Plan) -> bool:
+    """Return whether the parties send exact sums under secure aggregation, which clipping leaves as they are."""
+    has_noise = any(isinstance(stage, Mechanism) for stage in _list_stages(plan))
+    return plan.protocol.sums and plan.aggregation.is_secure and not has_noise
+
+
 def _list_protections(
     plan: Plan, pipeline: Sequence[Any], population: int | None, payload: Payload | None
 ) -> tuple[tuple[str, str], ...]:
     """Return the name of each stage, and what it does to an update; then the same for each extra tensor."""
-    has_noise = any(isinstance(stage, Mechanism) for stage in pipeline)
-    has_fixed_point_sums = plan.protocol.sums and plan.aggregation.is_secure and not has_noise
-
     protections = []
     for stage in pipeline:
         template = stage.effect
-        if has_fixed_point_sums and stage.effect_on_sums:
+        if _has_fixed_point_sums(plan) and stage.effect_on_sums:
             template = stage.effect_on_sums
         if plan.protocol.terms().has_devices and isinstance(stage, Stage) and stage.effect_on_fleet:
             template = stage.effect_on_fleet
 
         name = schema.type_name(type(stage)) or type(stage).__name__
-        effect = template.format(**_format_settings(stage))
+        settings = _format_settings(stage)
+        if hasattr(stage, "describe_collusion"):
+            settings["collusion"] = stage.describe_collusion(_count_cohort(plan, population))
+        effect = template.format(**settings)
         sends_model = payload is None or payload.has_model  # a payload lists what is sent besides or instead of it
         is_secure_sum = isinstance(stage, Aggregation) and stage.is_secure
         if sends_model:
@@ -550,20 +564,25 @@ def _list_stages(plan: Plan) -> Sequence[Any]:
     return stages(plan.aggregation) if "aggregation" in plan.protocol.uses else []
 
 
+def _count_cohort(plan: Plan, population: int | None) -> int | None:
+    """Return the number of parties in a sum; None if it is not known."""
+    terms = plan.protocol.terms()
+    trainers = population and population - (terms.held_out or 0)
+    cohort = len(terms.named) if terms.named is not None else terms.cohort or trainers
+
+    # In a hierarchy the secure sums are those of the regions, several of which make up one server round.
+    cohort, _ = getattr(plan.protocol, "leaf_means", (cohort, 0))
+    return cohort
+
+
 def _describe_fidelity(plan: Plan, stage: Any, population: int | None) -> str:
     """Return sentences on how a secure sum differs from ``mean()``; empty for other stages and for exact sums."""
     if plan.protocol.sums or not hasattr(stage, "describe_rounding"):
         return ""
 
-    terms = plan.protocol.terms()
     all_stages = stages(plan.aggregation)
-    if terms.named is not None:
-        cohort: int | None = len(terms.named)
-    else:
-        cohort = terms.cohort or population
-
-    # In a hierarchy the secure sums are those of the regions, several of which make up one server round.
-    cohort, means_per_region = getattr(plan.protocol, "leaf_means", (cohort, 0))
+    cohort = _count_cohort(plan, population)
+    _, means_per_region = getattr(plan.protocol, "leaf_means", (None, 0))
     preceding_stages = all_stages[: all_stages.index(stage)]
     rounding = stage.describe_rounding(cohort, preceding_stages)
     if rounding and means_per_region:

@@ -7,7 +7,7 @@ import inspect
 import re
 from typing import Final
 
-from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.privacy.threat_model import Situation, ThreatModel
 
 THREAT_MODEL: Final = re.compile(r"\*?Threat model\*?:\s*(.*?)(?:\n\n|\Z)", re.DOTALL)
 """Matches the threat-model paragraph of a docstring."""
@@ -15,10 +15,11 @@ _MARKUP: Final = re.compile(r":\w+:`~?([\w.]+)`|``([^`]+)``")
 """Matches a cross-reference or a literal in reStructuredText. Its text is in one of the two groups."""
 
 
-def threat_model(module: str, *, has_noise: bool = False) -> list[str]:
+def threat_model(module: str, *, has_noise: bool = False, situation: Situation | None = None) -> list[str]:
     """Return the threat model that a module declares, preceded by the one that it extends.
 
-    With ``has_noise``, it omits the caveats that hold only for exact answers.
+    With ``has_noise``, it omits the caveats that hold only for exact answers, and with a ``situation`` those
+    about other plans.
 
     Raises:
         ValueError: the module states no threat model.
@@ -30,20 +31,20 @@ def threat_model(module: str, *, has_noise: bool = False) -> list[str]:
     if declared is None:
         raise ValueError(f"{module} must state its threat model: declare THREAT_MODEL = ThreatModel(...)")
 
-    inherited = threat_model(declared.extends, has_noise=has_noise) if declared.extends else []
-    text = declared.text if has_noise else f"{declared.text} {declared.if_exact}".strip()
+    inherited = threat_model(declared.extends, has_noise=has_noise, situation=situation) if declared.extends else []
+    text = declared.describe(has_noise, situation)
     if text:
         return [*inherited, text[0].upper() + text[1:]]
     return inherited
 
 
-def find_threat_model(component: object) -> list[str]:
+def find_threat_model(component: object, *, situation: Situation | None = None) -> list[str]:
     """Return, as plain text, the threat model of the first class in the component's MRO whose module states one."""
     has_noise = getattr(component, "record_level_dp", None) is not None
 
     for kind in type(component).__mro__:
         try:
-            paragraphs = threat_model(kind.__module__, has_noise=has_noise)
+            paragraphs = threat_model(kind.__module__, has_noise=has_noise, situation=situation)
         except ValueError:
             continue
         return [_MARKUP.sub(r"\1\2", paragraph) for paragraph in paragraphs]

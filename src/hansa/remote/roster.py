@@ -22,22 +22,39 @@ from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.placement import Deployment
 from hansa.deployment.wire.catalogue import NodeEntry
-from hansa.errors import ConfigError, join_names
-from hansa.plan.party_counts import list_shares, resolve_shares
+from hansa.errors import ConfigError, NotAuthorized, VersionMismatch, join_names
+from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
 from hansa.remote.plan_source import Notify, PlanSource
 
 _CLIENT_ROLE: Final = "client"
 
 
 def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
-    """Return a submission with numbers in place of its shares. One without shares is returned as it is.
+    """Return a submission with numbers in place of its shares. A secure sum of two nodes gains ``two_parties``.
 
     Raises:
         ConfigError: the plan is invalid with the federation's nodes.
     """
     if not list_shares(_read_protocol(source)) and not list_shares(source.deployment):
+        return _fit_secure_sum(credentials, source)
+    return _fit_secure_sum(credentials, resolve_for_nodes(source, client.list_nodes(credentials), notify))
+
+
+def _fit_secure_sum(credentials: Credentials, source: PlanSource) -> PlanSource:
+    """Return the submission with the secure sum that its number of clients needs."""
+    if source.plan is None or allow_two_parties(source.plan.aggregation) is source.plan.aggregation:
         return source
-    return resolve_for_nodes(source, client.list_nodes(credentials), notify)
+
+    try:
+        clients = list_clients(source.deployment, client.list_nodes(credentials))
+    except (ConfigError, NotAuthorized, VersionMismatch):  # the hub will say if these prevent the run
+        return source
+
+    plan = source.plan.for_parties(len(clients))
+    if plan is source.plan:
+        return source
+    table = {**source.table, "aggregation": plans.plain(plan)["aggregation"]}
+    return replace(source, table=table, text=plans.to_toml(table), plan=plan)
 
 
 def resolve_for_nodes(source: PlanSource, nodes: Sequence[NodeEntry], notify: Notify) -> PlanSource:

@@ -158,10 +158,10 @@ def _make_roster(name: str, role: Role, data: Mapping[str, FederatedData]) -> Se
 
 def resolve_for_data(plan: Plan, data: FederatedData | Dataset | Mapping[str, FederatedData | Dataset]) -> Plan:
     """Return the plan for the parties of this data; see :meth:`~hansa.plan.Plan.for_parties`."""
-    if not plan.shares:
-        return plan
     if isinstance(data, FederatedData):
         return plan.for_parties(len(data))
+    if not plan.shares:
+        return plan
     return plan.for_parties(max(map(len, assign_for_plan(plan, data).values())))
 
 

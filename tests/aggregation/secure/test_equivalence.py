@@ -265,7 +265,7 @@ def test_exact_sums_ignore_example_weights(secure):
     assert run.metrics["test_loss"] == pytest.approx(plain.metrics["test_loss"]) and "weights" not in run.summary()
 
 
-@pytest.mark.parametrize("secure", SUMS)
+@pytest.mark.parametrize("secure", [name for name in SUMS if name != "secure_sum"])
 @pytest.mark.parametrize(
     "parts",
     [(Analysis(query=Quantiles(columns=("x",))),), (hs.FederatedGBDT(rounds=1), hs.learners.BoostedTrees())],

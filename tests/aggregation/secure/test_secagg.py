@@ -348,8 +348,8 @@ def test_unsafe_settings_are_rejected(settings: Any, error_text: str) -> None:
 
 
 def test_incompatible_protocols_are_rejected() -> None:
-    with pytest.raises(ConfigError, match="a cohort of 2 reveals too much"):
-        plan(cohort=2)
+    with pytest.raises(ConfigError, match="a cohort of 1 reveals too much"):
+        plan(cohort=1)
     with pytest.raises(ConfigError, match=r"163 quantization levels .* bits = 24"):
         plan(hs.clip(1.0) | hs.secure_sum(bits=16), cohort=200)
     with pytest.raises(ConfigError, match=r"must be clipped first\. Put the stage 'clip' before it"):

@@ -175,8 +175,8 @@ class EncryptedSum(SecureSumBase[S]):
 
     called: ClassVar[str] = "encrypted_sum"
     effect: ClassVar[str] = (
-        "secure aggregation: the server adds encrypted updates and cannot decrypt an individual one, even if"
-        " {max_colluding_fraction:.0%} of the cohort collude with it"
+        "secure aggregation: the server adds encrypted updates and cannot decrypt an individual one,"
+        " {collusion} with it"
     )
 
     def __post_init__(self) -> None:

@@ -28,7 +28,6 @@ from hansa.core.patterns.phase import gather
 from hansa.core.protocol import Collected
 from hansa.core.tensor import Array
 from hansa.core.update import Discretized, Mean
-from hansa.crypto.secagg.thresholds import MIN_CLIENTS
 
 
 @final
@@ -64,7 +63,7 @@ class PlaintextRound:
 
     def require_quorum(self, names: list[str]) -> None:
         """Raise ``QuorumNotReached`` if a phase of the real protocol could not end with only these clients."""
-        self.steps.require(names, max(self.steps.request.quorum, MIN_CLIENTS))
+        self.steps.require(names, self.steps.quorum)
 
     async def average(self, survivors: list[str], *, max_code: int | None = None) -> Collected[Mean[Any]]:
         """Return the mean of a protocol that computes one sum over the whole roster; see :meth:`add`."""

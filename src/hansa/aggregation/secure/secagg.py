@@ -87,6 +87,7 @@ from hansa.core.update import Discretized, Mean
 from hansa.crypto.primitives.key_agreement import public_key
 from hansa.crypto.secagg import placeholders
 from hansa.crypto.secagg.pairwise_masks import (
+    MAX_COMPLETE_GRAPH,
     DealtShares,
     MaskingGroup,
     RevealedShares,
@@ -98,13 +99,14 @@ from hansa.crypto.secagg.pairwise_masks import (
     reveal_shares,
     unmask,
 )
-from hansa.crypto.secagg.thresholds import NO_RECOVERY, min_summands, survivor_threshold
+from hansa.crypto.secagg.thresholds import MIN_CLIENTS, NO_RECOVERY, min_summands, survivor_threshold
 from hansa.errors import ConfigError, RunError, SealError
 
 THREAT_MODEL: Final = ThreatModel(
-    "A malicious server that colludes with up to a fraction ``max_colluding_fraction`` of the plan's cohort (at least one client),"
+    "A malicious server that colludes with as many clients as ``max_colluding_fraction`` allows (at least one, unless it is 0),"
     " whichever roster it sends (:mod:`hansa.crypto.secagg.thresholds`). It learns who participated and the sum over"
-    " the honest survivors: more than half of the roster's honest clients, and at least two. A cohort above 2000 is"
+    " the honest survivors: more than half of the roster's honest clients, and at least two."
+    " In a sum of two, a malicious server learns only the sum, unless either client colludes with it. A cohort above 2000 is"
     " split into groups determined by the clients' names; the server learns each group's sum, and ``max_colluding_fraction`` then"
     " applies per group. The sparse graph, above 100 clients, assumes that the colluding clients are fixed before the"
     " roster. A client rejects a sum of fewer clients than the plan's quorum, unless cohorts have no fixed"
@@ -115,7 +117,15 @@ THREAT_MODEL: Final = ThreatModel(
     " undetected, and can abort a round, but cannot silently corrupt the unmasking. Only differential privacy limits"
     " what the sum itself reveals. That includes differencing attacks: a server that sends the same model in two rounds"
     " and omits one client from the second obtains that client's update. An eavesdropper who records a round and later"
-    " breaks X25519 could remove its masks."
+    " breaks X25519 could remove its masks.",
+    only_if={
+        ("A malicious server that", "It learns who"): lambda run: run.cohort != 2,
+        "In a sum of two": lambda run: run.component.two_parties,
+        "A cohort above 2000": lambda run: run.cohort is None or run.cohort > MAX_GROUP_SIZE,
+        "The sparse graph": lambda run: (
+            not run.component.complete_graph and (run.cohort is None or run.cohort > MAX_COMPLETE_GRAPH)
+        ),
+    },
 )
 
 MAX_GROUP_SIZE: Final = 2000
@@ -134,6 +144,10 @@ _UNMASKING_END: Final = 1.0
 _KEYS_LABEL = "secure-sum/keys/2"
 _SURVIVORS_LABEL = "secure-sum/survivors"
 
+_SUM_OF_TWO: Final = (
+    "A secure sum of two sites (two_parties) hides their contributions from the server, but not from each other: a site that"
+    " sees the sum, or a model or answer computed from it, can subtract its own share. A third site would prevent that."
+)
 _MASKS_REMAIN: Final = "the masks do not cancel: a client masked with keys that are not in its roster"
 
 Partition: TypeAlias = Callable[[list[str]], Sequence[list[str]]]
@@ -166,19 +180,19 @@ class SecureSum(SecureSumBase[S]):
     """Secure aggregation with pairwise masks (SecAgg). See :func:`secure_sum`.
 
     Args:
+        two_parties: whether the cohort may have only two clients. A run of two sets this in its plan, so that the owners approve
+            it, and a server cannot reduce another run to a sum of two.
         follows_algorithm: whether it applies the algorithm's weights although it has no ``max_weight``. The plan sets this,
             and it never appears in a plan file.
     """
 
     dropout_rate: float = 0.1
     complete_graph: bool = field(default=False, kw_only=True)
+    two_parties: bool = field(default=False, kw_only=True)
     follows_algorithm: bool = field(default=False, kw_only=True, compare=False, repr=False, metadata={ASIDE: True})
 
     called: ClassVar[str] = "secure_sum"
-    effect: ClassVar[str] = (
-        "secure aggregation: the server learns only the sum of the updates, even if {max_colluding_fraction:.0%} of the cohort"
-        " collude with it"
-    )
+    effect: ClassVar[str] = "secure aggregation: the server learns only the sum of the updates, {collusion} with it"
 
     def __post_init__(self) -> None:
         SecureSumBase.__post_init__(self)
@@ -187,6 +201,15 @@ class SecureSum(SecureSumBase[S]):
                 "secure_sum: max_colluding_fraction + 2 * dropout_rate must be below 1, or no threshold gives both privacy and dropout"
                 f" recovery; got max_colluding_fraction = {self.max_colluding_fraction} and dropout_rate = {self.dropout_rate}"
             )
+
+    @property
+    def min_parties(self) -> int:
+        return 2 if self.two_parties else MIN_CLIENTS
+
+    @property
+    def privacy_warnings(self) -> tuple[str, ...]:
+        """What the submitter and the owners must know."""
+        return (_SUM_OF_TWO,) if self.two_parties else ()
 
     @property
     def carries_extras(self) -> bool:
@@ -287,7 +310,7 @@ class SecureSum(SecureSumBase[S]):
         """
         round = occasion.round
         server = answers.aggregator
-        min_size = max(least, min_summands(occasion.cohort, self.max_colluding_fraction))
+        min_size = max(least, self.min_parties, min_summands(occasion.cohort, self.max_colluding_fraction))
         is_emulated = get_secure_sum_emulation(me) is not None
         recovers_dropouts = NO_RECOVERY not in occasion.told
         secrets = Secrets(
@@ -516,6 +539,7 @@ def secure_sum(
     weights: Literal["uniform", "examples"] = "uniform",
     max_weight: float | None = None,
     complete_graph: bool = False,
+    two_parties: bool = False,
 ) -> Aggregation[S, Mean[S]]:
     """Average the clients' updates by secure aggregation (SecAgg; Bonawitz et al., CCS 2017).
 
@@ -535,6 +559,7 @@ def secure_sum(
     ========  =============  =================  ==========================
     cohort    may collude    must stay          masks of each party
     ========  =============  =================  ==========================
+    2         0              2                  1
     3         1              3                  2
     4         1              3                  3
     10        2              7                  9
@@ -557,11 +582,20 @@ def secure_sum(
             because the rounding error grows with it.
         complete_graph: mask with all other clients even above 100, as in the paper, instead of using Hansa's own
             sparse graph. Each client's work is then linear in the cohort size.
+        two_parties: allow a cohort of two, each of which can subtract its own update from the sum. A run of two sets it itself.
 
     Raises:
         ConfigError: the settings are inconsistent.
     """
-    return SecureSum(max_colluding_fraction, bits, weights, max_weight, dropout_rate, complete_graph=complete_graph)
+    return SecureSum(
+        max_colluding_fraction,
+        bits,
+        weights,
+        max_weight,
+        dropout_rate,
+        complete_graph=complete_graph,
+        two_parties=two_parties,
+    )
 
 
 @final

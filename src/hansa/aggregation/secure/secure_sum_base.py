@@ -65,7 +65,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Discretized, Mean
 from hansa.crypto.primitives.key_agreement import check_public_key
-from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_honest, min_summands
+from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt, count_honest, min_summands
 from hansa.errors import ConfigError, IdentityError, MessageError, QuorumNotReached, RunError, SealError
 
 M = TypeVar("M", bound=Numbered)
@@ -148,7 +148,6 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         " as 'random_k' may come between them"
     )
     called: ClassVar[str]
-    min_parties: ClassVar[int] = MIN_CLIENTS
     sums_statistics: ClassVar[bool] = True
     """Whether running statistics are averaged, although no clip norm bounds them."""
 
@@ -168,6 +167,22 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             )
         if self.max_weight is not None and not 0 < self.max_weight < math.inf:
             raise ConfigError(f"{self.called}: max_weight must be a positive number, not {self.max_weight}")
+
+    @property
+    def min_parties(self) -> int:
+        """The size of the smallest cohort."""
+        return MIN_CLIENTS
+
+    def describe_collusion(self, cohort: int | None) -> str:
+        """Return the clause of ``effect`` on how many clients may collude, in a cohort of this size if that is known."""
+        fraction = self.max_colluding_fraction
+        if not fraction or (cohort or self.min_parties) < MIN_CLIENTS:
+            return "provided that no party colludes"
+        if cohort is None:
+            return f"even if one party (in a large cohort, {fraction:.0%}) colludes"
+
+        count = count_corrupt(cohort, fraction)
+        return f"even if {count} of the {cohort} parties {'colludes' if count == 1 else 'collude'}"
 
     @property
     def is_secure(self) -> bool:
@@ -217,7 +232,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
 
     def honest(self, contributions: int) -> int:
         """Return the minimum number of honest clients among ``contributions``."""
-        return count_honest(contributions, contributions, self.max_colluding_fraction)
+        return count_honest(contributions, max(contributions, self.min_parties), self.max_colluding_fraction)
 
     def count_honest(self, context: RoundContext) -> int:
         """Return the minimum number of honest clients in this round's sum."""
@@ -225,7 +240,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
 
     def min_summands(self, occasion: RoundContext) -> int:
         """Return the minimum size of a sum that a client joins: the quorum, and enough for two honest updates."""
-        return max(occasion.quorum, min_summands(occasion.cohort, self.max_colluding_fraction))
+        return max(occasion.quorum, self.min_parties, min_summands(occasion.cohort, self.max_colluding_fraction))
 
     def summands(self, cohort: int) -> int:
         """Return the maximum number of clients in one sum, for a cohort of this size."""
@@ -238,7 +253,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             raise ConfigError(f"{self.called}: noised or encoded updates need bits = 32 and weights = 'uniform'")
 
         cohort = len(terms.named) if terms.named is not None else terms.cohort
-        if cohort is not None and cohort < MIN_CLIENTS:
+        if cohort is not None and cohort < self.min_parties:
             raise ConfigError(
                 f"{self.called}: a cohort of {cohort} reveals too much about each client; use at least {MIN_CLIENTS}"
             )
@@ -258,9 +273,9 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
 
     def admit(self, parties: Sequence[str]) -> None:
         """Check that the run has enough parties for a sum to hide each one's contribution."""
-        if len(parties) < MIN_CLIENTS:
+        if len(parties) < self.min_parties:
             raise ConfigError(
-                f"{self.called} needs at least {MIN_CLIENTS} parties, and the run has {len(parties)}: in a smaller sum"
+                f"{self.called} needs at least {self.min_parties} parties, and the run has {len(parties)}: in a smaller sum"
                 " each could work out the other's contribution. Add parties, or end with 'mean' if the server is trusted"
             )
 
@@ -575,7 +590,7 @@ def check_roster(
     if any(len(column) != count for column in (signatures, *keys)):
         reject("the lists of names and keys differ in length")
 
-    min_count = max(MIN_CLIENTS, min_size)
+    min_count = max(min_summands(context.cohort, 0.0), min_size)
     if count < min_count:
         reject(f"{count} clients are fewer than the plan requires ({min_count})")
     if trusts_server:
@@ -649,6 +664,7 @@ class ServerRound:
         min_size: the size of the smallest sum that a client joins.
 
     Attributes:
+        quorum: the number of clients that every phase needs.
         refused: why each client was rejected. Every phase adds to it.
         notes: remarks for the round's record, by topic, which :meth:`SecureSumBase.mean` adds.
         scalars: the names of the scalars among the side values.
@@ -657,7 +673,8 @@ class ServerRound:
     """
 
     def __init__(self, me: Party, request: CollectRequest, context: RoundContext, *, min_size: int = 0) -> None:
-        self._min_size = max(min_size, request.quorum, MIN_CLIENTS)
+        self.quorum = max(request.quorum, min_summands(context.cohort, 0.0))
+        self._min_size = max(min_size, self.quorum)
         self.me = me
         self.request = request
         self.context = context
@@ -703,7 +720,7 @@ class ServerRound:
         dropouts = [name for name in waiting if name not in responders]
 
         await broadcast(self.me, dropouts, Excused(self.round))
-        self.require(names, max(self.request.quorum, MIN_CLIENTS))
+        self.require(names, self.quorum)
 
         return names
 

@@ -174,7 +174,7 @@ class TwoServerSum(SecureSumBase[S]):
     called: ClassVar[str] = "two_server_sum"
     effect: ClassVar[str] = (
         "secure aggregation: the server adds masked updates and second_server adds the masks. Neither sees an"
-        " individual update, even if {max_colluding_fraction:.0%} of the cohort collude with it, but together they could see every one"
+        " individual update, {collusion} with it, but together they could see every one"
     )
 
     @property

@@ -255,7 +255,7 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
     called: ClassVar[str] = "verifiable_sum"
     sums_statistics: ClassVar[bool] = False  # no proof would cover them
     effect: ClassVar[str] = (
-        "verifiable secure aggregation: no party sees another's update, even if {max_colluding_fraction:.0%} of the cohort collude with"
+        "verifiable secure aggregation: no party sees another's update, {collusion} with"
         " the server. Each client proves to the server that its update is within the clip norm (L-infinity bound:"
         " {linf_bound}) and verifies the sum, which all clients see"
     )

@@ -82,12 +82,18 @@ THREAT_MODEL: Final = ThreatModel(
     "The parties receive each column's pooled mean and standard deviation, and every step's coefficients. With strata by"
     " site, the server sees the pooled log-likelihood, gradient and information of every step, the mean and standard"
     " deviation of the event times, which the parties receive too, and sums of residuals over all rows; it sees no event"
-    " time and no risk set. Otherwise the server sees the pooled sums over each time's risk set. Two consecutive sets differ"
+    " time and no risk set. Without strata by site, the server sees the pooled sums over each time's risk set. Two consecutive sets differ"
     " by the rows that left or entered between them, so the server can recover the covariates of a row that does so alone,"
     " though not whose they are. Nodes merge the times of a grid until each has ``min_rows`` events, but fewer rows may be"
     " censored between two of them. The parties then also receive the times that have an event and which of them are tied,"
     " and with ``robust`` each risk set's hazard and mean covariates, from which they can recover rows as the server can.",
     extends="hansa.analytics.inference.factors",
+    only_if={
+        "With strata by": lambda run: run.component._is_by_site,
+        ("Without strata", "Two consecutive", "Nodes merge", "The parties then"): lambda run: (
+            not run.component._is_by_site
+        ),
+    },
 )
 
 _OTHER_ROUNDS: Final = 4

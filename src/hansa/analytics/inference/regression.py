@@ -60,6 +60,7 @@ THREAT_MODEL: Final = ThreatModel(
     " ``firth``, the server also sees the sums of the products of any three columns, and the parties receive each step's"
     " Hessian.",
     extends="hansa.analytics.inference.factors",
+    only_if={"With ``firth``": lambda run: run.component.firth},
 )
 
 _MAX_SUM: Final = 2.0**39

@@ -48,8 +48,13 @@ THREAT_MODEL: Final = ThreatModel(
     " times, even one, and with strata that span the sites it sees them per stratum. Strata that include the site add only"
     " the pooled scores of the test and their covariance."
     " Without a grid, the server, all parties and the answer's readers learn the exact time of each event, though not"
-    " whose it is. A grid as fine as the recorded times, such as a daily one, reveals them too.",
+    " whose it is. A grid as fine as the recorded times, such as a daily one, reveals the time of each event.",
     extends="hansa.analytics.inference.factors",
+    only_if={
+        "Strata that": lambda run: run.component.strata,
+        "Without a grid": lambda run: not run.component.grid,
+        "A grid as fine": lambda run: run.component.grid,
+    },
 )
 
 _MAX_STRATIFIED_COUNTS: Final = 2**22

@@ -20,7 +20,7 @@ from functools import lru_cache
 from typing import Final
 
 MIN_CLIENTS: Final = 3
-"""The minimum size of a secure sum: of two clients, each could subtract its own update."""
+"""The minimum size of a secure sum: of two clients, each could subtract its own update. Only a plan can waive it."""
 NO_RECOVERY: Final = "@no dropout recovery"
 """An entry of a round context's ``told`` that raises t to m. SecAgg then omits the phases that recover from dropouts."""
 
@@ -36,6 +36,8 @@ def min_summands(cohort: int, fraction: float) -> int:
     >>> min_summands(4, 0.2), min_summands(20, 0.2), min_summands(100, 0.2)
     (3, 6, 22)
     """
+    if cohort == 2:
+        return cohort
     return max(MIN_CLIENTS, min(count_corrupt(cohort, fraction) + 2, cohort))
 
 

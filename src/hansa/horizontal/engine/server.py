@@ -75,9 +75,10 @@ from hansa.privacy import spent
 from hansa.privacy.noise_to_signal import describe_excess_noise
 
 THREAT_MODEL: Final = ThreatModel(
-    "Semi-honest parties. The server sees what the plan's aggregation reveals (with the plain mean, every client's"
-    " update) and the metrics of each evaluated client. A client sees the models that it receives. Examples never leave"
-    " their client. Only the aggregation can detect a Byzantine update."
+    "Semi-honest parties. The server sees what the plan's aggregation reveals and the metrics of each evaluated client."
+    " Without secure aggregation, it sees every client's update. A client sees the models that it receives. Examples never leave"
+    " their client. Only the aggregation can detect a Byzantine update.",
+    only_if={"Without secure": lambda run: not run.is_secure},
 )
 
 _WEAKENED_SAMPLING: Mapping[Drawing, Drawing] = {"uniform": "other", "turns": "other", "poisson": "any"}

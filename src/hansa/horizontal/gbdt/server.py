@@ -64,18 +64,34 @@ from hansa.learners.boosting.encoding import append_trees, encode_trees, encode_
 from hansa.learners.boosting.external_trees import GrowsTrees
 
 THREAT_MODEL: Final = ThreatModel(
-    "Semi-honest parties, plus the assumptions of the plan's aggregation. The server sees the row count and the"
-    " gradient and Hessian sums per leaf, feature and bin; under secure aggregation, only their totals over all"
-    " clients. If a bin holds a single row, these reveal its target, although secure aggregation hides whose row it is."
-    " The search for bin edges shows the server each feature's pooled histogram, in cells of about a quarter of a bin:"
-    " frequent values exactly, and single rows approximately where values are sparse. With the Cox loss it also sees the"
-    " events and risk sums per time bin; with the absolute error a leaf value is one row's residual, to 0.05%."
-    " Two runs with and without a client differ by that client's sums. Every client receives the trees: the bin edges,"
-    " leaf values that each cover at least ``min_samples_leaf`` rows and, in a model to evaluate, each node's pooled"
-    " row count and Hessian sum. With ``bagging`` or ``cyclic`` no histograms"
-    " are sent, but the server and every client see each client's locally grown trees, even under secure aggregation."
-    " An XGBoost leaf may cover a single row: ``min_child_weight`` sets only its minimum weight."
-    " A node with ``check_training`` has bins and leaves of fewer than its ``min_rows`` rows merged or removed."
+    "Semi-honest parties, plus the assumptions of the plan's aggregation."
+    " Under differential privacy, the server and the other clients see only noisy sums, and the trees that follow from them.",
+    if_exact=(
+        "The server sees the row count and the gradient and Hessian sums per leaf, feature and bin."
+        " If a bin holds a single row, these reveal its target."
+        " The search for bin edges shows the server each feature's histogram, in cells of about a quarter of a bin:"
+        " frequent values exactly, and single rows approximately where values are sparse."
+        " Under secure aggregation it sees only totals over all clients, and not whose a row is."
+        " Without secure aggregation it sees these numbers for each client."
+        " With the Cox loss it also sees the events and risk sums per time bin, and clients get the bins and the cumulative hazard."
+        " With the absolute error, clients get the median target, and a leaf value is one row's residual, to 0.05%."
+        " Two runs with and without a client differ by that client's sums."
+        " Every client receives the trees: the bin edges, leaf values that each cover at least ``min_samples_leaf`` rows and,"
+        " in a model to evaluate, each node's pooled row count and Hessian sum."
+        " With ``bagging`` or ``cyclic``, the server and every client see each client's locally grown trees, even under secure"
+        " aggregation. An XGBoost leaf may cover a single row: ``min_child_weight`` sets only its minimum weight."
+        " A node with ``check_training`` has bins and leaves of fewer than its ``min_rows`` rows merged or removed."
+    ),
+    only_if={
+        "Under differential": lambda run: run.component.record_level_dp,
+        ("The server sees the row count", "If a bin"): lambda run: not run.component.apart,
+        "Under secure": lambda run: run.is_secure,
+        "Without secure": lambda run: not run.is_secure,
+        "With the Cox": lambda run: run.learner.form.loss == "cox",
+        "With the absolute": lambda run: run.learner.form.loss == "absolute_error",
+        "With ``bagging``": lambda run: run.component.apart,
+        "An XGBoost": lambda run: type(run.learner).__name__ == "XGBoost",
+    },
 )
 
 _MAX_INFERRED_CLASSES: Final = 20

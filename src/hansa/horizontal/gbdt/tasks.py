@@ -47,7 +47,7 @@ class BinTask(SumTask, frozen=True):
     tag = "hansa.bin-task/1"
     discloses = (
         "the targets' mean, the magnitude of the total weight, and thresholds that close in on the quantiles and the"
-        " repeated values of each feature, on the median target (absolute error) and on the survival times (Cox)"
+        " repeated values of each feature, and of the target if the loss needs them"
     )
 
     thresholds: Tensor
@@ -71,7 +71,7 @@ class LeafTask(SumTask, frozen=True, omit_defaults=True):
     """
 
     tag = "hansa.leaf-task/1"
-    discloses = "the trees: bin edges and leaf values; with the Cox loss, the pooled cumulative hazard per time bin"
+    discloses = "the trees: bin edges and leaf values"
 
     number: int
     growing: Params
@@ -96,7 +96,9 @@ class RiskTask(SumTask, frozen=True):
     """
 
     tag = "hansa.risk-task/1"
-    discloses = "the trees, and the edges of the bins of survival times"
+    discloses = (
+        "the trees, and the edges of the bins of survival times, whose pooled cumulative hazard follows with the leaves"
+    )
 
     number: int
     grown: Params

@@ -49,7 +49,8 @@ THREAT_MODEL: Final = ThreatModel(
     " features. As many features as rows would reveal all values, so a host rejects a run in which all parties"
     " together have that many. A host learns each party's number of features, and the VIFs of its own. The VIF of a"
     " feature that is nonzero in a single row reveals how far that row lies from the mean of the other features."
-    " With ``share_weights``, hosts learn the guest's row weights up to a factor."
+    " With ``share_weights``, hosts learn the guest's row weights up to a factor.",
+    only_if={"With ``share_weights``": lambda run: run.component.share_weights},
 )
 
 _MIN_EIGENVALUE: Final = 1e-5

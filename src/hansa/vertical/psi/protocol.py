@@ -71,7 +71,10 @@ THREAT_MODEL: Final = ThreatModel(
     " ``split_by``, the others learn which rows are the latest, which are marked, or that the test rows form whole"
     " groups. With ``stratify``, hosts learn that the test rows have the class shares of the intersection: one linear"
     " equation in the labels for each fold and seed. A host that guesses all labels and the guest's whole list of ids"
-    " can also confirm that guess."
+    " can also confirm that guess.",
+    only_if={
+        ("With ``stratify``", "A host that guesses"): lambda run: run.component.split and run.component.split.stratify
+    },
 )
 
 KKRT_THRESHOLD: Final = 1000

@@ -78,7 +78,8 @@ THREAT_MODEL: Final = ThreatModel(
     " every training row; a lower ``trees.max_bins`` reveals less about each, and with ``bin_noise`` the histograms show"
     " only randomized bins. That is not differential privacy, and it does not cover test rows and later predictions,"
     " whose split directions follow the true bins, even for a row that was trained on. The guest"
-    " sees no bin edge or feature name, but a bin gives away the value of a feature with few distinct values."
+    " sees no bin edge or feature name, but a bin gives away the value of a feature with few distinct values.",
+    only_if={"With GOSS": lambda run: run.component.trees.top_rate < 1},
 )
 
 _OT_MAX_FEATURES: Final = 16

@@ -86,7 +86,11 @@ THREAT_MODEL: Final = ThreatModel(
     " the norm and direction attacks without any guarantee, and less with every epoch. A host also keeps a bottom model shaped by"
     " the labels, so a few known labels let it infer others (model completion); ``label_dcor_weight`` reduces this"
     " slightly, without any guarantee. ``label_epsilon`` gives label differential privacy against any attack by"
-    " hosts. No host sees another host's features or embeddings."
+    " hosts. No host sees another host's features or embeddings.",
+    only_if={
+        "With ``secure_sum``": lambda run: run.component.secure_sum,
+        "``feature_dcor_weight``": lambda run: run.component.feature_dcor_weight,
+    },
 )
 
 

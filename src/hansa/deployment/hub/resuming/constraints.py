@@ -80,8 +80,10 @@ def find_minimum(plan: Described, *, has_checkpoint: bool) -> Minimum:
     else:
         minimum = Minimum(needed, f"its {terms.setting}" if terms.setting else "its plan")
 
-    if versions.uses_secure_aggregation(plan) and minimum.parties < MIN_CLIENTS:
-        return Minimum(MIN_CLIENTS, "its secure aggregation")
+    allows_two = any(stage.get("two_parties") for stage in tables_of(plan.plan).get("aggregation", ()))
+    min_summands = 2 if allows_two else MIN_CLIENTS
+    if versions.uses_secure_aggregation(plan) and minimum.parties < min_summands:
+        return Minimum(min_summands, "its secure aggregation")
     return minimum
 
 
