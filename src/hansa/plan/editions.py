@@ -89,7 +89,10 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             Default("protocol", ("fedavg", "fedsgd", "fedprox", "qfedavg", "scaffold", "fednova"), {"quorum": 0.66}),
             Default("protocol", ("fedavgm", "fedadagrad", "fedadam", "fedyogi"), {"quorum": 0.66}),
             # Evaluation
-            # Boosted trees
+            # Boosted trees. Each level separates only one category of a column, so the trees are deep, and sampling the
+            # features offsets their variance. Private trees split at random, and need larger leaves and steps.
+            Default("learner", ("boosted_trees",), {"max_depth": 8, "colsample_bynode": 0.5}, is_private=False),
+            Default("learner", ("boosted_trees",), {"max_depth": 4, "learning_rate": 0.3}, is_private=True),
             # Linear models and MLPs. The squared error has unbounded gradients, so the largest stable rate of SGD depends on
             # the table. Adam's steps are bounded. Other algorithms get SGD with the cautious rate of a linear regression.
             Default("learner", ("linear", "mlp"), {"loss": "auto"}, when=_reads_table),

@@ -30,11 +30,12 @@ from hansa.horizontal.engine.client import evaluate
 from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, grow_local_trees
-from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_unweighted
+from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_unanswered, require_unweighted
 from hansa.horizontal.gbdt.pooled_checks import make_notice
+from hansa.horizontal.gbdt.random_trees import RandomTrees
 from hansa.horizontal.gbdt.setup import count_for_binning
 from hansa.horizontal.gbdt.site_checks import SiteChecks
-from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask, SumTask, make_exact_sum
+from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RangeTask, RiskTask, SumTask, make_exact_sum
 from hansa.learners.boosting import grower
 from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
 from hansa.learners.boosting.encoding import INFERRED_LOSS, encode_without_covers
@@ -109,7 +110,7 @@ def _prune_trees(checks: SiteChecks, learner: GrowsTrees, data: Examples, codes:
 
 
 async def run_histogram_client(
-    learner: BoostedTrees, aggregation: Aggregation[Any, Any], noise: HistogramNoise | None, me: Party
+    learner: BoostedTrees, aggregation: Aggregation[Any, Any], noise: HistogramNoise | RandomTrees | None, me: Party
 ) -> None:
     """Run the client program for histogram-based training: answer one request."""
     server, task = await me.recv((SumTask, EvaluateTask), within=None)
@@ -117,8 +118,8 @@ async def run_histogram_client(
         await evaluate(algorithm=_PLAIN, learner=learner, comparison=None, me=me, server=server, task=task)
         return
 
-    assert isinstance(task, BinTask | LeafTask | RiskTask | MedianTask)
-    if not isinstance(task, BinTask) and _is_past_round(me, task.number):
+    assert isinstance(task, BinTask | RangeTask | LeafTask | RiskTask | MedianTask)
+    if not isinstance(task, BinTask | RangeTask) and _is_past_round(me, task.number):
         await me.send(server, Withdraw(task.round, "MessageError"))  # The task is a delayed duplicate.
         return
 
@@ -143,12 +144,17 @@ def _is_past_round(me: Party, boosting_round: int) -> bool:
 
 async def _compute_local_sums(
     learner: BoostedTrees,
-    noise: HistogramNoise | None,
+    noise: HistogramNoise | RandomTrees | None,
     checks: SiteChecks | None,
     me: Party,
-    task: BinTask | LeafTask | RiskTask | MedianTask,
+    task: BinTask | RangeTask | LeafTask | RiskTask | MedianTask,
 ) -> Array:
     """Return the client's contribution to the sum that a task requests."""
+    if isinstance(task, RangeTask):
+        assert isinstance(noise, RandomTrees)
+        ranges = noise.ranges.look_up(me.data).ravel()
+        return sum_to_limbs(ranges, np.arange(len(ranges)), len(ranges))
+
     data = _select_rows(me)
     if isinstance(task, BinTask):
         if learner.infers_loss and not task.outputs:
@@ -171,6 +177,14 @@ async def _compute_local_sums(
         histograms = await me.compute(build_histograms, learner.for_model(task.growing), data, state, task, rng, checks)
         mask = task.told.get(compact.MASK_KEY)
         return histograms if mask is None else compact.compress(histograms, compact.unpack_mask(mask, learner.max_bins))
+
+    if isinstance(noise, RandomTrees):
+        require_unanswered(task.round, state.answered, noise.answers)
+        await me.save(replaced(state, answered=task.round))  # before the release, so that no request is answered twice
+
+        growing = learner.trees(task.growing)
+        sums = await me.compute(noise.sum_leaves, growing, data, state.codes.array, state.scores.array)
+        return np.rint(noise.rows.hidden(me, sums.ravel(), noise.compute_std(growing), task.round) / task.step)
 
     histograms = await me.compute(_build_bounded_histograms, learner, data, state, task, rng)
     return await _add_noise(noise, me, state, task, histograms)

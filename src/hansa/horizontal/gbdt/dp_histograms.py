@@ -12,6 +12,7 @@ A row whose label is outside the plan's classes is skipped, because a withdrawal
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import final
 
@@ -21,7 +22,7 @@ from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.core.examples import Examples
 from hansa.core.party import Party
 from hansa.core.tensor import Array
-from hansa.errors import ConfigError, MessageRefused, RunError
+from hansa.errors import ConfigError, MessageRefused
 from hansa.horizontal.engine.evaluation import Evaluation
 from hansa.learners.boosting.binning import Bins, to_rounding_boundary
 from hansa.learners.boosting.boosted_trees import BoostedTrees
@@ -52,7 +53,7 @@ class HistogramNoise:
         if not self.ranges or not all(-math.inf < low < high < math.inf for low, high in self.ranges):
             raise ConfigError(
                 "FederatedGBDT: record_level_dp needs ranges, a finite (min, max) for each column,"
-                " because the quantile search for bin edges is not differentially private"
+                " because the quantile search for bin edges is not differentially private; or replace it by a [privacy] table"
             )
         if self.learner.numbers:
             raise ConfigError(
@@ -97,29 +98,13 @@ class HistogramNoise:
             MessageRefused: the request is a replay, exceeds the budget, names a leaf twice or changes the fixed-point
                 unit.
         """
-        if not answered < round <= self.answers:
-            raise MessageRefused(
-                f"the server asks for sum {round} after {answered}, but the privacy budget covers {self.answers},"
-                " each once"
-            )
+        require_unanswered(round, answered, self.answers)
 
         # Check the shape too: a third column could disguise a duplicate leaf.
         has_distinct_leaves = leaves.shape[1:] == (2,) and len(np.unique(leaves, axis=0)) == len(leaves)
         if not has_distinct_leaves or np.any(step != 2.0**-PRECISION):
             raise MessageRefused(
                 "the server asks for a leaf twice or for another fixed-point unit, which exceeds the sensitivity bound"
-            )
-
-    def require_left(self, n_released: int) -> None:
-        """Check that the privacy budget has enough releases left for another round.
-
-        Raises:
-            RunError: too many rounds were restarted.
-        """
-        if n_released + self.releases_per_round > self.answers:
-            raise RunError(
-                "parties dropped out in more than one round, and the privacy budget covers no further sums",
-                remedy="run it again with a longer deadline, or without these parties",
             )
 
     def bins(self, columns: int) -> Bins:
@@ -135,17 +120,7 @@ class HistogramNoise:
             )
 
         ranges = self.ranges * columns if len(self.ranges) == 1 else self.ranges
-        max_bins = self.learner.max_bins
-
-        column_edges = []
-        for low, high in ranges:
-            # One bin is for missing values, and the ends of the range are no edges.
-            edges = np.linspace(low, high, max_bins)[1:-1]
-            # Move each edge to a float32 rounding boundary, if there is one within a thousandth of a bin.
-            boundaries = to_rounding_boundary(edges)
-            margin = 1e-3 * (high - low) / max_bins
-            column_edges.append(np.where(boundaries - edges < margin, boundaries, edges))
-        return Bins(max_bins, tuple(column_edges))
+        return divide_ranges(ranges, self.learner.max_bins)
 
     def limits(self, columns: int, trees: int, parties: int) -> Limits:
         """Return the learner's growth limits, tightened so that noise does not dominate any leaf."""
@@ -153,6 +128,31 @@ class HistogramNoise:
         # A leaf's total adds up the noise of every party and of every bin of a column.
         total_std = self.deviation(columns, trees) * math.sqrt(parties * self.learner.max_bins)
         return replace(base, min_samples_leaf=max(base.min_samples_leaf, math.ceil(total_std)), l2=base.l2 + total_std)
+
+
+def divide_ranges(ranges: Iterable[Sequence[float]], max_bins: int) -> Bins:
+    """Return equal-width bins over each feature's (min, max)."""
+    column_edges = []
+    for low, high in ranges:
+        # One bin is for missing values, and the ends of the range are no edges.
+        edges = np.linspace(low, high, max_bins)[1:-1]
+        # Move each edge to a float32 rounding boundary, if there is one within a thousandth of a bin.
+        boundaries = to_rounding_boundary(edges)
+        margin = 1e-3 * (high - low) / max_bins
+        column_edges.append(np.where(boundaries - edges < margin, boundaries, edges))
+    return Bins(max_bins, tuple(column_edges))
+
+
+def require_unanswered(round: int, answered: int, answers: int) -> None:
+    """Check that a request's sequence number follows the last one ``answered``, and is within the budget's ``answers``.
+
+    Raises:
+        MessageRefused: it is not.
+    """
+    if not answered < round <= answers:
+        raise MessageRefused(
+            f"the server asks for sum {round} after {answered}, but the privacy budget covers {answers}, each once"
+        )
 
 
 def require_unweighted(data: Examples) -> None:
@@ -163,7 +163,7 @@ def require_unweighted(data: Examples) -> None:
     """
     if data.weights is not None:
         raise ConfigError(
-            "FederatedGBDT: record_level_dp needs bounded gradients, but sample weights scale them; remove weight= or record_level_dp"
+            "FederatedGBDT: record_level_dp needs bounded gradients, but sample weights scale them; remove weight=, or train without DP"
         )
 
 

@@ -18,10 +18,12 @@ from hansa.aggregation.statistics.quantile_search import QuantileSearch
 from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.core.params import Params
 from hansa.core.tensor import Array, Tensor
+from hansa.errors import RunError
 from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise
 from hansa.horizontal.gbdt.pooled_checks import discard_if_small
-from hansa.horizontal.gbdt.summation import GroveState, Summation
+from hansa.horizontal.gbdt.random_trees import RandomTrees
+from hansa.horizontal.gbdt.summation import CHANCES_KEY, GroveState, Summation
 from hansa.horizontal.gbdt.tasks import LeafTask, MedianTask, RiskTask
 from hansa.learners.boosting.boosted_trees import BoostedTrees, make_column_sampler
 from hansa.learners.boosting.encoding import append_trees, encode_without_covers
@@ -58,15 +60,20 @@ class HistogramRound:
 
     learner: BoostedTrees
     summation: Summation
-    noise: HistogramNoise | None
+    noise: HistogramNoise | RandomTrees | None
 
     async def run(self, state: GroveState) -> tuple[Params | None, GroveState]:
         """Run a boosting round; return the new model and state. The model is None if a dropout forces a restart."""
         model = self.learner.trees(state.params)
         n_trees = len(model.start) * self.learner.num_parallel_tree  # ``start`` has a base score for each output
         previous_trees = _encode_for_request(state, model, model.trees[-n_trees:])
-        if self.noise is not None:
-            self.noise.require_left(state.sums)
+        if self.noise is not None and state.sums + self.noise.releases_per_round > self.noise.answers:
+            raise RunError(
+                "parties dropped out in more than one round, and the privacy budget covers no further sums",
+                remedy="run it again with a longer deadline, or without these parties",
+            )
+        if isinstance(self.noise, RandomTrees):
+            return await self._grow_random_trees(self.noise, state, model, previous_trees)
 
         hazards = None
         if model.loss == "cox":
@@ -81,6 +88,28 @@ class HistogramRound:
         if model.loss == "absolute_error":
             return await self._refit_medians(state, model, trees)
         return _append_checked(state, model, trees), state
+
+    async def _grow_random_trees(
+        self, noise: RandomTrees, state: GroveState, model: Trees, previous_trees: Params
+    ) -> tuple[Params | None, GroveState]:
+        """Draw a tree for each output and fit its leaves with one sum; return as :meth:`run` does."""
+        outputs = len(model.start)
+        tree = noise.draw(model, state.memory[CHANCES_KEY].array, self.summation.me.rng("splits", state.round))
+        task = LeafTask(
+            *self.summation.make_task_header(state),
+            number=state.round + 1,
+            growing=_encode_for_request(state, model, [tree] * outputs),
+            grown=previous_trees,
+            leaves=Tensor(_list_leaves([tree] * outputs)),
+            step=state.step,
+        )
+        total, state = await self.summation.aggregate(state, task, outputs * len(tree.column) * 2)
+        if total is None:
+            return None, state
+
+        sums = np.rint(total).reshape(outputs, -1, 2) * task.step
+        trees = [noise.fit_leaves(model, tree, tree_sums, len(state.parties)) for tree_sums in sums]
+        return append_trees(state.params, model, trees), state
 
     async def _grow_trees(
         self, state: GroveState, model: Trees, n_trees: int, previous_trees: Params, hazards: Tensor | None
@@ -233,7 +262,7 @@ class HistogramRound:
         # Each row is in one bin of the first column, so those bins add up to the root's totals.
         total = root[0].sum(axis=0)
         limits = self.learner.limits
-        if self.noise is not None:  # each column's total has independent noise, so average them
+        if isinstance(self.noise, HistogramNoise):  # each column's total has independent noise, so average them
             total = root.sum(axis=1).mean(axis=0)
             limits = self.noise.limits(len(root), n_trees, len(state.parties))
 

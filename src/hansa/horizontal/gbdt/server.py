@@ -25,9 +25,10 @@ from msgspec.structs import replace as replaced
 
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import is_noisy, require_linear
+from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
-from hansa.config.schema import ONCE_REQUIRED
+from hansa.config.schema import ASIDE, ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import TRAINING_OPTIONS, Requirements
 from hansa.core.examples import has_index_names
@@ -38,8 +39,9 @@ from hansa.core.party import Party, get_initial_model
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, sent_by
+from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms, share_of
-from hansa.errors import ConfigError, QuorumNotReached
+from hansa.errors import ConfigError, QuorumNotReached, join_names
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import (
     EvaluateTask,
@@ -52,12 +54,19 @@ from hansa.horizontal.engine.evaluation import (
 from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, gather_trees
 from hansa.horizontal.gbdt.client import RowScores, run_histogram_client, run_tree_client
-from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_histograms_only, require_unweighted
+from hansa.horizontal.gbdt.dp_histograms import (
+    HistogramNoise,
+    divide_ranges,
+    require_histograms_only,
+    require_unweighted,
+)
 from hansa.horizontal.gbdt.histogram_round import HistogramRound
 from hansa.horizontal.gbdt.pooled_checks import receive_notices
+from hansa.horizontal.gbdt.public_ranges import REMEDY, PublicRanges
+from hansa.horizontal.gbdt.random_trees import RandomTrees
 from hansa.horizontal.gbdt.setup import TIME_BINS, BinSearch
-from hansa.horizontal.gbdt.summation import GroveState, Summation
-from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask
+from hansa.horizontal.gbdt.summation import CHANCES_KEY, GroveState, Summation
+from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RangeTask, RiskTask
 from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.covers import estimate_cover
 from hansa.learners.boosting.encoding import append_trees, encode_trees, encode_without_covers
@@ -116,6 +125,8 @@ class FederatedGBDT(Protocol):
       without the client would reveal its own by differencing.
     - The Cox loss uses the risk sets of all clients, with ties among the times in each of 256 bins. With ``bagging``
       or ``cyclic`` it is stratified by client.
+    - A ``[privacy]`` budget sets ``record_level_dp``. Unless the plan has ``ranges``, the splits are then drawn at random from
+      the ranges of its codebook (Maddock et al., CCS 2022), and only the leaves are fitted.
     - With ``record_level_dp``, each client's rows have the record-level DP of
       :class:`~hansa.aggregation.dp.record_level.RecordLevelDP` against all other parties. With epsilon at most 10, secure
       aggregation is not required. The trees then depend on the noise.
@@ -150,6 +161,7 @@ class FederatedGBDT(Protocol):
         quorum: the minimum fraction of clients that must answer, in (0, 1].
         evaluation: when and on which data the model is evaluated.
         stop: the early stopping rule.
+        public_ranges: the codebook's ranges under a privacy budget. The plan sets this, and it never appears in a plan file.
     """
 
     sums = True
@@ -165,6 +177,7 @@ class FederatedGBDT(Protocol):
     quorum: float = 1.0
     evaluation: Evaluation = field(default_factory=Evaluation)
     stop: EarlyStopping = field(default_factory=EarlyStopping)
+    public_ranges: PublicRanges | None = field(default=None, compare=False, repr=False, metadata={ASIDE: True})
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -179,10 +192,35 @@ class FederatedGBDT(Protocol):
         if self.record_level_dp is not None:
             require_histograms_only(self.apart, self.evaluation)
             object.__setattr__(self, "evaluation", replace(self.evaluation, parties=0))
-        elif self.ranges:
+
+    def with_example_budget(
+        self, epsilon: float, delta: float, codebook: Mapping[str, Any], target: str
+    ) -> FederatedGBDT:
+        """Return the protocol whose own noise meets a plan's ``[privacy]`` budget for each example.
+
+        Raises:
+            ConfigError: the plan has no public ranges.
+        """
+        if not codebook and not self.ranges:
             raise ConfigError(
-                "FederatedGBDT: without record_level_dp the bins are computed from the data; remove ranges"
+                f"privacy: trees need a public range for each numeric column; {REMEDY}. For arrays, set ranges in [protocol]"
             )
+
+        # Noise that the plan states is kept if it is within the budget.
+        noise = self.record_level_dp
+        if noise is None or noise.epsilon > epsilon or noise.delta > delta:
+            noise = RecordLevelDP(epsilon, delta)
+        return replace(
+            self, record_level_dp=noise, public_ranges=None if self.ranges else PublicRanges.of(codebook, target)
+        )
+
+    def _make_noise(self, learner: Learner) -> HistogramNoise | RandomTrees | None:
+        """Return the run's DP mechanism, if it has one."""
+        if self.record_level_dp is None or not isinstance(learner, GrowsTrees):
+            return None
+        if self.public_ranges is not None:
+            return RandomTrees(self.record_level_dp, self.public_ranges, learner.form, self.rounds)
+        return HistogramNoise(self.record_level_dp, self.ranges, learner.form, self.rounds)
 
     def requirements(self) -> Requirements:
         return Requirements(data_options=(*TRAINING_OPTIONS, "test"))
@@ -222,9 +260,8 @@ class FederatedGBDT(Protocol):
 
     def count_noisy_answers(self, learner: Learner) -> int:
         """Return the number of answers per party that ``record_level_dp`` is calibrated for; 0 without it."""
-        if self.record_level_dp is None or not isinstance(learner, GrowsTrees):
-            return 0
-        return HistogramNoise(self.record_level_dp, self.ranges, learner.form, self.rounds).answers
+        noise = self._make_noise(learner)
+        return 0 if noise is None else noise.answers
 
     def count_leaf_rows(self, learner: Learner) -> int | None:
         """Return the number of rows that the plan guarantees in a leaf, which a node compares with its ``min_rows``.
@@ -263,9 +300,11 @@ class FederatedGBDT(Protocol):
             )
 
         _require_exact_sums(aggregation)
-        noise = None
-        if self.record_level_dp is not None:
-            noise = HistogramNoise(self.record_level_dp, self.ranges, native_learner, self.rounds)
+        noise = self._make_noise(native_learner)
+        if noise is None and self.ranges:
+            raise ConfigError(
+                "FederatedGBDT: without record_level_dp the bins are computed from the data; remove ranges"
+            )
         self._require_protected_histograms(aggregation)
 
         async def server(me: Party) -> Params:
@@ -315,8 +354,10 @@ class FederatedGBDT(Protocol):
 
     def _list_requests(self, learner: BoostedTrees) -> tuple[type[Message], ...]:
         """Return the kinds of request that a client accepts from the server."""
-        if self.record_level_dp is not None:
-            return (LeafTask,)  # a client must answer nothing that the noise does not cover
+        if (
+            self.record_level_dp is not None
+        ):  # a client must answer nothing about its rows that the noise does not cover
+            return (LeafTask,) if self.public_ranges is None else (RangeTask, LeafTask)
         if self.apart:
             return (BinTask, TreeTask, EvaluateTask)
         return (BinTask, LeafTask, *_LOSS_TASKS.get(learner.loss, ()), EvaluateTask)
@@ -328,7 +369,7 @@ def _require_exact_sums(aggregation: Aggregation[Any, Any]) -> None:
     if is_noisy(aggregation):
         raise ConfigError(
             "FederatedGBDT: every row enters the quantile search and every level of every tree, and the aggregation's"
-            " privacy budget does not compose these releases; use record_level_dp instead of the aggregation's noise"
+            " privacy budget does not compose these releases; use [privacy] or record_level_dp instead of the aggregation's noise"
         )
 
 
@@ -343,7 +384,7 @@ class _Server:
     protocol: FederatedGBDT
     learner: BoostedTrees
     aggregation: Aggregation[Any, Any]
-    noise: HistogramNoise | None
+    noise: HistogramNoise | RandomTrees | None
     me: Party
 
     @property
@@ -491,6 +532,8 @@ class _Server:
     async def _compute_bins(self, state: GroveState) -> GroveState:
         """Run the setup; return the state with the bin edges, the base score and the fixed-point units."""
         model = self.learner.trees(state.params)
+        if isinstance(self.noise, RandomTrees):
+            return await self._divide_public_ranges(self.noise.ranges, state)
         if self.noise is not None:  # the bins come from public ranges
             bins = replace(self.noise, learner=self.learner).bins(len(model.bins.edges))
             return replaced(state, params=encode_trees(replace(model, bins=bins)))
@@ -513,6 +556,34 @@ class _Server:
         if search.compact_parties == len(state.parties):
             memory[compact.MASK_KEY] = compact.make_mask(params["edges"])
         return replaced(state, params=params, step=step, memory=memory)
+
+    async def _divide_public_ranges(self, ranges: PublicRanges, state: GroveState) -> GroveState:
+        """Run the setup of random trees; return the state with the bin edges, the base score and the features' chances.
+
+        Raises:
+            ConfigError: the codebook lacks a range.
+        """
+        model = self.learner.trees(state.params)
+        if self.learner.numbers:
+            centre, _ = ranges.get_target_scale()
+            model = replace(model, start=np.array([centre]))
+
+        total = None
+        while total is None:
+            task = RangeTask(*self.summation.make_task_header(state))
+            total, state = await self.summation.aggregate(state, task, len(model.bins.edges) * 3 * LIMBS)
+        low, high, chances = from_limbs(np.rint(total)).reshape(-1, 3).T / len(state.parties)
+
+        if not chances.all():
+            features = self.me.data.features
+            names = [
+                repr(features[index]) if features else f"feature {index + 1}" for index in np.flatnonzero(chances == 0)
+            ]
+            raise ConfigError(f"privacy: trees need a public range for {join_names(names)}; for each, {REMEDY}")
+
+        params = encode_trees(replace(model, bins=divide_ranges(zip(low, high, strict=True), model.bins.count)))
+        memory = {CHANCES_KEY: Tensor(chances.copy()), compact.MASK_KEY: compact.make_mask(params["edges"])}
+        return replaced(state, params=params, memory=state.memory | memory)
 
     async def _collect_local_trees(self, state: GroveState) -> tuple[Params | None, GroveState]:
         """Run a round of bagging or cyclic training; return the new model and state.

@@ -29,7 +29,9 @@ from hansa.horizontal.gbdt.setup import SETUP_KEYS, Setup
 from hansa.horizontal.gbdt.tasks import SumTask, make_exact_sum
 from hansa.learners.boosting.grower import PRECISION
 
-_OWN_KEYS: Final = (*SETUP_KEYS, CHECKS_KEY, MASK_KEY)
+CHANCES_KEY: Final = "setup/chances"
+"""The entry of the checkpoint's ``memory`` that holds each feature's chance of a random split."""
+_OWN_KEYS: Final = (*SETUP_KEYS, CHECKS_KEY, MASK_KEY, CHANCES_KEY)
 """The entries of the checkpoint's ``memory`` that do not belong to the aggregation's stages."""
 
 

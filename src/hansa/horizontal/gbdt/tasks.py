@@ -57,8 +57,15 @@ class BinTask(SumTask, frozen=True):
     weight_step: float
 
 
+class RangeTask(SumTask, frozen=True):
+    """The request for each feature's public range, which replaces the search for bin edges under a privacy budget."""
+
+    tag = "hansa.range-task/1"
+    discloses = "nothing; a party answers with the codebook's range of each feature"
+
+
 class LeafTask(SumTask, frozen=True, omit_defaults=True):
-    """The request for the gradient histograms of some leaves.
+    """The request for the gradient histograms of some leaves, or for the totals of all leaves of random trees.
 
     Args:
         number: the boosting round.

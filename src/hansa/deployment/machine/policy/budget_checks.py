@@ -33,8 +33,7 @@ def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[
         return
 
     if plan.expense is None:
-        releases_sums = plan.question or plan.protocol == "boosting"
-        remedy = "set record_level_dp in [protocol]" if releases_sums else "add a [privacy] table to the plan"
+        remedy = "set record_level_dp in [protocol]" if plan.question else "add a [privacy] table to the plan"
         refuse(policy, "max_epsilon", f"= {limit:g} requires a privacy budget; {remedy}")
 
     # The run is charged as if the party took part as often as the plan allows.

@@ -1,0 +1,150 @@
+"""Differentially private boosting with random splits, which is how trees meet a ``[privacy]`` budget.
+
+Choosing splits from noisy histograms spends the budget on every feature and level. Here the server draws each tree's splits
+from the columns' public ranges, so that a round releases only the sums G and H of each leaf's gradients and Hessians. Each
+client adds Gaussian noise to its own, and with sigma the standard deviation of all clients' noise together, a leaf's value is
+
+    w = -G / (max(H, 0) + l2 + 4 sigma)
+
+A row is in one leaf of each tree. Its vector of gradients and Hessians is clipped, so the clip norm is the L2 sensitivity
+whatever trees the server sends. The k rows of one person count 1/k each, so that the same bound holds for that person at a
+site. Rounds compose as in :class:`~hansa.aggregation.dp.record_level.RecordLevelDP`.
+
+Source: Maddock, Cormode, Wang, Maple and Jha, "Federated Boosted Decision Trees with Differential Privacy", CCS 2022 (totally
+random trees with Newton updates and uniform split candidates). Unlike there, every client adds the full noise, and the
+regularization follows from it. In a regression, clipping makes the squared error a Huber-like loss.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import Final, final
+
+import numpy as np
+
+from hansa.aggregation.dp.record_level import RecordLevelDP
+from hansa.core.examples import Examples
+from hansa.core.rng import Key
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError
+from hansa.horizontal.gbdt.dp_histograms import require_unweighted
+from hansa.horizontal.gbdt.public_ranges import PublicRanges
+from hansa.learners.boosting.boosted_trees import BoostedTrees
+from hansa.learners.boosting.gradient_boosting import Trees
+from hansa.learners.boosting.grower import Tree
+from hansa.learners.boosting.losses import LOSSES
+
+_MAX_DEPTH: Final = 10
+_SPARE_ANSWERS: Final = 6
+"""The answers that the budget covers besides one per round: the setup, and repetitions after a dropout or an interruption."""
+_NOISE_PENALTY: Final = 4.0
+"""The L2 penalty in standard deviations of the noise, which keeps the value of an empty leaf small."""
+_UNUSED_SETTINGS: Final = ("max_leaves", "min_samples_leaf", "min_split_gain", "subsample", "colsample_bynode")
+
+
+@final
+@dataclass(frozen=True)
+class RandomTrees:
+    """The DP mechanism of one run, known to the server and the clients.
+
+    Raises:
+        ConfigError: the learner has a setting that random splits cannot follow.
+    """
+
+    rows: RecordLevelDP
+    ranges: PublicRanges
+    learner: BoostedTrees
+    rounds: int
+
+    releases_per_round = 1
+
+    def __post_init__(self) -> None:
+        learner = self.learner
+        unused = [name for name in _UNUSED_SETTINGS if getattr(learner, name) != getattr(BoostedTrees(), name)]
+        if unused:
+            raise ConfigError(f"privacy: private trees split at random; remove {' and '.join(unused)} from [learner]")
+        if learner.max_depth > _MAX_DEPTH:
+            raise ConfigError(f"privacy: private trees are complete; set max_depth to at most {_MAX_DEPTH}")
+        if learner.loss not in ("log_loss", "squared_error"):
+            raise ConfigError(f"privacy: trees support the losses 'log_loss' and 'squared_error', not {learner.loss!r}")
+        if learner.numbers:
+            self.ranges.get_target_scale()
+
+    @property
+    def answers(self) -> int:
+        """The maximum number of releases per client."""
+        return self.rounds + _SPARE_ANSWERS
+
+    def compute_std(self, model: Trees) -> float:
+        """Return the standard deviation of one client's noise on each of :meth:`sum_leaves`."""
+        return self.rows.deviation(_get_clip_norm(model), self.answers)
+
+    def _get_units(self, model: Trees) -> Array:
+        """Return the units of a gradient and a Hessian, in which an ordinary row is just within the clip norm."""
+        if model.loss != "squared_error":
+            return np.array([1.0, 0.5])
+
+        _, spread = self.ranges.get_target_scale()
+        return np.array([spread, 4.0])
+
+    def sum_leaves(self, growing: Trees, data: Examples, codes: Array, scores: Array) -> Array:
+        """Return a client's clipped G and H for each node of each tree, shape (nodes, 2); 0 unless it is a leaf."""
+        require_unweighted(data)
+
+        # An error would reveal a row, so an invalid target or score only gives a meaningless vector within the bound.
+        with np.errstate(all="ignore"):
+            vectors = LOSSES[growing.loss].differentiate(scores, data.y, np.ones(len(data))) / self._get_units(growing)
+            norms = np.linalg.norm(vectors, axis=(1, 2), keepdims=True)
+            vectors = np.nan_to_num(vectors / np.maximum(norms / _get_clip_norm(growing), 1.0))
+
+        if data.persons is not None:
+            _, persons, sizes = np.unique(data.persons, return_inverse=True, return_counts=True)
+            vectors /= sizes[persons, None, None]
+
+        sums = []
+        for tree, terms in zip(growing.trees, vectors.swapaxes(0, 1), strict=True):
+            node_sums = np.zeros((len(tree.column), 2))
+            np.add.at(node_sums, tree.leaves(codes), terms)
+            sums.append(node_sums)
+        return np.concatenate(sums)
+
+    def draw(self, model: Trees, chances: Array, rng: Key) -> Tree:
+        """Return a complete tree without leaf values, in which each feature is chosen in proportion to its chance."""
+        generator = rng.generator()
+        n_splits = 2**self.learner.max_depth - 1
+        nodes = np.arange(2 * n_splits + 1)
+        is_split = nodes < n_splits
+
+        columns = generator.choice(len(chances), len(nodes), p=chances / chances.sum())
+        left = np.arange(model.bins.count) <= generator.integers(model.bins.count - 2, size=(len(nodes), 1))
+        left[:, -1] = generator.random(len(nodes)) < 0.5  # the direction of missing values
+
+        return Tree(
+            column=np.where(is_split, columns, -1),
+            left=left & is_split[:, None],
+            child=np.where(is_split, 2 * nodes + 1, nodes),
+            value=np.zeros(len(nodes)),
+            gain=np.zeros(len(nodes)),
+        )
+
+    def fit_leaves(self, model: Trees, tree: Tree, noisy_sums: Array, parties: int) -> Tree:
+        """Return a tree of :meth:`draw` with its leaf values and gains, given the total of the clients' sums for it."""
+        splits = np.flatnonzero(tree.column >= 0)
+        sums = noisy_sums * self._get_units(model)
+        for node in splits[::-1]:
+            sums[node] = sums[2 * node + 1] + sums[2 * node + 2]
+
+        gradients, hessians = sums.T
+        penalty = self.learner.l2 + _NOISE_PENALTY * self.compute_std(model) * math.sqrt(parties)
+        steps = -gradients / (np.maximum(hessians, 0.0) + penalty)
+
+        reductions = -gradients * steps / 2
+        gain = np.zeros(len(steps))
+        gain[splits] = np.maximum(reductions[1::2] + reductions[2::2] - reductions[splits], 0.0)
+        return replace(tree, value=np.where(tree.column < 0, self.learner.learning_rate * steps, 0.0), gain=gain)
+
+
+def _get_clip_norm(model: Trees) -> float:
+    """Return the bound on a row's vector: the largest norm of the log loss's gradient."""
+    return 1.0 if len(model.start) == 1 else math.sqrt(2)
