@@ -27,7 +27,7 @@ def test_two_parties_get_the_plain_result_and_a_warning(name):
         run = hs.simulate(hs.Plan(*PARTS[name], aggregation=hs.clip(10.0) | hs.secure_sum()), data)
 
     if name == "query":
-        np.testing.assert_allclose(run.answer.values, plain.answer.values, atol=1e-9)
+        np.testing.assert_allclose(run.results["server"].values, plain.results["server"].values, atol=1e-9)
     else:
         np.testing.assert_allclose(run.params.flat, plain.params.flat, atol=1e-6)
 
