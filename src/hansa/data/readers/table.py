@@ -29,6 +29,7 @@ from hansa.data.readers.cells.typed import DateCells, match_cells, to_string_arr
 from hansa.data.readers.column_source import Column
 from hansa.data.readers.encoding.codebook_mismatch import drop_unlisted_classes, replace_by_first_class
 from hansa.data.readers.encoding.columns import (
+    MISSING_CATEGORY,
     EncodedColumn,
     encode_column,
     parse_column,
@@ -557,9 +558,11 @@ def _read_split_column(name: str, table: RawTable, options: TableOptions) -> Col
         value_format = replace(value_format, parse_dates=(*value_format.parse_dates, name))
 
     column = column_types.read(name, cells, table.origins, value_format, categories=not is_time, categorical_option="")
-    if options.split_by.startswith("group") and options.missing in ("mean", "keep"):
+    are_groups = options.split_by.startswith("group") and column.numbers is None
+    if are_groups and options.missing in ("mean", "keep") and column.absent.any():
         # Rows without an identifier may be those of one person, so they form one group.
-        return replace(column, absent=np.zeros_like(column.absent))
+        groups = [group or MISSING_CATEGORY for group in column.strings]
+        return replace(column, absent=np.zeros_like(column.absent), strings=groups)
     return column
 
 
