@@ -30,6 +30,7 @@ from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
 from hansa.plan import Budget, Plan
+from hansa.plan.preparation import get_stated_options
 from hansa.privacy.accountant import account
 from hansa.privacy.calibration import noise_multiplier
 from hansa.privacy.dp_ftrl import BLT
@@ -78,7 +79,7 @@ class PrivacyBudget(Budget):
         epsilon: the maximum epsilon of the whole run.
         delta: the target delta; choose it well below 1 / (number of parties).
         unit: the privacy unit. ``"client"`` protects a party with all its examples; ``"example"`` protects each
-            example, by DP-SGD in the party's local training. With ``defaults = "0.5"``, the latter is the default for
+            example, by DP-SGD in the party's local training, or by noise on the sums of boosted trees. With ``defaults = "0.5"``, the latter is the default for
             fewer than 100 parties.
         population: the minimum number of data-owning parties needed to start the run. A population larger than the
             cohort needs less noise. Defaults to the number of parties in ``[data]``, or else the cohort size.
@@ -122,6 +123,11 @@ class PrivacyBudget(Budget):
             raise ConfigError(
                 f"privacy: {type(protocol).__name__} does not support a privacy budget; use FedAvg or another round-based protocol"
             )
+        if hasattr(protocol, "with_example_budget"):  # it adds noise of its own, as boosting does
+            if self.unit != "example":
+                raise ConfigError("privacy: trees protect each person's rows, not a whole party; set unit = 'example'")
+            target = plan.target or get_stated_options(plan).get("target", "")
+            return {"protocol": protocol.with_example_budget(self.epsilon, self.delta, plan.codebook, target)}
         if self.unit == "example":
             return {
                 "learner": _enable_dp_sgd(self, plan),

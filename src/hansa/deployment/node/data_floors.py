@@ -20,6 +20,7 @@ from hansa.deployment.machine.policy.noise_checks import replaces_output_checker
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.deployment.wire.worker_messages import Described, Measured, RowCounts
 from hansa.errors import PolicyRefused
+from hansa.privacy import phrases
 
 
 def require_floors(policy: Policy, data: str, described: Described, measured: Measured | RowCounts) -> None:
@@ -52,7 +53,7 @@ def check_noise_for_persons(policy: Policy, plan: PlanSummary, claims: Sequence[
 
     # A claim for a whole site covers all rows of a person there.
     for claim in claims:
-        if claim.unit != "example" or claim.epsilon is None:
+        if claim.unit != "example" or claim.epsilon is None or claim.note == phrases.COVERS_PERSON:
             continue
 
         epsilon = _scale_epsilon(claim.epsilon, claim.delta, most_rows)

@@ -71,6 +71,7 @@ from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.covers import estimate_cover
 from hansa.learners.boosting.encoding import append_trees, encode_trees, encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
+from hansa.privacy import phrases
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, plus the assumptions of the plan's aggregation."
@@ -251,7 +252,8 @@ class FederatedGBDT(Protocol):
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
-        return () if self.record_level_dp is None else (self.record_level_dp.claim,)
+        note = "" if self.public_ranges is None else phrases.COVERS_PERSON
+        return () if self.record_level_dp is None else (replaced(self.record_level_dp.claim, note=note),)
 
     @property
     def promise(self) -> str:

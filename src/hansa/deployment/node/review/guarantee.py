@@ -148,7 +148,7 @@ def _explain_claim(claim: DPClaim, reports_metrics: bool, contributor: str) -> I
 def _explain_for_person(claim: DPClaim, facts: RunFacts | None) -> Iterator[Item]:
     """Yield what a claim for one record means for a person with several rows, by group privacy."""
     rows = 0 if facts is None or facts.data is None else facts.data.most_rows
-    if rows > 1 and claim.unit != "client" and claim.epsilon is not None:
+    if rows > 1 and claim.unit != "client" and claim.epsilon is not None and claim.note != phrases.COVERS_PERSON:
         text = f"ε protects one row, but one person has up to {rows:,} rows. For that person, ε is {rows * claim.epsilon:.3g}"
         yield Item("For one person", f"{text}, with a larger δ." if claim.delta else f"{text}.", tone="open")
 
