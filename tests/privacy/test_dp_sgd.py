@@ -138,7 +138,7 @@ def test_rejects_cross_row_preprocessing(option: str, tmp_path: Path, monkeypatc
 def test_node_rejects_cross_row_preprocessing(tmp_path: Path) -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), Softmax(private=NEGLIGIBLE_NOISE))
     data = hs.data.arrays(examples().x, examples().y, standardize="party").partition(hs.data.IID(), parties=1)
-    with capture_logs() as lines, pytest.raises(RunError, match=r"client-0 refused .*cannot be used with this plan"):
+    with capture_logs() as lines, pytest.raises(RunError, match=r"client-0.* refused .*cannot be used with this plan"):
         loopback.run(plan, data, tmp_path)
     assert "standardize=party" in str(lines)  # only the owner learns the cause
 

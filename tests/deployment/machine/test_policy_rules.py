@@ -89,7 +89,9 @@ def test_refusal_cites_the_line_that_applies_and_names_no_other_submitter():
     assert refusal(policy, "bob", "lungs", "fedavg").startswith(
         "node.toml line 14: [policy] protocols does not allow fedavg"
     )
-    assert refusal(policy, "ada", "hearts", "fedprox").startswith('node.toml line 6: [policy] protocols = ["fedavg"]')
+    assert refusal(policy, "ada", "hearts", "fedprox").startswith(
+        "node.toml line 6: [policy] protocols does not allow fedprox"
+    )
     assert refusal(policy, "bob", "hearts", "fedavg") == (
         "node.toml line 8: [policy] rules do not let 'bob' use the dataset 'hearts'"
     )
