@@ -210,6 +210,9 @@ class DeadlineExpired(RunError):
 class QuorumNotReached(RunError):
     """A round ended with fewer contributions than its quorum."""
 
+    diverged: bool = False
+    """Whether contributions were lost because they held NaN or infinity."""
+
 
 class Deadlock(RunError):
     """Every party is blocked and no message is in flight."""

@@ -599,13 +599,16 @@ def make_quorum_error(
     if waiting or not refused:
         remedies.append("raise the deadline, lower the quorum, or invite more parties")
     # A party withdraws with the name of its error's class, and an edge server passes on its children's.
-    if diverged or any(NonFinite.__name__ in reason for reason in refused.values()):
+    diverged = diverged or any(NonFinite.__name__ in reason for reason in refused.values())
+    if diverged:
         remedies.append("the training diverges: lower the learning rate, or clip the gradients")
 
-    return QuorumNotReached(
+    error = QuorumNotReached(
         message,
         party=me.name,
         round=max(request.invited.values(), default=None),
         remedy=", and ".join(remedies) or "the owners of these parties see the whole errors",
         missing=missing,
     )
+    error.diverged = diverged
+    return error

@@ -50,14 +50,16 @@ def is_counter(metric: str) -> bool:
 
 
 def format_value(metric: str, value: float) -> str:
-    """Format a metric's value with four decimals, or a count without any. A mean of counts keeps its decimals.
+    """Format a metric's value with four decimals, or a count or a large value without any. A mean of counts keeps its decimals.
 
     >>> format_value("test_accuracy", 1.0), format_value("common", 4000.0), format_value("train_steps", 3.5)
     ('1.0000', '4,000', '3.5000')
     """
     is_count = metric in RESULT_COUNTS or metric in _OTHER_COUNTS or metric.endswith(("_steps", "_count"))
-    if is_count and float(value).is_integer():
+    if (is_count and float(value).is_integer()) or 1e4 <= abs(value) < 1e9:
         return f"{value:,.0f}"
+    if abs(value) >= 1e9:
+        return f"{value:.4g}"
     return f"{value:.4f}"
 
 

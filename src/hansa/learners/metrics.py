@@ -44,6 +44,10 @@ from hansa.learners.metric_direction import guess_direction
 Better: TypeAlias = Literal["larger", "smaller"]
 Reads: TypeAlias = Literal["predictions", "scores", "probabilities", "numbers"]
 
+AUTO_METRICS: Final = ("auto",)
+"""The ``metrics`` of a learner that reports ROC AUC or R², whichever suits its task, before its usual metrics."""
+_METRICS_BY_TASK: Final = {True: ("r2", "mse", "mae"), False: ("roc_auc", "accuracy"), None: ()}
+"""What that means for a regression, for a classifier, and while the task is unknown."""
 MOST_SUMS: Final = 4096
 """The maximum number of sufficient statistics reported per metric; beyond it, aggregation is a weighted mean."""
 WITHHELD: Final = "metrics_withheld"
@@ -570,6 +574,9 @@ def resolved(
     Raises:
         ConfigError: a metric is unknown, duplicated, or not applicable to this learner.
     """
+    if tuple(metrics) == AUTO_METRICS:
+        metrics = _METRICS_BY_TASK[numbers]
+
     by_name: dict[str, Metric] = {}
     for spec in metrics:
         name, metric = _resolve_spec(place, spec)

@@ -19,10 +19,12 @@ from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, Tracker, plain
 from hansa.artifacts.strict_json import dumps
 from hansa.core.escaping import printable
 
-_PRIORITY_METRICS = ("test_accuracy", "test_loss", "train_loss")
+_PRIORITY_METRICS = ("party_roc_auc", "party_r2", "test_accuracy", "test_loss", "train_loss")
 _PARTY_COUNTS = ("party_count", "party_unseen_count")
 _SUMMARY_SUFFIXES = ("_mean", "_median", "_worst_decile")
 _SECONDS_BETWEEN_BASELINE_LINES = 1.0
+_SECONDS_BETWEEN_ROUND_LINES = 10.0
+_MAX_ROUND_LINES = 30
 
 
 def progress(as_json: bool = False, stream: TextIO | None = None) -> Tracker:
@@ -37,6 +39,8 @@ def progress(as_json: bool = False, stream: TextIO | None = None) -> Tracker:
 class Lines:
     """A tracker that prints one plain line per round.
 
+    Of a long run, it prints each tenth, the rounds with a note, and a line after ten seconds of silence.
+
     >>> import sys
     >>> Lines(sys.stdout).round(RoundRecord(12, {"test_accuracy": 0.9123}, {}, "", 0.0, 0.021))
     round 12  test_accuracy 0.9123  0.02 s
@@ -46,6 +50,7 @@ class Lines:
         self.stream = stream
         self._epsilon = epsilon
         self._rounds: int | None = None
+        self._round_printed_at = -math.inf
         self._baselines_printed_at = -math.inf
 
     def begin(self, info: RunInfo) -> None:
@@ -63,6 +68,14 @@ class Lines:
 
     def round(self, record: RoundRecord) -> None:
         """Print the metrics of a round."""
+        rounds = self._rounds or 0
+        step = rounds // 10 if rounds > _MAX_ROUND_LINES else 1
+        is_last = record.round == rounds or "best_round" in record.metrics
+        is_overdue = monotonic() - self._round_printed_at >= _SECONDS_BETWEEN_ROUND_LINES
+        if record.round % step and not (is_last or is_overdue or record.note):
+            return
+
+        self._round_printed_at = monotonic()
         label = f"round {record.round}"
         if self._rounds:
             label += f"/{self._rounds}"

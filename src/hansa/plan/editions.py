@@ -48,6 +48,15 @@ def _reads_table(fields: Mapping[str, Any]) -> bool:
     return may_read_table(fields.get("data"))
 
 
+def _is_evaluated(fields: Mapping[str, Any]) -> bool:
+    """Return whether the sites report the learner's metrics. Fleets and vertical protocols have their own."""
+    return "evaluation" in getattr(fields.get("protocol"), "__dataclass_fields__", ())
+
+
+def _evaluates_tables(fields: Mapping[str, Any]) -> bool:
+    return _reads_table(fields) and _is_evaluated(fields)
+
+
 def _averages_tables(fields: Mapping[str, Any]) -> bool:
     """Return whether the sites train on tables, under an algorithm that works with any local optimizer."""
     return _reads_table(fields) and schema.display_name(type(fields["protocol"])) in ("fedavg", "fedprox")
@@ -89,6 +98,8 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             Default("protocol", ("fedavg", "fedsgd", "fedprox", "qfedavg", "scaffold", "fednova"), {"quorum": 0.66}),
             Default("protocol", ("fedavgm", "fedadagrad", "fedadam", "fedyogi"), {"quorum": 0.66}),
             # Evaluation
+            Default("learner", ("boosted_trees", "xgboost", "lightgbm"), {"metrics": [AUTO]}, when=_is_evaluated),
+            Default("learner", ("softmax", "linear", "mlp"), {"metrics": [AUTO]}, when=_evaluates_tables),
             # Boosted trees. Each level separates only one category of a column, so the trees are deep, and sampling the
             # features offsets their variance. Private trees split at random, and need larger leaves and steps.
             Default("learner", ("boosted_trees",), {"max_depth": 8, "colsample_bynode": 0.5}, is_private=False),

@@ -6,7 +6,7 @@ from typing import Final
 
 from hansa.presentation.svg_charts import number
 
-_NAMES: Final = dict.fromkeys(("roc_auc", "pooled_roc_auc"), "area under the ROC curve")
+_NAMES: Final = dict.fromkeys(("roc_auc", "pooled_roc_auc"), "area under the ROC curve") | {"r2": "R²"}
 
 
 def describe_metric(stem: str) -> str:

@@ -35,6 +35,7 @@ from hansa.presentation.svg_charts import text
 from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.statement import Statement
 from hansa.remote.download import Download
+from hansa.reporting import quality
 from hansa.simulation.engine.message_log import Traffic, total
 from hansa.simulation.provenance import Provenance
 from hansa.simulation.run import Run
@@ -322,8 +323,10 @@ class RemoteRun(Run):
         sent = total(self.traffic.values())
 
         lines = [f"cause: {self.cause}"] if self.cause else []
+        lines += quality.summarize_saved(self.saved)
+        replaced = quality.REPLACED_METRICS if quality.has_short_summary(self.saved) else ()
         for name, value in self.saved.metrics.items():
-            if _is_headline(name) or name in metric_series.RESULT_COUNTS:
+            if (_is_headline(name) and name not in replaced) or name in metric_series.RESULT_COUNTS:
                 label = metric_series.RESULT_COUNTS.get(name, name)
                 lines.append(f"{label:<24} {metric_series.format_value(name, value)}")
 

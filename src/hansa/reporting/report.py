@@ -31,7 +31,7 @@ from hansa.presentation.html_blocks import paragraph
 from hansa.presentation.metric_text import describe_metric, format_metric
 from hansa.presentation.svg_charts import number, text
 from hansa.privacy.query_text import format_study
-from hansa.reporting import answer_files, answers, classification, facts, fleet
+from hansa.reporting import answer_files, answers, classification, facts, fleet, quality
 from hansa.reporting.attacks import render_attacks
 from hansa.reporting.details import render_details
 from hansa.reporting.disclosures import render_disclosures
@@ -271,15 +271,17 @@ def _render_result(run: SavedRun, at: str) -> str:
     if facts.get_kind(run).output == "answer" or result_table.get_answer(run.status, "text"):
         return answers.render_answer(run, at)
 
+    lines = quality.summarize_saved(run)
+    html = "".join(paragraph(f"{line}.", "" if index else "lead") for index, line in enumerate(lines))
+
     gains = run.gains
-    if gains is None:
-        return _render_primary_metric(run, at, gains)
-    comparison = render_gains(gains) if gains else paragraph(gains.verdict)
-    return comparison + _render_primary_metric(run, at, gains)
+    if gains is not None:
+        html += render_gains(gains) if gains else paragraph(gains.verdict)
+    return html + _render_primary_metric(run, at, gains, is_stated=bool(lines) and quality.has_short_summary(run))
 
 
-def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None) -> str:
-    """Render the primary metric with its charts, and with the baselines on the same rows."""
+def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None, is_stated: bool) -> str:
+    """Render the primary metric with its charts and baselines. Its value is not repeated if it ``is_stated``."""
     kind = facts.get_kind(run)
     status = facts.get_status(run)
     metric, points, baselines = _get_primary_metric(run)
@@ -292,7 +294,7 @@ def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None) -> str:
         if name in run.metrics
     )
     device_metrics = fleet.render_device_metrics(run)
-    if not metric and gains:
+    if not metric and (gains or is_stated):
         return counters + device_metrics
     if not metric:
         return counters or device_metrics or paragraph(_explain_no_result(run))
@@ -320,7 +322,8 @@ def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None) -> str:
 
     # Where the gains have judged the local models, a second verdict from other parties' rows would only mislead.
     judged = {label: value for label, value in baselines.items() if not (gains and label == LOCAL_ONLY)}
-    lead = _render_lead(run, metric, points, judged) + paragraph(qualify_baselines(baselines))
+    lead = "" if is_stated else _render_lead(run, metric, points, judged)
+    lead += paragraph(qualify_baselines(baselines))
     return lead + device_metrics + counters + grid + caveats
 
 
@@ -333,7 +336,7 @@ def _render_lead(run: SavedRun, metric: str, points: _Points, baselines: Mapping
         return paragraph(f"The model has diverged: its {name} is not finite.", "lead")
 
     subject = _choose_subject(run, last_round)
-    article = "an" if name[:1] in "aeiou" else "a"
+    article = "an" if name[:1] in "aeiouR" else "a"
     value = f"<strong>{text(format_metric(stem, final))}</strong>"
     split = describe_split(metric, vertical=facts.get_kind(run).layout == "vertical")
     lead = f'<p class="lead">{subject} {article} {text(name)} of {value} {text(split)}.</p>'

@@ -7,7 +7,7 @@ from functools import partial
 from itertools import islice
 
 from hansa.artifacts import model_file, personal_models
-from hansa.artifacts.classification import measure_central, read_pooled, select_results
+from hansa.artifacts.classification import Classification, measure_central, read_pooled, select_results
 from hansa.artifacts.model_artifact import is_self_contained
 from hansa.artifacts.records import MAX_MEMBERS
 from hansa.config.toml import tables_of
@@ -77,8 +77,13 @@ def _write_party_models(folder: RunFolder, run: Run, data: FederatedData, metada
                 folder.write_model(tuned, plan.learner, party=party, metadata=metadata)
 
 
-def write_classification(folder: RunFolder, run: Run, data: FederatedData, counted: PooledProgress) -> None:
-    """Record a classifier's ROC curves and confusion matrix; ``counted`` is the last report with the parties' counts."""
+def write_classification(
+    folder: RunFolder, run: Run, data: FederatedData, counted: PooledProgress
+) -> Classification | None:
+    """Record a classifier's ROC curves and confusion matrix, and return those of the central test set.
+
+    ``counted`` is the last report with the parties' counts.
+    """
     metrics = run.history[-1].metrics if run.history else {}
     was_tested_centrally = any(name.startswith("test_") for name in metrics)
 
@@ -86,3 +91,4 @@ def write_classification(folder: RunFolder, run: Run, data: FederatedData, count
     if run.params is not None and "learner" in run.plan.protocol.uses and was_tested_centrally:
         central = measure_central(run.plan.learner, run.params, data.central_test)
     folder.annotate(select_results(metrics, central, read_pooled(counted)))
+    return central

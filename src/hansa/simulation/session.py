@@ -465,6 +465,7 @@ class Session:
             run = replaced(run, attack_effect=effect)
         if self.folder is not None:
             self._write_results(self.folder, run)
+            run = replaced(run, classification=write_classification(self.folder, run, self.data, self.pooled_report))
         if self.settings.baselines and status == "completed":
             run = self._add_baselines(run)
 
@@ -506,9 +507,8 @@ class Session:
         return replaced(run, baselines=baselines.central, gains=baselines.gains, seconds=seconds)
 
     def _write_results(self, folder: RunFolder, run: Run) -> None:
-        """Write the run's models, its classification report, and the parties' final states and results."""
+        """Write the run's models, and the parties' final states and results."""
         write_models(folder, run, self.data)
-        write_classification(folder, run, self.data, self.pooled_report)
         if run.attack_effect is not None:
             folder.annotate({"attack_effect": asdict(run.attack_effect)})
 

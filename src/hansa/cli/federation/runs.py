@@ -178,7 +178,11 @@ def _print_download(credentials: Credentials, view: RunView, folder: Path, fetch
     """Print what was written, the answer of an analysis, where the other results are, and the privacy guarantees."""
     from hansa.artifacts import model_file
     from hansa.artifacts.saved_run import read_tail
-    from hansa.reporting import answer_files
+    from hansa.reporting import answer_files, quality
+
+    saved = read_tail(folder) if folder / "status.json" in fetched.files else None
+    for line in [] if saved is None else quality.summarize_saved(saved):
+        show(line)
 
     show(f"wrote {format_count(len(fetched.files), 'file')} into {folder}")
     labels = []
@@ -188,8 +192,6 @@ def _print_download(credentials: Credentials, view: RunView, folder: Path, fetch
                 show(f"{label}: {path}")
                 labels.append(label)
 
-    has_status = folder / "status.json" in fetched.files
-    saved = read_tail(folder) if has_status else None
     for line in _find_answer(saved, fetched).splitlines():
         show(printable(line, 4000))
 
@@ -206,6 +208,8 @@ def _print_download(credentials: Credentials, view: RunView, folder: Path, fetch
         show(f"tables and figures: {folder / answer_files.FOLDER}")
     if folder / "report.html" in fetched.files:
         show(f"report: {folder / 'report.html'}")
+    if saved is not None and quality.has_short_summary(saved) and saved.signature.recipe:
+        show(quality.suggest_prediction(folder))
 
     signature = model_file.read_signature(folder / model_file.FILE) if "model" in labels else None
     if signature is not None and signature.recipe:  # only then can the model read a raw table

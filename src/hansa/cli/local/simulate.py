@@ -26,7 +26,7 @@ from hansa.config.extras import require
 from hansa.config.toml import inline
 from hansa.data import ByColumn, FederatedData
 from hansa.data.readers.detection.record import describe_record
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, NonFinite
 from hansa.monitoring.by_name import create_tracker
 from hansa.monitoring.display import is_terminal
 from hansa.monitoring.progress import progress
@@ -283,7 +283,10 @@ def finish(run: Run, folder: Path, json: bool, resume_command: str = "", resumed
 def _suggest_resuming(run: Run, folder: Path, resume_command: str, resumed: bool) -> None:
     """Show how to continue a run that ended early, or how to extend a completed one that was already resumed once."""
     if run.status != "completed":
-        if (folder / "checkpoint.bin").exists():
+        # The same settings would diverge again.
+        errors = [run.error, *(failure.error for failure in run.failures)]
+        diverged = any(isinstance(error, NonFinite) or getattr(error, "diverged", False) for error in errors)
+        if (folder / "checkpoint.bin").exists() and not (diverged and run.status == "failed"):
             show(f"  resume from the last checkpoint: {resume_command}")
     elif resumed:
         last_round = max(record.round for record in run.history)

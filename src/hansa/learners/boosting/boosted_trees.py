@@ -300,6 +300,8 @@ class BoostedTrees:
         """Return the configured metrics, or the default ones."""
         defaults = {"log_loss": ("accuracy",), "cox": ("c_index",)}.get(self.loss, ("mse", "mae"))
         specs = defaults if self.metrics is None else self.metrics
+        if self.loss == "cox" and specs == measures.AUTO_METRICS:
+            specs = defaults
         return measures.resolved("BoostedTrees.metrics", specs, numbers=self.numbers)
 
 

@@ -30,7 +30,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense, Tensor, all_finite
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.learners.metrics import Metric, MetricSpec, resolved
+from hansa.learners.metrics import AUTO_METRICS, Metric, MetricSpec, resolved
 from hansa.learners.numpy import dp_sgd, inputs, reference
 from hansa.learners.numpy.evaluation import backpropagate, evaluate_parties, mean_loss_and_grad, outputs
 from hansa.learners.numpy.initializers import init_params
@@ -45,6 +45,7 @@ from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, refuse_private, r
 Engine: TypeAlias = Literal["batched", "book"]
 Precision: TypeAlias = Literal["float32", "float64"]
 
+_MAX_CLASSES_FOR_AUC = 15
 _CACHE_BYTES = 1 << 20
 _MAX_PARTIES_PER_CALL = 128
 
@@ -171,11 +172,19 @@ class NetworkLearner(ABC):
 
     def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
         """Evaluate each party as :meth:`evaluate` does, in one pass."""
-        return evaluate_parties(self._name, self.network(params), params, datas, self._metrics(params))
+        network = self.network(params)
+        metrics = self._metrics(params)
+
+        # Only the defaults support sample weights, and the AUC sorts all rows once for each class.
+        if self.metrics == AUTO_METRICS and (
+            network.widths[-1] > _MAX_CLASSES_FOR_AUC or any(data.weights is not None for data in datas)
+        ):
+            metrics = None
+        return evaluate_parties(self._name, network, params, datas, metrics)
 
     def check_weights(self) -> None:
         """Reject explicit metrics, which ignore sample weights."""
-        if self.metrics is not None:
+        if self.metrics not in (None, AUTO_METRICS):
             raise ConfigError(
                 f"{self._name}.metrics do not support sample weights; remove metrics to get the weighted defaults"
             )

@@ -1,0 +1,144 @@
+"""What the summaries and the report say first about a model: its held-out quality, and whether it beats a constant.
+
+The parties' own figures lead, because nodes report them too. A central test set usually exists only in a simulation.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from hansa._installation import join_command
+from hansa.artifacts.classification import Classification
+from hansa.artifacts.records import RoundRecord
+from hansa.artifacts.saved_run import SavedRun
+from hansa.core.plurals import format_count
+from hansa.learners.metrics import AUTO_METRICS, WITHHELD
+from hansa.presentation.metric_text import format_metric
+from hansa.reporting import facts
+from hansa.reporting.classification import select_result
+
+LABELS: Final = {"roc_auc": "AUC", "r2": "R²", "c_index": "C-index", "accuracy": "accuracy", "mae": "MAE"}
+"""The metrics that a short summary states, with the most telling first."""
+REPLACED_METRICS: Final = frozenset(
+    f"{split}_{stem}" for split in ("train", "test", "party") for stem in (*LABELS, "loss", "mse", "steps", WITHHELD)
+)
+"""The metrics that a short summary does not list again."""
+_UNDER_DP: Final = (
+    "Nodes report no held-out quality, because epsilon would not cover it; predict rows whose outcome you know, or bind a"
+    " test set on the hub"
+)
+_Z_95: Final = 1.645
+"""The one-sided 95% quantile of the normal distribution."""
+
+
+def has_short_summary(run: SavedRun) -> bool:
+    """Return whether a run's plan leaves the choice of metrics open. A plan that names its metrics gets all of them listed."""
+    return facts.get_table(facts.read_settings(run), "learner").get("metrics") == list(AUTO_METRICS)
+
+
+def summarize_saved(run: SavedRun) -> list[str]:
+    """Return :func:`summarize_quality` for a run folder; nothing unless the run has completed."""
+    if facts.get_status(run) != "completed":
+        return []
+
+    is_private = run.statement is not None and bool(run.statement.dp)
+    return summarize_quality(run.records, select_result(run), is_short=has_short_summary(run), is_private=is_private)
+
+
+def summarize_quality(
+    records: Sequence[RoundRecord], result: Classification | None, *, is_short: bool, is_private: bool
+) -> list[str]:
+    """Return the first lines of a completed run's summary.
+
+    Args:
+        records: the run's rounds.
+        result: a classifier's confusion matrix and ROC curves, if the run has them.
+        is_short: whether to state the figures. Otherwise the caller lists the metrics, and this only warns.
+        is_private: whether the run has differential privacy.
+    """
+    if not records:
+        return []
+
+    record = records[-1]
+    lines = _state_figures(record) if is_short else []
+    if is_short and is_private and not record.parties:
+        lines.append(_UNDER_DP)
+
+    # Every kind of run may report an AUC or R², but a prediction or a feature selection has no model to judge.
+    finding = _compare_with_constant(record, result) if record.round else ""
+    return [*lines, f"Warning: {finding}"] if finding else lines
+
+
+def suggest_prediction(folder: Path) -> str:
+    """Return the last line of a short summary."""
+    return f"next: {join_command(['hansa', 'predict', str(folder), 'new.csv'])}"
+
+
+def _state_figures(record: RoundRecord) -> list[str]:
+    """Return a line for the parties' held-out rows, and one for a central test set that has other rows."""
+    metrics = record.metrics
+    lines = []
+    if figures := _format_figures(metrics, "party"):
+        parties = format_count(metrics.get("party_count", 0), "party", "parties")
+        n_rows = "the" if "party_unseen_count" in metrics else f"{_count_rows(record):,.0f}"
+        lines.append(f"{figures} on {n_rows} held-out rows of {parties}")
+
+    is_same_test = math.isclose(metrics.get("test_loss", math.nan), metrics.get("party_loss", math.nan), rel_tol=1e-4)
+    lacks_auc = "test_roc_auc" in metrics and "party_roc_auc" not in metrics
+    if (lacks_auc or not is_same_test) and (figures := _format_figures(metrics, "test")):
+        lines.append(f"{figures} on the central test set")
+
+    if n_withholding := metrics.get(f"party_{WITHHELD}"):
+        parties = format_count(n_withholding, "party", "parties")
+        lines.append(
+            f"{parties} withheld metrics, because the held-out rows, or those of one class, are below min_rows"
+        )
+    return lines
+
+
+def _format_figures(metrics: Mapping[str, float], split: str) -> str:
+    values = {stem: metrics.get(f"{split}_{stem}", math.nan) for stem in LABELS}
+    return ", ".join(
+        f"{LABELS[stem]} {format_metric(stem, value)}" for stem, value in values.items() if not math.isnan(value)
+    )
+
+
+def _count_rows(record: RoundRecord) -> float:
+    return sum(scores.get("examples", 0.0) for scores in record.parties.values())
+
+
+def _compare_with_constant(record: RoundRecord, result: Classification | None) -> str:
+    """Return why the model is no better than a constant; empty if it is better, or if the run cannot tell.
+
+    An AUC must pass a one-sided Mann-Whitney test: without any signal, its variance is about 1 / (12 n p (1 - p)) for n rows,
+    of which the share p is in one class. Parties do not report p, so without a confusion matrix it is taken to be 1/2,
+    which warns least.
+    """
+    metrics = record.metrics
+    if metrics.get("party_r2", metrics.get("test_r2", math.nan)) <= 0:
+        return "the model is no better than a constant: the mean of the held-out targets has a smaller squared error"
+
+    auc = metrics.get("party_roc_auc", metrics.get("test_roc_auc", math.nan))
+    n_rows = _count_rows(record)
+    majority = 0.5
+    accuracy = math.nan
+    if result is not None and result.curves and np.any(result.confusion):
+        confusion = np.array(result.confusion)
+        n_rows = max(n_rows, confusion.sum())
+        majority = confusion.sum(axis=1).max() / confusion.sum()
+        accuracy = confusion.trace() / confusion.sum()
+        if math.isnan(auc):
+            auc = float(np.mean([curve.auc for curve in result.curves]))
+
+    precision = 12 * n_rows * majority * (1 - majority)
+    margin = _Z_95 / math.sqrt(precision) if precision > 0 else 0.0
+    if auc <= 0.5 + margin:
+        return f"the model is no better than a constant, as far as these rows show: chance can give an AUC of {auc:.2f}"
+    if accuracy <= majority:
+        return f"always predicting the most frequent class is at least as accurate ({majority:.1%}); use the model's probabilities"
+    return ""
