@@ -122,7 +122,7 @@ def test_summaries_over_parties_do_not_displace_other_metrics() -> None:
 
     line = format_metrics(dict.fromkeys(names, 0.5))
 
-    assert line == "train_loss 0.5000  party_loss 0.5000  party_roc_auc 0.5000"
+    assert line == "party_roc_auc 0.5000  train_loss 0.5000  party_loss 0.5000"
 
 
 def test_summaries_over_parties_do_not_fill_the_line() -> None:

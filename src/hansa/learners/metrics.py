@@ -574,8 +574,9 @@ def resolved(
     Raises:
         ConfigError: a metric is unknown, duplicated, or not applicable to this learner.
     """
-    if tuple(metrics) == AUTO_METRICS:
-        metrics = _METRICS_BY_TASK[numbers]
+    named = [spec for spec in metrics if spec not in AUTO_METRICS]
+    if len(named) < len(metrics):
+        metrics = [*(name for name in _METRICS_BY_TASK[numbers] if name not in named), *named]
 
     by_name: dict[str, Metric] = {}
     for spec in metrics:

@@ -31,6 +31,8 @@ from hansa.deployment.wire.worker_messages import Result
 from hansa.errors import HansaError, Unreachable
 from hansa.plan.exported_learner import find_original_learner
 from hansa.remote.coordinator.home import find_home, read_result
+from hansa.reporting.importance import render_importance
+from hansa.reporting.report import report
 
 
 @final
@@ -90,6 +92,10 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
         files += _write_local_files(home, run, folder, notify)
     else:
         files += _make_self_contained(credentials, folder)
+
+    # The hub's report leaves out what only those who hold the model may know.
+    if folder / "report.html" in files and render_importance(read_tail(folder)):
+        (folder / "report.html").write_text(report(folder), encoding="utf-8")
 
     return Download(files, tables, here)
 

@@ -75,8 +75,8 @@ def summarize_quality(
 
 
 def suggest_prediction(folder: Path) -> str:
-    """Return the last line of a short summary."""
-    return f"next: {join_command(['hansa', 'predict', str(folder), 'new.csv'])}"
+    """Return the last line of a summary."""
+    return f"next: {join_command(['hansa', 'predict', str(folder), 'FILE.csv'])}"
 
 
 def _state_figures(record: RoundRecord) -> list[str]:

@@ -48,6 +48,7 @@ from hansa.reporting.headline import (
     strip_split,
 )
 from hansa.reporting.html import duration, figures, join_blocks, page, progress, section, short_duration, size
+from hansa.reporting.importance import render_importance
 from hansa.reporting.lineage import render_models
 from hansa.reporting.model_comparison import render_model_comparison
 from hansa.reporting.participants import render_participants
@@ -294,19 +295,17 @@ def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None, is_state
         if name in run.metrics
     )
     device_metrics = fleet.render_device_metrics(run)
-    if not metric and (gains or is_stated):
-        return counters + device_metrics
+    charts = [chart] if (chart := render_importance(run)) else []
     if not metric:
-        return counters or device_metrics or paragraph(_explain_no_result(run))
+        explanation = "" if gains or is_stated else paragraph(_explain_no_result(run))
+        return (counters + device_metrics or explanation) + _render_charts(charts)
 
     # The console draws the learning curves itself.
-    charts = []
     needs_curve = len(points) > 1 and not at
     if baselines or needs_curve:
         vertical = kind.layout == "vertical"
         charts.append(render_result_chart(metric, points, baselines, vertical, directions=run.directions))
     charts += classification.draw_classification(run)
-    grid = f'<div class="charts">{join_blocks(charts)}</div>' if charts else ""
 
     caveats = paragraph(classification.explain_absence(run), "faint")
     is_flower_app = facts.get_table(facts.read_settings(run), "protocol").get("name") == "flower"
@@ -324,7 +323,11 @@ def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None, is_state
     judged = {label: value for label, value in baselines.items() if not (gains and label == LOCAL_ONLY)}
     lead = "" if is_stated else _render_lead(run, metric, points, judged)
     lead += paragraph(qualify_baselines(baselines))
-    return lead + device_metrics + counters + grid + caveats
+    return lead + device_metrics + counters + _render_charts(charts) + caveats
+
+
+def _render_charts(charts: list[str]) -> str:
+    return f'<div class="charts">{join_blocks(charts)}</div>' if charts else ""
 
 
 def _render_lead(run: SavedRun, metric: str, points: _Points, baselines: Mapping[str, float]) -> str:

@@ -171,6 +171,13 @@ def test_fetched_trees_predict_as_simulated_ones(tmp_path: Path) -> None:
 
     fetched, simulated = (hs.read_run(tmp_path / name) for name in ("fetched", "simulated"))
     assert fetched.signature.dtype == simulated.signature.dtype
+
+    # Members who may not fetch the model can read the hub's report.
+    reports = {
+        path.parent.name: "Feature importance" in path.read_text("utf-8") for path in tmp_path.rglob("report.html")
+    }
+    assert reports.pop("fetched") and reports.pop("simulated") and list(reports.values()) == [False]
+
     table = tmp_path / "sites" / "north.csv"
     np.testing.assert_allclose(fetched.predict_proba(table)["yes"], simulated.predict_proba(table)["yes"], atol=1e-6)
 

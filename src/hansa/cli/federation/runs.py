@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -208,12 +207,10 @@ def _print_download(credentials: Credentials, view: RunView, folder: Path, fetch
         show(f"tables and figures: {folder / answer_files.FOLDER}")
     if folder / "report.html" in fetched.files:
         show(f"report: {folder / 'report.html'}")
-    if saved is not None and quality.has_short_summary(saved) and saved.signature.recipe:
-        show(quality.suggest_prediction(folder))
 
     signature = model_file.read_signature(folder / model_file.FILE) if "model" in labels else None
     if signature is not None and signature.recipe:  # only then can the model read a raw table
-        show(f"next: hansa predict {shlex.quote(str(folder))} FILE.csv")
+        show(quality.suggest_prediction(folder))
 
 
 def _find_answer(saved: SavedRun | None, fetched: Download) -> str:

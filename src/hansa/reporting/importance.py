@@ -1,0 +1,89 @@
+"""The report's feature importance by source column, computed from the model alone.
+
+For trees it is a column's share of the total split gain. For a linear model it is the standard deviation of the column's
+term in the score, which for a standardized number is the magnitude of its coefficient.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import numpy as np
+
+from hansa.artifacts.prediction import read_schema
+from hansa.artifacts.saved_run import SavedRun
+from hansa.core.model.scaling import Scaling
+from hansa.core.params import Params
+from hansa.data.signature.affine import Affine, add_scaling, list_columns
+from hansa.errors import HansaError
+from hansa.presentation import svg_charts
+from hansa.presentation.html_blocks import paragraph
+from hansa.reporting import facts
+
+_MAX_COLUMNS: Final = 15
+_TREES: Final = ("boosted_trees", "xgboost", "lightgbm")
+_LINEAR: Final = ("softmax", "linear")
+_GAIN: Final = "Each column's share of the trees' total split gain, which favours columns with many distinct values."
+_EFFECT: Final = (
+    "Each column's share of the standardized coefficients. The model does not know how frequent a column's categories are,"
+    " so they count equally."
+)
+
+
+def render_importance(run: SavedRun) -> str:
+    """Render the most important columns; empty unless the folder has trees or a standardized linear model, and
+    their feature schema.
+
+    A hub's folder has no such schema. That matters, because members who may not fetch the model can read its report.
+    """
+    learner = facts.get_table(facts.read_settings(run), "learner").get("name")
+    if learner not in (*_TREES, *_LINEAR):
+        return ""
+
+    measure, method = (measure_gains, _GAIN) if learner in _TREES else (measure_effects, _EFFECT)
+    try:
+        recipe = read_schema(run.folder).get("recipe", {})
+        by_column = measure(run.params, recipe) if recipe.get("columns") else {}
+    except (HansaError, LookupError, TypeError, ValueError):  # the folder has no whole model, or is damaged
+        return ""
+
+    total = sum(by_column.values())
+    if not 0 < total < np.inf:
+        return ""
+
+    ranked = sorted(by_column, key=by_column.__getitem__, reverse=True)
+    shares = {name: by_column[name] / total for name in ranked[:_MAX_COLUMNS]}
+    if len(ranked) > len(shares):
+        method += f" These are the first {len(shares)} of {len(ranked):,} columns."
+    return svg_charts.bars("Feature importance", shares, format_value="{:.1%}".format) + paragraph(method, "faint")
+
+
+def measure_gains(params: Params, recipe: Mapping[str, Any]) -> dict[str, float]:
+    """Return each column's share of the split gain of boosted trees."""
+    from hansa.learners.boosting.boosted_trees import BoostedTrees  # it imports all of gradient boosting
+
+    gains = BoostedTrees().trees(params).importance()
+    return {column.name: gains[column.start : column.start + column.width].sum() for column in list_columns(recipe)}
+
+
+def measure_effects(params: Params, recipe: Mapping[str, Any]) -> dict[str, float]:
+    """Return the standard deviation of each column's term in a linear model; nothing if a column's own spread is unknown."""
+    if params.layout.scaling:
+        recipe = add_scaling(recipe, Scaling.of(params))
+    first_party: Mapping[str, Any] = next(iter(recipe.get("parties", {}).values()), {})
+    recipe = {**recipe, **first_party}
+    deviations = Affine.of(recipe).deviation
+
+    effects = {}
+    for column in list_columns(recipe):
+        features = slice(column.start, column.start + column.width)
+        weights = params["weight"][:, features].astype(np.float64)  # (outputs, features)
+        if column.categories and not column.is_ordinal:
+            n_dropped = len(column.categories) - column.width
+            weights = np.pad(weights / deviations[features], ((0, 0), (n_dropped, 0))).std(axis=1)
+        elif "mean" not in recipe and not column.code.keys() & {"mean", "deviation"}:
+            return {}
+        effects[column.name] = float(np.linalg.norm(weights))
+
+    return effects
