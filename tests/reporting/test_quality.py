@@ -26,10 +26,11 @@ def write_plan(folder, target, learner, rounds=8):
     for index in range(3):
         ROWS.assign(y=target)[index::3].to_csv(folder / f"site{index}.csv", index=False)
 
-    protocol = '"boosting", reveal_histograms = true' if learner == "boosted_trees" else '"fedavg"'
+    protocol = '"boosting"' if learner == "boosted_trees" else '"fedavg"'
+    stage = "secure_sum" if learner == "boosted_trees" else "mean"
     (folder / "plan.toml").write_text(
         f'defaults = "0.5"\ntarget = "y"\nprotocol = {{ name = {protocol}, rounds = {rounds} }}\n'
-        f'[learner]\nname = "{learner}"\n[data]\nsource = "csv:site*.csv"\n'
+        f'[learner]\nname = "{learner}"\n[data]\nsource = "csv:site*.csv"\n[[aggregation]]\nname = "{stage}"\n'
     )
     return hs.Plan.load(folder / "plan.toml")
 
@@ -74,7 +75,7 @@ def test_model_of_noise_is_no_better_than_a_constant(tmp_path, target):
     [("linear", measure_effects, TERMS.std()), ("boosted_trees", measure_gains, TERMS.var())],
 )
 def test_importance_follows_the_true_terms_in_any_unit(tmp_path, learner, measure, expected):
-    run = simulate(tmp_path, PRICE, learner, rounds=50)
+    run = simulate(tmp_path, PRICE, learner, rounds=50 if learner == "linear" else 8)
     found = pd.Series(measure(run.params, run.signature.recipe))
     assert dict(found / found.sum()) == pytest.approx({**expected / expected.sum(), "noise": 0}, abs=0.05)
     assert "Feature importance" in (run.folder / "report.html").read_text("utf-8")

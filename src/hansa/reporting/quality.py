@@ -32,6 +32,7 @@ _UNDER_DP: Final = (
     "Nodes report no held-out quality, because epsilon would not cover it; predict rows whose outcome you know, or bind a"
     " test set on the hub"
 )
+_CONSTANT: Final = "as far as the test rows can show, the model is no better than a constant"
 _Z_95: Final = 1.645
 """The one-sided 95% quantile of the normal distribution."""
 
@@ -117,14 +118,16 @@ def _compare_with_constant(record: RoundRecord, result: Classification | None) -
 
     An AUC must pass a one-sided Mann-Whitney test: without any signal, its variance is about 1 / (12 n p (1 - p)) for n rows,
     of which the share p is in one class. Parties do not report p, so without a confusion matrix it is taken to be 1/2,
-    which warns least.
+    which warns least. R² must pass a paired test of the squared errors against those of the mean, whose statistic is about
+    sqrt(n R² / (1 - R²)) / 2 for a calibrated model.
     """
     metrics = record.metrics
-    if metrics.get("party_r2", metrics.get("test_r2", math.nan)) <= 0:
-        return "the model is no better than a constant: the mean of the held-out targets has a smaller squared error"
+    n_rows = _count_rows(record)
+    r2 = metrics.get("party_r2", metrics.get("test_r2", math.nan))
+    if r2 <= 0 or 0 < n_rows * r2 <= 4 * _Z_95**2 * (1 - r2):
+        return f"{_CONSTANT}, with an R² of {r2:.2g}"
 
     auc = metrics.get("party_roc_auc", metrics.get("test_roc_auc", math.nan))
-    n_rows = _count_rows(record)
     majority = 0.5
     accuracy = math.nan
     if result is not None and result.curves and np.any(result.confusion):
@@ -138,7 +141,7 @@ def _compare_with_constant(record: RoundRecord, result: Classification | None) -
     precision = 12 * n_rows * majority * (1 - majority)
     margin = _Z_95 / math.sqrt(precision) if precision > 0 else 0.0
     if auc <= 0.5 + margin:
-        return f"the model is no better than a constant, as far as these rows show: chance can give an AUC of {auc:.2f}"
+        return f"{_CONSTANT}, with an AUC of {auc:.2f}"
     if accuracy <= majority:
         return f"always predicting the most frequent class is at least as accurate ({majority:.1%}); use the model's probabilities"
     return ""
