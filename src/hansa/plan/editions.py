@@ -45,7 +45,8 @@ class Edition(NamedTuple):
 
 
 def _reads_table(fields: Mapping[str, Any]) -> bool:
-    return may_read_table(fields.get("data"))
+    """Return whether the plan names a table or one of its columns. Arrays and images keep their learner's defaults."""
+    return bool(fields.get("data") or fields.get("target")) and may_read_table(fields.get("data"))
 
 
 def _is_evaluated(fields: Mapping[str, Any]) -> bool:

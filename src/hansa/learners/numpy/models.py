@@ -279,11 +279,12 @@ def _resolve_loss(loss: Loss | Literal["auto"], outputs: int) -> Loss:
 
 def _count_last_layer(name: str, loss: str, classes: int | None, example: Examples) -> int:
     """Return the number of outputs or classes."""
-    if loss == "mse":
-        return _count_outputs(example)
+    is_open = loss == "auto" and classes is None
+    if is_open and _count_outputs(example) > 1:
+        raise ConfigError(f"{name}: loss 'auto' needs a single target; for several, set loss = 'mse'")
 
-    has_numbers = loss == "auto" and classes is None and example.base[1].dtype.kind == "f"
-    return 1 if has_numbers and _count_outputs(example) == 1 else _count_classes(name, classes, example)
+    has_numbers = is_open and (not example.labelled or example.base[1].dtype.kind == "f")
+    return _count_outputs(example) if loss == "mse" or has_numbers else _count_classes(name, classes, example)
 
 
 def _count_outputs(example: Examples) -> int:
