@@ -20,8 +20,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hansa.deployment.process.address import Route
+from hansa.deployment.process.address import Address, Route
 from hansa.deployment.process.http_client import ResponseTooLarge, check_url, request
+from hansa.deployment.process.proxies import find_proxy
 from hansa.errors import ConfigError, Unreachable
 
 SECRET = "hunter2"
@@ -180,6 +181,30 @@ def test_errors_name_the_proxy_and_its_answer(serve, monkeypatch, closed_port):
     assert f"the proxy http://{closed_port} for http://{proxy} does not answer" in failure(proxy)
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     assert request("GET", f"http://{proxy}").status_text == "HTTP 502 Bad Gateway"
+
+
+@pytest.mark.parametrize("in_route", [False, True])
+@pytest.mark.parametrize(
+    ("pattern", "is_direct"),
+    [("{host}", True), ("127.0.0.0/8", True), ("*", True), ("127.0.0.1:1", False), ("0.0.1", False)],
+)
+def test_no_proxy_means_the_same_for_a_service_and_a_hub(serve, monkeypatch, pattern, is_direct, in_route):
+    proxy, _ = serve(reply(403))
+    host, _ = serve(reply())
+    patterns = ("example.org", pattern.format(host=host))
+    route = Route(no_proxy=patterns if in_route else ())
+    monkeypatch.setenv("http_proxy", proxy)
+    monkeypatch.setenv("no_proxy", "" if in_route else ",".join(patterns))
+
+    assert request("GET", f"http://{host}", route=route).ok == is_direct
+    assert (find_proxy(Address.of(host), route) is None) == is_direct
+
+
+def test_service_takes_the_proxy_of_its_scheme():
+    environment = {"grpc_proxy": "grpc", "HTTPS_PROXY": "secure", "all_proxy": "any", "no_proxy": "chat_1:443"}
+    assert find_proxy("https://chat_2", Route(), environment).host == "secure"
+    assert find_proxy("http://chat_1", Route("setting"), environment).host == "any"
+    assert find_proxy("https://chat_1", Route(), environment) is None
 
 
 def test_route_selects_the_proxy(serve):

@@ -18,10 +18,10 @@ from hansa.deployment.identity.invitation import read_invitation
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
 from hansa.deployment.process.address import Address, Route
+from hansa.deployment.process.proxies import find_proxy, is_exempt, parse_proxy
 from hansa.deployment.transport import hub_client, rpc
 from hansa.deployment.transport.dialer import Dialer
 from hansa.deployment.transport.leader_discovery import find_leader
-from hansa.deployment.transport.proxies import find_proxy, is_exempt, parse_proxy
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError, IdentityError, Unreachable
 from tests.deployment.faults.process_cluster import free_port

@@ -42,7 +42,7 @@ from hansa.deployment.machine.setting_types import (
 )
 from hansa.deployment.oidc.settings import HUB_ROLES, NODE_ROLES, OidcSettings
 from hansa.deployment.process.address import Address, Route, TunnelUrl
-from hansa.deployment.transport.proxies import parse_proxy
+from hansa.deployment.process.proxies import parse_proxy
 from hansa.deployment.transport.settings import HubAddress, OptionalHubAddress, Tunnel, resolve_ca_file
 from hansa.deployment.wire.catalogue import MAX_DATASETS
 from hansa.deployment.worker.binding import Binding, resolve_paths

@@ -2,7 +2,7 @@
 
 - **Credentials.** ``user:password@`` in the URL is sent as basic authentication. ``.netrc`` is not read.
 - **Secrets.** Services also put API keys into the path or query, so an error shows only ``scheme://host:port``.
-- **Proxies** come from ``https_proxy``, ``http_proxy``, ``all_proxy`` and ``no_proxy``.
+- **Proxies** are chosen by :func:`~hansa.deployment.process.proxies.find_proxy`, as for a connection to a hub.
 - **TLS** trusts the system's CAs (or ``SSL_CERT_FILE``), where the CA of an inspecting proxy is usually installed, and
   those of ``REQUESTS_CA_BUNDLE``, by default certifi's.
 - **Redirects.** A GET follows up to five, but none from HTTPS to HTTP, and credentials and the caller's headers stay
@@ -26,6 +26,7 @@ from typing import Any, Final, final
 from urllib.parse import unquote_to_bytes, urljoin, urlsplit
 
 from hansa.deployment.process.address import DEFAULT_ROUTE, Route
+from hansa.deployment.process.proxies import find_proxy
 from hansa.errors import ConfigError, MissingExtra, Unreachable
 
 MAX_REDIRECTS: Final = 5
@@ -229,38 +230,17 @@ class _Exchange:
 
         raise Unreachable(f"{self.destination} redirects more than {MAX_REDIRECTS} times")
 
-    def _choose_proxies(self, url: str) -> dict[str, str]:
-        """Return the proxy for each scheme, as the environment and then the route choose it for ``url``."""
-        utils = self._requests.utils
-        route = self._route
-
-        proxies: dict[str, str] = utils.get_environ_proxies(url)
-        if route.proxy and not utils.should_bypass_proxies(url, None):
-            proxies["https"] = route.proxy
-        if route.no_proxy and utils.should_bypass_proxies(url, ",".join(route.no_proxy)):
-            return {}
-        return proxies
-
-    def _find_proxy_origin(self, url: str, proxies: dict[str, str]) -> str:
-        """Return the origin of the proxy that ``url`` goes through, without its credentials; empty if there is none."""
-        proxy_url = self._requests.utils.select_proxy(url, proxies)
-        if not proxy_url:
-            return ""
-
-        if "://" not in proxy_url:
-            proxy_url = f"http://{proxy_url}"
-        try:
-            return check_url(proxy_url)
-        except ConfigError:
-            origin = check_url(url)
-            raise Unreachable(f"{origin} cannot be reached: the proxy variable has an {_INVALID_URL}") from None
-
     def _send(self, method: str, url: str, body: bytes | None, headers: dict[str, str], auth: Any) -> Response:
         """Send one request, without following a redirect."""
         requests = self._requests
         origin = check_url(url)
-        proxies = self._choose_proxies(url)
-        proxy = self._find_proxy_origin(url, proxies)
+        try:
+            chosen = find_proxy(origin, self._route)
+            proxy = check_url(chosen.url) if chosen else ""
+        except ConfigError as error:
+            raise Unreachable(f"{origin} cannot be reached: {error}") from None
+
+        proxies = {"all": chosen.url} if chosen else {}
         self.destination = f"{origin} (through the proxy {proxy})" if proxy else origin
 
         headers = {"User-Agent": "hansa", "Accept-Encoding": "gzip", **headers}

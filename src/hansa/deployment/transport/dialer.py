@@ -28,7 +28,7 @@ from websockets.uri import parse_uri
 
 from hansa.core.escaping import printable
 from hansa.deployment.process.address import Route, TunnelUrl, parse_hub_address
-from hansa.deployment.transport.proxies import Proxy, find_proxy
+from hansa.deployment.process.proxies import Proxy, find_proxy
 from hansa.deployment.transport.streams import (
     FRAME_BYTES,
     READ_BYTES,

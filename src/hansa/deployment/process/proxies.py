@@ -1,4 +1,4 @@
-"""Selection of the HTTP proxy for a connection to a hub or peer."""
+"""Selection of the HTTP proxy for a connection to a hub, a peer or an outside service."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from typing import Final, final
 from urllib.parse import unquote_to_bytes, urlsplit
 
@@ -29,6 +29,7 @@ class Proxy:
         tls: whether the connection to the proxy itself uses TLS.
         source: the setting or environment variable that names it.
         authorization: the value of ``Proxy-Authorization``; empty for none.
+        url: its whole URL, with the credentials.
     """
 
     host: str
@@ -36,6 +37,7 @@ class Proxy:
     tls: bool
     source: str
     authorization: str = field(default="", repr=False)
+    url: str = field(default="", repr=False)
 
     def __str__(self) -> str:
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -77,31 +79,39 @@ def parse_proxy(url: str, source: str) -> Proxy:
         authorization = f"Basic {base64.b64encode(pair).decode()}"
 
     default_port = 443 if tls else 80
-    return Proxy(host=host, port=port or default_port, tls=tls, source=source, authorization=authorization)
+    return Proxy(
+        host=host, port=port or default_port, tls=tls, source=source, authorization=authorization, url=parts.geturl()
+    )
 
 
-def find_proxy(target: Address, route: Route, environment: Mapping[str, str] = os.environ) -> Proxy | None:
+def find_proxy(target: Address | str, route: Route, environment: Mapping[str, str] = os.environ) -> Proxy | None:
     """Return the proxy through which ``target`` is reached, or None for a direct connection.
 
-    ``route.proxy`` overrides the environment's proxy; the exceptions of both apply.
+    The target is the address of a hub or peer, or the URL of an outside service. ``route.proxy`` overrides the environment's
+    proxy, except for plain HTTP. The exceptions of both apply.
 
     Raises:
         ConfigError: the proxy's URL is invalid. Connecting directly instead would bypass the site's policy.
     """
-    if route.proxy:
+    scheme = urlsplit(target).scheme if isinstance(target, str) else ""
+    if route.proxy and scheme != "http":
         source = "proxy in node.toml"
         url = route.proxy
+    elif scheme:
+        source, url = _first_set((f"{scheme}_proxy", f"{scheme.upper()}_PROXY"), environment)
+        if not url:
+            source, url = _first_set(("all_proxy", "ALL_PROXY"), environment)
     else:
         source, url = _first_set(PROXY_VARIABLES, environment)
 
-    _, no_proxy = _first_set(NO_PROXY_VARIABLES, environment)
+    _, no_proxy = _first_set(("no_proxy", "NO_PROXY") if scheme else NO_PROXY_VARIABLES, environment)
     exceptions = no_proxy.replace(",", " ").split()
     if not url.strip() or is_exempt(target, (*route.no_proxy, *exceptions)):
         return None
     return parse_proxy(url, source)
 
 
-def is_exempt(target: Address, patterns: Iterable[str]) -> bool:
+def is_exempt(target: Address | str, patterns: Iterable[str]) -> bool:
     """Return whether a ``no_proxy`` pattern matches: ``*``, a domain, an IP address or network, or ``host:port``.
 
     >>> is_exempt(Address("hub.example.org", 443), [".example.org"]), is_exempt(Address("10.1.2.3", 1), ["10.0.0.0/8"])
@@ -109,29 +119,33 @@ def is_exempt(target: Address, patterns: Iterable[str]) -> bool:
     >>> is_exempt(Address("badexample.org", 443), ["example.org"])
     False
     """
-    return any(_matches(target, pattern.lower()) for pattern in patterns)
+    # The host of a URL may have characters that an Address rejects.
+    parts = urlsplit(target if isinstance(target, str) else f"//{target}")
+    port = parts.port or (443 if parts.scheme == "https" else 80)
+    return any(_matches(parts.hostname or "", port, pattern.lower()) for pattern in patterns)
 
 
-def _matches(target: Address, pattern: str) -> bool:
+def _matches(host: str, port: int, pattern: str) -> bool:
     if pattern == "*":
         return True
 
     # A port follows a name, an IPv4 address, or an IPv6 address in brackets.
     with_port = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]{1,5})", pattern)
     if with_port:
-        pattern, port = with_port.groups()
-        if int(port) != target.port:
+        pattern, listed_port = with_port.groups()
+        if int(listed_port) != port:
             return False
 
-    if target.ip is not None:
+    is_ip_address = ":" in host or host.replace(".", "").isdecimal()
+    if is_ip_address:
         try:
-            return target.ip in ip_network(pattern.strip("[]"), strict=False)
+            return ip_address(host) in ip_network(pattern.strip("[]"), strict=False)
         except ValueError:
             return False
 
     # The leading dots make a domain match itself and its subdomains, but no other name that ends like it.
     domain = pattern.removeprefix("*").strip(".")
-    host = target.host.lower().removesuffix(".")
+    host = host.removesuffix(".")
     return bool(domain) and f".{host}".endswith(f".{domain}")
 
 
