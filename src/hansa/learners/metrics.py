@@ -646,6 +646,21 @@ def own_metrics(learner: object) -> dict[str, Metric]:
     return metrics
 
 
+def rank_metrics(names: Iterable[str], directions: Mapping[str, Better]) -> list[str]:
+    """Return the metrics that measure quality: scores before errors, and the loss last.
+
+    ROC AUC leads, because accuracy misleads under class imbalance.
+
+    >>> rank_metrics(["loss", "mae", "width", "accuracy", "roc_auc"], {})
+    ['roc_auc', 'accuracy', 'mae', 'loss']
+    """
+
+    def rank(name: str) -> tuple[bool, bool, bool]:
+        return direction(name, directions) == "smaller", not name.endswith("roc_auc"), name == "loss"
+
+    return sorted((name for name in names if direction(name, directions)), key=rank)
+
+
 def list_declared_directions(learner: object) -> dict[str, Better]:
     """Return the direction of each of a learner's own metrics that declares one, by name."""
     return {name: metric.better for name, metric in own_metrics(learner).items() if metric.better is not None}

@@ -99,6 +99,7 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             Default("protocol", ("fedavg", "fedsgd", "fedprox", "qfedavg", "scaffold", "fednova"), {"quorum": 0.66}),
             Default("protocol", ("fedavgm", "fedadagrad", "fedadam", "fedyogi"), {"quorum": 0.66}),
             # Evaluation
+            Default("protocol", (), {"evaluation.compare.early_stopping": True}),
             Default("learner", ("boosted_trees", "xgboost", "lightgbm"), {"metrics": [AUTO]}, when=_is_evaluated),
             Default("learner", ("softmax", "linear", "mlp"), {"metrics": [AUTO]}, when=_evaluates_tables),
             # Boosted trees. Each level separates only one category of a column, so the trees are deep, and sampling the

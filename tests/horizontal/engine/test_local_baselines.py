@@ -156,3 +156,32 @@ def test_prior_without_predict_is_skipped_with_a_warning() -> None:
     metrics = outcome.raise_if_failed().metrics
     assert "party_common_accuracy" in metrics
     assert "party_prior_accuracy" not in metrics
+
+
+@pytest.mark.parametrize("input_name", ["model", "layers"])
+def test_local_model_begins_with_the_warm_start(input_name):
+    earlier = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=4), LEARNER), DATA)
+    evaluation = hs.Evaluation(compare=PersonalizationBaselines(("local",), local_epochs=2))
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2, evaluation=evaluation), LEARNER)
+    outcome = hs.simulate(plan, DATA, inputs={input_name: earlier}).raise_if_failed()
+
+    for index, name in enumerate(DATA.names):  # two of them never received the initial model for training
+        shard = DATA.shard(index)
+        update = LEARNER.fit(earlier.params, shard.train, LocalWork(epochs=2), Key.root(0).child(f"{name}/local", 1))
+        expected = LEARNER.evaluate(earlier.params + update.delta.array, shard.test)["loss"]
+        assert outcome.history[-1].parties[name]["local_loss"] == pytest.approx(expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_warm", [False, True])
+def test_clients_and_simulator_train_the_same_local_models(is_warm):
+    # With full batches and a loss that keeps falling, no random draw affects a local model.
+    learner = replace(LEARNER, batch_size=1000, optimizer=hs.SGD(0.02))
+    evaluation = hs.Evaluation(compare=PersonalizationBaselines(("local",)))
+    plan = hs.Plan(hs.FedAvg(rounds=3, cohort=4, evaluation=evaluation), learner, defaults="0.5")
+    inputs = {"model": hs.simulate(plan, DATA)} if is_warm else {}
+
+    by_clients = hs.simulate(plan, DATA, inputs=inputs, baselines=False).raise_if_failed().gains
+    by_simulator = hs.simulate(plan, DATA, inputs=inputs, baselines=True).raise_if_failed().gains
+
+    assert by_clients["loss"].local == pytest.approx(by_simulator["loss"].local)

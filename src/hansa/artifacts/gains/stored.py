@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -11,11 +11,11 @@ import msgspec
 from hansa.artifacts.gains.party_scores import MODELS, PartyScores
 from hansa.artifacts.gains.result import Gains, Scores
 from hansa.artifacts.records import RoundRecord
-from hansa.learners.metrics import Better, direction, values
+from hansa.learners.metrics import Better, rank_metrics, values
 
 _REPORTED_NOTE: Final = (
     "These are the parties that evaluated in round {round}. Each trained its local model itself, with the plan's learner"
-    " and any DP-SGD that it has, for the fixed number of epochs in evaluation.compare. That may understate what a party"
+    " and any DP-SGD that it has, for at most the local_epochs of evaluation.compare. That may understate what a party"
     " reaches alone."
 )
 
@@ -58,21 +58,6 @@ def read_gains(
         if scores.local and scores.outcomes:
             metrics[entry.metric] = scores
     return Gains(metrics, tuple(parsed.notes), parsed.labels)
-
-
-def rank_metrics(names: Iterable[str], directions: Mapping[str, Better]) -> list[str]:
-    """Return the metrics that measure quality: scores before errors, and the loss last.
-
-    ROC AUC leads, because accuracy misleads under class imbalance.
-
-    >>> rank_metrics(["loss", "mae", "width", "accuracy", "roc_auc"], {})
-    ['roc_auc', 'accuracy', 'mae', 'loss']
-    """
-
-    def rank(name: str) -> tuple[bool, bool, bool]:
-        return direction(name, directions) == "smaller", not name.endswith("roc_auc"), name == "loss"
-
-    return sorted((name for name in names if direction(name, directions)), key=rank)
 
 
 def compare_models(

@@ -691,7 +691,7 @@ async def compute_scores(
         test = me.data.test if algorithm.nested else me.data.test.after_round(task.round)
         metrics, examples = split_count(await me.compute(learner.evaluate, model, test), test)
         if comparison is not None and len(me.data.train):
-            metrics |= await evaluate_baselines(comparison, learner, me, task.round, task.params)
+            metrics |= await evaluate_baselines(comparison, learner, me, task)
 
     metrics = add_total_weight(metrics, me.data.test)
     metrics, examples = check_metrics(me.data.output_checker, metrics, me.data.test, examples)

@@ -30,7 +30,7 @@ from hansa.core.update import Credit
 from hansa.errors import ConfigError, RunError, nearest
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.finishing import finish_scripts
-from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, compute_win_rates
+from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, compute_win_rates, share_warm_start
 from hansa.horizontal.engine.sampling import Uniform
 from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE, collect_scores, is_unweighted, request_scores
 from hansa.horizontal.engine.scoring import EvaluateTask as EvaluateTask  # noqa: PLC0414 - also imported from here
@@ -337,7 +337,7 @@ async def report(
     sums: dict[str, float] = {}
     new_best = _update_best(settings, metric_defs, best, round, metrics, received, last)
     if evaluation.parties_due(round, last or rule.reached(new_best)):
-        task = EvaluateTask(round, params, dict(shared or {}))
+        task = EvaluateTask(round, params, dict(shared or {}) | share_warm_start(evaluation.compare, learner, me))
         trained, unseen = evaluation.divided(me, me.roster["client"])
         if evaluation.folds and last:  # a fold needs all parties, so the server waits for those that still train
             busy = ()

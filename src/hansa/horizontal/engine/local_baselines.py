@@ -7,7 +7,7 @@ Priori Probabilities", Neural Computation 14, 2002.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Literal, final, get_args
 
 import numpy as np
@@ -18,21 +18,26 @@ from hansa.config.settings import coerce_fields
 from hansa.config.spellings import renames_of
 from hansa.core.capabilities import Feature, Requirements
 from hansa.core.examples import Examples, LocalData
-from hansa.core.learner import Learner, LocalWork, SupportsPredict
+from hansa.core.learner import Learner, LocalWork, SupportsPredict, uses_dp_sgd
 from hansa.core.model.scaling import fill_gaps
 from hansa.core.params import Params
-from hansa.core.party import Party
-from hansa.core.tensor import Array
+from hansa.core.party import Party, get_initial_model
+from hansa.core.site import uses_site
+from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.knn_per import evaluate_knn_per
 from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits, to_output_offsets
+from hansa.horizontal.engine.scoring import EvaluateTask
+from hansa.learners.local_models import train_alone
 from hansa.learners.metric_checks import check_metrics
 from hansa.learners.metrics import WITHHELD, Metric, direction, split_count, values
 
 Baseline = Literal["common", "tuned", "prior", "local", "neighbours"]
 StandardBaseline = Literal["global", "finetuned", "prior", "local", "knn_per"]
 DEFAULT_BASELINES: Final[tuple[Baseline, ...]] = ("common", "tuned", "prior", "local")
+_WARM_START: Final = "hansa warm start"
+"""The entry of an evaluation task's ``shared`` that holds the run's initial model."""
 _PRIOR_STRENGTHS: Final = (1.0, 10.0, 100.0)
 """Candidate strengths of the uniform prior that smooths a client's label counts, in pseudo-examples."""
 
@@ -47,7 +52,7 @@ class PersonalizationBaselines:
     - ``finetuned``: the global model, briefly fine-tuned on the client's data.
     - ``prior``: the global model with its logits shifted by the log of the client's label prior, assuming that classes
       are balanced globally.
-    - ``local``: a model trained from scratch on the client's data only.
+    - ``local``: a model trained on the client's data only, from scratch or from the run's warm start.
     - ``knn_per``: the global model with kNN-Per (:mod:`~hansa.horizontal.engine.knn_per`); off by default.
 
     Their metrics are ``party_common_accuracy`` and so on. ``party_helped`` is the fraction of clients for which the
@@ -62,6 +67,8 @@ class PersonalizationBaselines:
         finetune_epochs: epochs of fine-tuning for ``finetuned``.
         finetune_lr_scale: a multiplier on the learner's learning rate for fine-tuning, which can hurt at the full rate.
         local_epochs: epochs of training for ``local``.
+        early_stopping: whether ``local`` trains as the baselines of a simulation do: for as many rounds as validation rows
+            suggest, within ``local_epochs``. Under DP-SGD, or with the user's own training code, it trains for ``local_epochs``.
 
     Raises:
         ConfigError: a value is out of its range.
@@ -71,6 +78,7 @@ class PersonalizationBaselines:
     finetune_epochs: int = 1
     finetune_lr_scale: float = 0.2
     local_epochs: int = 30
+    early_stopping: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -138,8 +146,15 @@ class PersonalizationBaselines:
             )
 
 
+def share_warm_start(comparison: PersonalizationBaselines | None, learner: Learner, me: Party) -> dict[str, Tensor]:
+    """Return what the server adds to an evaluation task, so that the local models get the run's warm start too."""
+    if comparison is None or "local" not in comparison.baselines or me.inputs.keys().isdisjoint(("model", "layers")):
+        return {}
+    return {_WARM_START: get_initial_model(me, learner, me.rng("init"), me.data.test).tensor}
+
+
 async def evaluate_baselines(
-    comparison: PersonalizationBaselines, learner: Learner, me: Party, round: int, params: Params
+    comparison: PersonalizationBaselines, learner: Learner, me: Party, task: EvaluateTask
 ) -> dict[str, float]:
     """Return each baseline's metrics on the client's test set, prefixed with the baseline's name."""
     metrics: dict[str, float] = {}
@@ -148,10 +163,10 @@ async def evaluate_baselines(
             continue
 
         if name == "neighbours":
-            measured = await me.compute(evaluate_knn_per, learner, params, me.data.train, me.data.test)
+            measured = await me.compute(evaluate_knn_per, learner, task.params, me.data.train, me.data.test)
             count = len(me.data.test)
         else:
-            model = await _build_baseline(name, comparison, learner, me, round, params)
+            model = await _build_baseline(name, comparison, learner, me, task)
             scores = await me.compute(learner.evaluate, model, me.data.test)
             measured, count = split_count(scores, me.data.test)
 
@@ -165,9 +180,10 @@ async def evaluate_baselines(
 
 
 async def _build_baseline(
-    name: Baseline, comparison: PersonalizationBaselines, learner: Learner, me: Party, round: int, params: Params
+    name: Baseline, comparison: PersonalizationBaselines, learner: Learner, me: Party, task: EvaluateTask
 ) -> Params:
-    """Return the model of a baseline other than ``neighbours``, given the global model ``params``."""
+    """Return the model of a baseline other than ``neighbours``."""
+    round, params = task.round, task.params
     if name == "common":
         return params
     if name == "prior":
@@ -179,7 +195,13 @@ async def _build_baseline(
         start = params
     else:
         work = LocalWork(epochs=comparison.local_epochs, lr_scale=1.0)
-        start = _init_local_model(learner, me, params)
+        warm_start = task.shared.get(_WARM_START)
+        start = _init_local_model(learner, me, params) if warm_start is None else params.replaced(warm_start.array)
+
+        # Validation reads training rows without noise, and the user's own code may keep state between its rounds.
+        if comparison.early_stopping and not uses_dp_sgd(learner) and not uses_site(learner):
+            key = me.rng(name, round)
+            return await me.compute(train_alone, learner, start, me.data.train, key, round, comparison.local_epochs)
 
     update: Update = await me.compute(learner.fit, start, me.data.train, work, me.rng(name, round))
     return start + update.delta.array

@@ -23,15 +23,16 @@ from hansa.data import FederatedData
 from hansa.data.federated import Origin
 from hansa.data.lazy.parties import LocalParties
 from hansa.errors import HansaError
-from hansa.learners.metrics import split_count, values
-from hansa.plan import Plan
-from hansa.simulation.baselines.local_models import (
+from hansa.learners.local_models import (
+    MAX_ROUNDS_FACTOR,
     SoloTrainer,
     TrainsAlone,
     remove_dp_sgd,
     select_round,
     split_validation,
 )
+from hansa.learners.metrics import split_count, values
+from hansa.plan import Plan
 from hansa.simulation.removed_parties import split_off_removed
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
@@ -39,8 +40,6 @@ from hansa.simulation.sites import SitedData, Sites, open_sites
 
 SimulateAlone: TypeAlias = Callable[[Plan, FederatedData], Run]
 
-_MAX_ROUNDS_FACTOR: Final = 2
-"""A local model whose validation loss still falls may train for this multiple of the plan's rounds."""
 _MIN_POOLED_ROUNDS: Final = 5
 """The rounds for which the pooled model trains before a rising validation loss may stop it."""
 _MAX_PARTIES_PER_BATCH: Final = 100
@@ -223,7 +222,7 @@ class LearnerBaselines:
         shards = {index: self.data.shard(index) for index in parties}
 
         # The user's own code may have a schedule that ends with the plan's last round.
-        limit = trainer.rounds if uses_site(trainer.learner) else _MAX_ROUNDS_FACTOR * trainer.rounds
+        limit = trainer.rounds if uses_site(trainer.learner) else MAX_ROUNDS_FACTOR * trainer.rounds
         chosen_rounds = self._choose_rounds(trainer, shards, at_least=trainer.rounds, limit=limit)
         rounds = {index: chosen_rounds.get(index, trainer.rounds) for index in parties}
 
@@ -254,7 +253,7 @@ class LearnerBaselines:
         splits = {}
         for index, shard in shards.items():
             # The pooled rows are neither in the order of time, nor always indices into the source.
-            origin = Origin() if index == _POOLED else _get_origin(self.data)
+            origin = None if index == _POOLED else _get_origin(self.data)
             split = split_validation(shard.train, self._derive_key(index).child("validation"), origin)
             if split is not None:
                 splits[index] = Shard(*split)

@@ -4,6 +4,8 @@ A local model must be a fair opponent. It starts from the run's initial model an
 DP noise nor clipping, which a party alone would not need. It trains in every round, however rarely the federation samples
 its party. To keep it from overfitting, the party first holds out some of its training rows and finds the best number of
 rounds on them. It then trains on all its training rows for that many rounds. No test row affects training.
+
+The simulator trains many such models in a batch, and a client trains its own with :func:`train_alone`.
 """
 
 from __future__ import annotations
@@ -18,7 +20,6 @@ from typing import Any, Final, final, runtime_checkable
 
 import numpy as np
 
-from hansa.artifacts.gains.stored import rank_metrics
 from hansa.core.capabilities import get_capabilities, list_requirements
 from hansa.core.examples import Examples, LocalData
 from hansa.core.fitted_steps import SPLIT_BY
@@ -27,9 +28,13 @@ from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
 from hansa.core.protocol import Protocol
 from hansa.core.rng import Key
-from hansa.data.federated import Origin
-from hansa.learners.metrics import direction, list_declared_directions, values
+from hansa.learners.metrics import direction, list_declared_directions, rank_metrics, values
 
+if typing.TYPE_CHECKING:
+    from hansa.data.federated import Origin
+
+MAX_ROUNDS_FACTOR: Final = 2
+"""A local model whose validation loss still falls may train for this multiple of the plan's rounds."""
 VALIDATION_FRACTION: Final = 0.2
 MIN_ROWS_TO_VALIDATE: Final = 10
 """A party with fewer training rows holds none out, and trains for all rounds."""
@@ -61,7 +66,7 @@ def remove_dp_sgd(learner: Learner) -> Learner:
     return learner
 
 
-def split_validation(train: Examples, key: Key, origin: Origin) -> tuple[Examples, Examples] | None:
+def split_validation(train: Examples, key: Key, origin: Origin | None = None) -> tuple[Examples, Examples] | None:
     """Split training rows into those to fit and those to validate on; None if they are too few, or read lazily.
 
     The split imitates that of the test rows, which ``origin`` describes: it holds out the latest rows of a time series, and
@@ -75,12 +80,12 @@ def split_validation(train: Examples, key: Key, origin: Origin) -> tuple[Example
         return None
 
     positions = np.arange(len(train))
-    if origin.unstable_split.startswith(f"{SPLIT_BY}=time"):  # such a split has sorted the rows by time
+    if origin and origin.unstable_split.startswith(f"{SPLIT_BY}=time"):  # such a split has sorted the rows by time
         is_held_out = positions >= len(train) - math.ceil(VALIDATION_FRACTION * len(train))
         return train.subset(~is_held_out), train.subset(is_held_out)
 
     unit_names = train.persons
-    if origin.groups is not None and train.rows is not None:
+    if origin and origin.groups is not None and train.rows is not None:
         unit_names = origin.groups[train.rows]
     units, unit_of_row = np.unique(positions if unit_names is None else unit_names, return_inverse=True)
     if len(units) < 2:
@@ -148,14 +153,14 @@ class SoloTrainer:
 
     Args:
         learner: the learner, without DP-SGD.
-        protocol: the run's protocol, which may ask for more local training than the learner's own settings do.
+        protocol: the run's protocol, which may ask for more local training than the learner's own settings do; None if unknown.
         initial: the model from which each training starts.
         rounds: the plan's number of rounds. One call of the learner's ``fit`` is one round.
         on_round: receives a description of each round before it begins, to show progress.
     """
 
     learner: Learner
-    protocol: Protocol
+    protocol: Protocol | None
     initial: Params
     rounds: int
     on_round: Callable[[str], None]
@@ -234,10 +239,32 @@ class SoloTrainer:
     def _lengths(self) -> tuple[int, int, dict[str, int]]:
         """The learner's epochs and batch size (0 if unknown), and the training settings that the protocol replaces."""
         requested = {}
-        for requirements in list_requirements(self.protocol):
+        for requirements in () if self.protocol is None else list_requirements(self.protocol):
             for name, value in {**requirements.defaults, **requirements.overrides}.items():
                 if isinstance(value, int):
                     requested[name] = value
 
         capabilities = get_capabilities(self.learner)
         return capabilities.get_setting("epochs") or 1, capabilities.get_setting("batch_size") or 0, requested
+
+
+def train_alone(learner: Learner, initial: Params, train: Examples, key: Key, rounds: int, max_epochs: int) -> Params:
+    """Return one party's local model, to compare with a run of ``rounds`` rounds.
+
+    It trains for at most ``max_epochs`` epochs, or one round, because a client must answer within the run's deadline.
+    """
+    epochs_per_round = get_capabilities(learner).get_setting("epochs") or 1
+    limit = max(1, min(MAX_ROUNDS_FACTOR * rounds, max_epochs // epochs_per_round))
+    trainer = SoloTrainer(learner, None, initial, min(rounds, limit), on_round=lambda _: None)
+
+    chosen_rounds = [trainer.rounds]
+    split = split_validation(train, key.child("validation"))
+    if split is not None:
+        # Holding rows out may leave a last batch of one example, which BatchNorm cannot normalize.
+        try:
+            chosen_rounds = trainer.choose_rounds([split], [key], trainer.rounds, limit)
+        except ValueError:
+            shortened = split[0].subset(np.arange(len(split[0]) - 1))
+            chosen_rounds = trainer.choose_rounds([(shortened, split[1])], [key], trainer.rounds, limit)
+
+    return trainer.train([train], [key], chosen_rounds)[0]
