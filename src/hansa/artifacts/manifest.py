@@ -52,6 +52,7 @@ class DataRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         assignment: covers which party holds which rows, unless a partitioner drew that from the seed.
         parties: each party's digests, by name. A large population lists only its first parties.
         examples: the number of training examples, to explain a mismatch; None if it is unknown or private.
+        portable: stands in for the digests under another Python version, if they cover the bytecode of a loader or generator.
     """
 
     settings: dict[str, Any] = {}
@@ -61,6 +62,7 @@ class DataRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     assignment: str = ""
     parties: dict[str, PartyDigests] = {}
     examples: int | None = None
+    portable: str = ""
 
 
 @final
@@ -95,7 +97,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         removed: the parties that were unlearned, sorted by name.
         changed: the values that a resumed run was allowed to change, each with its earlier values.
         unverified: the paths that are not covered in full, each with the reason.
-        python: the Python version. Code digests of two versions cannot be compared.
+        python: the Python version. Digests of bytecode cannot be compared between two versions.
+        portable: the digests of source text that then stand in for those of ``code``.
         checkpoint_key: identifies the checkpoints of this run.
     """
 
@@ -109,6 +112,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     changed: dict[str, list[Any]] = {}
     unverified: dict[str, str] = {}
     python: str = ""
+    portable: dict[str, str] = {}
     checkpoint_key: str = ""
 
     def __repr__(self) -> str:
@@ -133,6 +137,23 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         second = other.values()
         paths = dict.fromkeys([*first, *second])
         return {path: (first.get(path), second.get(path)) for path in paths if first.get(path) != second.get(path)}
+
+    def list_incomparable(self, current: Manifest) -> list[str]:
+        """Return the paths at which this recorded manifest may differ from ``current`` only because of the Python version.
+
+        A path whose portable digest has changed is not among them. Release 0.4.0 recorded no portable digests.
+        """
+        if self.python in ("", current.python):
+            return []
+
+        paths = [f"code.{path}" for path, text in current.portable.items() if self.portable.get(path, text) == text]
+        for role, record in current.data.items():
+            path = get_data_path(role)
+            paths.append(f"{path}.partition.code")
+            if record.portable and self.data.get(role, record).portable in ("", record.portable):
+                paths += [f"{path}.digest", f"{path}.content", f"{path}.assignment"]
+
+        return [path for path, values in self.differences(current).items() if path in paths and all(values)]
 
     def experiment(self) -> dict[str, Any]:
         """Return the values that are equal for two runs exactly if they are repetitions of one experiment.

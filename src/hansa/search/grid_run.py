@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, final
@@ -28,6 +29,7 @@ from hansa.search.grid_cells import Cell, DataProvider, DataRequest, compute_key
 from hansa.search.grid_design import Configuration
 from hansa.search.plan_template import PlanTemplate
 from hansa.simulation.parallel_runs import explain_unsendable
+from hansa.simulation.resume import describe_other_python
 from hansa.simulation.settings import Simulation
 from hansa.simulation.simulate import check_run
 
@@ -50,7 +52,7 @@ class _PlannedRun:
         """Return the folder's run if it is this cell's; None if it is missing, damaged or has another manifest."""
         try:
             run = read_run(self.folder)
-            differences = run.manifest.differences(self.manifest)
+            differences = _list_changes(run.manifest, self.manifest)
         except ConfigError:
             return None
 
@@ -132,6 +134,8 @@ class GridRun:
                 self._show_new_warnings(raised_warnings)
 
                 key = compute_key(manifest, configuration, settings)
+                if key not in existing_folders:
+                    key = self._find_key_of_other_python(manifest, configuration, seed, settings) or key
                 folder = self._choose_folder(
                     existing_folders.get(key, []), manifest, _name_folder(configuration, seed), key
                 )
@@ -139,6 +143,23 @@ class GridRun:
                 self._runs.setdefault(key, planned)
                 self._keys[index, seed] = key
                 advance("")
+
+    def _find_key_of_other_python(
+        self, manifest: Manifest, configuration: Configuration, seed: int, settings: Simulation
+    ) -> str:
+        """Return the key under which another version of Python ran a cell, if any. A key covers digests of bytecode."""
+        for folder in sorted(self._folder.glob(f"{_name_folder(configuration, seed)}-*")):
+            with suppress(ConfigError):
+                recorded = read_run(folder).manifest
+                key = compute_key(recorded, configuration, settings)
+                if (
+                    folder.name.endswith(key)
+                    and recorded.list_incomparable(manifest)
+                    and not _list_changes(recorded, manifest)
+                ):
+                    self._show_new_warnings([(describe_other_python(recorded, manifest), UserWarning)])
+                    return key
+        return ""
 
     def _choose_folder(self, existing: Sequence[Path], manifest: Manifest, name: str, key: str) -> Path:
         """Return a cell's earlier folder, or else a new one. A run that the user has extended since is never overwritten."""
@@ -241,13 +262,18 @@ class GridRun:
         return tuple(experiments)
 
 
+def _list_changes(recorded: Manifest, current: Manifest) -> list[str]:
+    incomparable = recorded.list_incomparable(current)
+    return [path for path in recorded.differences(current) if path not in incomparable]
+
+
 def _holds_other_run(folder: Path, manifest: Manifest) -> bool:
     """Return whether a folder has an intact run with another manifest. A run that was killed early may have none yet."""
     if not (folder / manifest_file.FILE).is_file():
         return False
 
     try:
-        return bool(read_run(folder).manifest.differences(manifest))
+        return bool(_list_changes(read_run(folder).manifest, manifest))
     except ConfigError:
         return False
 

@@ -147,8 +147,8 @@ class Resumption:
         unverified = dict(current.unverified)
         if _EARLIER_ROUNDS in recorded.unverified:
             unverified[_EARLIER_ROUNDS] = recorded.unverified[_EARLIER_ROUNDS]
-        if recorded.code and recorded.python != current.python:
-            unverified["code"] = f"the run began with Python {recorded.python}, whose bytecode cannot be compared"
+        if recorded.list_incomparable(current):
+            unverified[_EARLIER_ROUNDS] = describe_other_python(recorded, current)
 
         return structs.replace(
             current,
@@ -229,8 +229,8 @@ class Resumption:
         if self.plan.protocol.driver:
             self._check_driver_rounds(scheduler, saved, start_again)
 
-        if self._recorded is None:
-            _log.warning("%s: %s", path, _NO_MANIFEST)
+        if self._recorded is None or self._recorded.list_incomparable(self.manifest):
+            _log.warning("%s: %s", path, self.manifest.unverified[_EARLIER_ROUNDS])
 
         ancestors = () if saved.statement is None else saved.statement.ancestors
         return Restored(history, ancestors)
@@ -270,6 +270,14 @@ class Resumption:
         if has_other_size(recorded, current):
             return recorded.explain(current, ["data"])
         return "different data, inputs, faults or devices"
+
+
+def describe_other_python(recorded: Manifest, current: Manifest) -> str:
+    """Return what cannot be verified of a run that began under another version of Python."""
+    return (
+        f"the run began with Python {recorded.python}, whose bytecode differs from that of {current.python}, so it cannot be"
+        f" fully verified that these are unchanged: {', '.join(recorded.list_incomparable(current))}"
+    )
 
 
 def _is_noise(paths: Sequence[str]) -> bool:

@@ -97,6 +97,7 @@ class Determinants:
             simulation=self._describe_settings(),
             inputs=inputs,
             code=code.code,
+            portable=code.portable,
             weights=code.weights,
             removed=tuple(sorted(self.removed)),
             unverified=code.unverified,
@@ -175,10 +176,7 @@ def find_mismatches(recorded: Manifest, current: Manifest) -> list[str]:
 
     Data may come from another place, or be partitioned by other means, as long as its digest covers it and is the same.
     """
-    ignored = {"simulation.public.source", "simulation.server.source"}
-    if recorded.python != current.python:
-        ignored.add("code")
-
+    ignored = {"simulation.public.source", "simulation.server.source", *recorded.list_incomparable(current)}
     for role, record in recorded.data.items():
         path = get_data_path(role)
         other = current.data.get(role, DataRecord())

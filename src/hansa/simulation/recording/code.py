@@ -1,7 +1,9 @@
 """Digests of the user's code: model factories, modules, losses, custom protocols, loaders and scripts.
 
 A function is identified by its bytecode, not by its source file. Bytecode is what runs, even after the file was edited. It
-also exists for a lambda or a notebook cell, and it does not change with comments or docstrings.
+also exists for a lambda or a notebook cell, and it does not change with comments or docstrings. However, each version
+of Python has its own bytecode. A second, portable digest therefore covers the functions' source text, for a run that resumes
+under another version.
 
 A digest follows the functions, classes, constants and arrays that the code refers to. It stops at installed packages,
 whose versions are in ``environment.json``. It leaves out what the code itself changes, such as a counter or a cache,
@@ -16,11 +18,13 @@ import dataclasses
 import dis
 import importlib
 import importlib.util
+import inspect
 import os
 import re
 import site
 import sys
 import sysconfig
+import tokenize
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -58,6 +62,7 @@ class CodeDigests:
     """The digests of the code behind some settings, by their dotted paths; see :class:`~hansa.artifacts.manifest.Manifest`."""
 
     code: dict[str, str] = dataclasses.field(default_factory=dict)
+    portable: dict[str, str] = dataclasses.field(default_factory=dict)
     weights: dict[str, str] = dataclasses.field(default_factory=dict)
     unverified: dict[str, str] = dataclasses.field(default_factory=dict)
 
@@ -106,7 +111,7 @@ class CodeDigests:
             return
 
         try:
-            self.code[path] = digest_object(value)
+            self.code[path], self.portable[path] = digest_with_source(value)
             if _is_torch_module(value):
                 self.weights[path] = _digest_weights(value)
         except Exception as error:  # The attributes of a user's object may raise anything, and must not stop the run.
@@ -151,13 +156,29 @@ def digest_object(value: Any) -> str:
     >>> digest_object(scale(2)) == digest_object(scale(2)), digest_object(scale(2)) == digest_object(scale(3))
     (True, False)
     """
+    return digest_with_source(value)[0]
+
+
+def digest_with_source(value: Any) -> tuple[str, str]:
+    """Return :func:`digest_object` and the portable digest, which is empty if the first covers no bytecode."""
     # Which attributes are read, and which are state, is known only once all code has been seen.
     usage = _Usage()
     while True:
         known_code = len(usage.seen)
         description = _Walk(usage).describe(value, 0)
         if len(usage.seen) == known_code:
-            return digest(description)
+            return digest(description), _digest_source(usage.seen) if usage.seen else ""
+
+
+def _digest_source(blocks: set[CodeType]) -> str:
+    """Return a digest of the text of those named functions whose source is available."""
+    texts = set()
+    for block in blocks:
+        # Python versions differ in which expressions have a block, and a lambda's line may also hold the run's rounds.
+        if block.co_name.isidentifier() and block.co_name != "__annotate__" and not block.co_filename.startswith("<"):
+            with suppress(OSError, SyntaxError, tokenize.TokenError):  # its file was removed or edited
+                texts.add(inspect.getsource(block).strip())
+    return digest(sorted(texts))
 
 
 @final

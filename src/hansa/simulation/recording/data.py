@@ -62,6 +62,7 @@ class _Hashes:
         content: the hash of all rows of the source.
         central: identifies the central test set, unless the parties' test rows make it up.
         gap: what is not covered; empty if everything is.
+        portable: as in :class:`~hansa.artifacts.manifest.DataRecord`.
     """
 
     indices: Sequence[int]
@@ -72,6 +73,7 @@ class _Hashes:
     content: object
     central: object = None
     gap: str = ""
+    portable: str = ""
 
 
 def is_cheap(plan: Plan, data: FederatedData) -> bool:
@@ -114,6 +116,7 @@ def record_data(plan: Plan, data: FederatedData, removed: Collection[str]) -> tu
         digest=digest(roster, digest_array(hashes.train), digest_array(hashes.test), hashes.central),
         content=digest(hashes.content),
         assignment="" if partition.is_drawn else digest(roster, _digest_assignment(data, partition, hashes)),
+        portable=hashes.portable,
         parties=parties,
         examples=data.source_examples if shows_examples else None,
     )
@@ -279,6 +282,8 @@ def _hash_shards(data: FederatedData, reads_source: bool) -> _Hashes:
             code = CodeDigests()
             code.add("make", data.make)
             hashes.gap += ", and the code that generates them" if code.code else ""
+            if any(code.portable.values()):
+                hashes.portable = digest(hashes.train.tolist(), hashes.test.tolist(), hashes.central, code.portable)
             hashes.central = (hashes.central, code.code)
         elif isinstance(data, Stored):
             hashes.gap += ", and the number of examples of the others"
@@ -368,4 +373,6 @@ def _hash_lazy(data: LocalParties) -> _Hashes:
     hashes = _collect(range(len(data)), sides)
     hashes.content = sorted(sources)
     hashes.gap = _LAZY_COVERAGE
+    if any(digests.sources):
+        hashes.portable = digest(sorted(digests.sources), digests.options, list(data.names))
     return hashes

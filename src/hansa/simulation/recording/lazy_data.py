@@ -15,7 +15,7 @@ import numpy as np
 
 from hansa.core.examples import LocalData
 from hansa.data.lazy.parties import LocalDataset
-from hansa.simulation.recording.code import digest_object
+from hansa.simulation.recording.code import digest_with_source
 from hansa.simulation.recording.hashing import digest, digest_array, digest_files, digest_path
 
 _PARTS: Final = (
@@ -38,11 +38,16 @@ _MAX_DEPTH: Final = 8
 
 @final
 class LazyDigests:
-    """The digests of lazy datasets. A source that many parties share is inspected once."""
+    """The digests of lazy datasets. A source that many parties share is inspected once.
+
+    ``sources`` collects the portable digests of their code, and ``options`` those of their other options and files.
+    """
 
     def __init__(self) -> None:
         self._digests: dict[int, tuple[str, object]] = {}  # the objects stay alive, since Python may reuse an id
         self._paths: dict[str, str] = {}
+        self.sources: set[str] = set()
+        self.options: list[str] = []
 
     def digest_source(self, dataset: LocalDataset) -> str:
         """Return the digest of a dataset that is no selection of another."""
@@ -53,7 +58,9 @@ class LazyDigests:
 
     def _inspect_source(self, dataset: LocalDataset) -> str:
         if dataset.loader is not None or not dataset.train.has_loader:
-            return digest(self._digest_once(dataset.loader, digest_object), self._digest_options(dataset.train.options))
+            return digest(
+                self._digest_once(dataset.loader, self._digest_code), self._digest_options(dataset.train.options)
+            )
 
         def inspect(whole: LocalDataset) -> str:
             sets: list[LocalData | None] = [whole.train, whole.test]
@@ -76,7 +83,13 @@ class LazyDigests:
                 self._paths[location] = digest_path(location)
             values["path"] = self._paths[location]
 
-        return digest_object(sorted(values.items()))
+        self.options.append(digest(sorted(item for item in values.items() if isinstance(item[1], str | int | float))))
+        return self._digest_code(sorted(values.items()))
+
+    def _digest_code(self, value: Any) -> str:
+        exact, portable = digest_with_source(value)
+        self.sources.add(portable)
+        return exact
 
     def _describe(self, value: Any, depth: int) -> object:
         """Describe a dataset, a loader or a list of batches by the data that it holds."""
