@@ -8,6 +8,7 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Statistics
+from hansa.core.platforms import write_atomically
 from hansa.deployment.transport import rpc, shared_connection
 from hansa.deployment.worker.cache_folder import CacheFolder
 from hansa.deployment.worker.process import Workers
@@ -71,10 +72,15 @@ def test_query_opens_one_connection_and_syncs_no_report(tmp_path, monkeypatch):
         calls[f"connections of the {credentials.identity.kind}"] += 1
         return open_channel(credentials, *arguments, **options)
 
+    def count_durable_write(path, *content, durable):
+        calls["syncs of the run folder"] += durable
+        write_atomically(path, *content)
+
     def cell(federation):
         monkeypatch.setattr(shared_connection, "MAX_IDLE_SECONDS", float("inf"))
         monkeypatch.setattr(rpc, "channel_of", count_channel)
         monkeypatch.setattr(run_folder, "fsync", lambda _: calls.update(["syncs of the run folder"]))
+        monkeypatch.setattr(run_folder, "write_atomically", count_durable_write)
         federation.ask(Statistics(columns=("age",)), "hearts", aggregation=hs.mean())
 
     use_federation(tmp_path, cell)

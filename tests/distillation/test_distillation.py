@@ -20,12 +20,12 @@ from hansa.core.pipeline import ClientStage, StageContext
 from hansa.core.privacy import events
 from hansa.core.protocol import StageState, Withdraw
 from hansa.core.rng import Key
-from hansa.core.tensor import Array, Tensor
+from hansa.core.tensor import Array, Tensor, softmax
 from hansa.core.update import Update
 from hansa.distillation import Distillation, Distilling, FedDF, FedMD, OneShot
 from hansa.distillation.client import Examined, Lesson, OwnModel
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
-from hansa.distillation.training import compute_logits, distil, softmax
+from hansa.distillation.training import compute_logits, distil
 from hansa.errors import ConfigError, DataError, PlanError
 from hansa.learners import MLP, BoostedTrees, DPSGDConfig, Linear, Softmax
 from hansa.privacy.statement import statement

@@ -12,10 +12,10 @@ import hansa as hs
 from hansa.core.examples import Examples
 from hansa.core.message import Message
 from hansa.core.rng import Key
-from hansa.core.tensor import Array, Tensor
+from hansa.core.tensor import Array, Tensor, softmax
 from hansa.distillation import Distillation, FedGKT
 from hansa.distillation.fedgkt import Features, ServerScores
-from hansa.distillation.training import softmax, train_chain
+from hansa.distillation.training import train_chain
 from hansa.errors import PlanError, QuorumNotReached
 from hansa.learners import MLP, Softmax
 from hansa.testing import laws

@@ -22,7 +22,7 @@ from hansa.core.protocol import Aggregation
 from hansa.core.site import uses_site
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, join_names
 
 _log = logging.getLogger(__name__)
 
@@ -85,9 +85,7 @@ def zero_buffers(update: Update, layout: Layout, aggregation: Aggregation[Any, A
 
 def _make_error(names: list[str]) -> ConfigError:
     """Return the error for the buffers ``names``, which training changes."""
-    listed = ", ".join(map(repr, names[:3]))
-    if len(names) > 3:
-        listed += f" and {len(names) - 3} more"
+    listed = join_names(map(repr, names), 3)
     return ConfigError(
         f"clipping does not bound the model's running statistics ({listed}), so DP noise, norm proofs and secure groups"
         " cannot cover them. Freeze them (.eval() on each of those layers when you build the model, or TorchLoop's buffers = 'frozen'), keep them local"

@@ -21,11 +21,12 @@ from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.query import Answer, State, Sums, get_weights, require_columns
 from hansa.analytics.row_selection import RowSelection, find_values, require_all_columns
 from hansa.analytics.table import Table
-from hansa.analytics.value_keys import encode_values, mix_bits
+from hansa.analytics.value_keys import encode_values
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.rng import mix_bits
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 

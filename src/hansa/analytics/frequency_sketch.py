@@ -42,13 +42,13 @@ from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.query import Answer, State, Sums, declare_table, get_weighted
 from hansa.analytics.row_selection import RowSelection
 from hansa.analytics.table import Table
-from hansa.analytics.value_keys import KINDS, mix_bits
+from hansa.analytics.value_keys import KINDS
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.rng import Key
+from hansa.core.rng import Key, mix_bits
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 

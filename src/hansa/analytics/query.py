@@ -287,12 +287,6 @@ def require_ranges(query: Query, columns: Sequence[str], low: Sequence[float], h
         raise ConfigError(f"{type(query).__name__}: low and high need one value per column, with low < high")
 
 
-def select_complete_rows(table: Table, names: Sequence[str]) -> Array:
-    """Return a party's complete cases: the rows with a finite value in every named column."""
-    rows = table.columns(names)
-    return rows[np.isfinite(rows).all(axis=1)]
-
-
 def select_weighted_rows(table: Table, names: Sequence[str], complete: bool = False) -> tuple[Array, Array]:
     """Return the rows with a positive weight, with NaN for missing values, and their weights; 1 if there are none.
 

@@ -97,12 +97,3 @@ def format_key(kind: int, key: int) -> str:
     if kind == DATE:
         return format_date(number) or repr(number)
     return repr(number)
-
-
-def mix_bits(keys: Array) -> Array:
-    """Apply the SplitMix64 finalizer, a bijection of uint64."""
-    h = keys + np.uint64(0x9E3779B97F4A7C15)
-    h = (h ^ (h >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    h = (h ^ (h >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    mixed: Array = h ^ (h >> np.uint64(31))
-    return mixed

@@ -37,7 +37,7 @@ from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEAK
 from hansa.core.rng import Key
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, softmax
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, MessageRefused, MissingExtra, QuorumNotReached
 from hansa.plan import Plan
@@ -408,8 +408,7 @@ def _infer_labels(learner: Learner, update: ObservedUpdate, shape: tuple[int, ..
         return None
 
     # The softmax of the scores for a zero input approximates the model's predictions on the unknown examples.
-    exp_logits = np.exp(scores[0].astype(np.float64) - scores.max())
-    return recover_labels(update, exp_logits / exp_logits.sum())
+    return recover_labels(update, softmax(scores)[0])
 
 
 def _count_common_labels(truth: Array, guess: Array) -> int:

@@ -6,7 +6,7 @@ import hashlib
 import json
 from pathlib import Path
 
-from hansa.core.platforms import fsync, replace_file
+from hansa.core.platforms import write_atomically
 
 
 def hash_file(path: Path) -> str:
@@ -34,11 +34,7 @@ def write_listing(folder: Path, listing: Path) -> None:
     temporary = listing.with_name(f"{listing.name}.new")
     digests = {name: digest for name, digest in hash_files(folder).items() if folder / name not in (listing, temporary)}
 
-    with temporary.open("wb") as file:
-        file.write(json.dumps(digests).encode())
-        file.flush()
-        fsync(file.fileno())
-    replace_file(temporary, listing)
+    write_atomically(listing, json.dumps(digests).encode(), durable=True)
 
 
 def find_damage(folder: Path, listing: Path) -> str:

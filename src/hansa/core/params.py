@@ -14,7 +14,7 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.core.tensor import HALF_DTYPES, Array, Tensor, rounded
-from hansa.errors import nearest
+from hansa.errors import join_names, nearest
 
 _MAX_REPR_TENSORS: Final = 6
 """The maximum number of tensors listed in a ``repr``."""
@@ -130,10 +130,7 @@ class Params:
 
     def __repr__(self) -> str:
         tensors = [f"{name} {shape}" for name, shape in zip(self.layout.names, self.layout.shapes, strict=True)]
-        listed = ", ".join(tensors[:_MAX_REPR_TENSORS])
-        if len(tensors) > _MAX_REPR_TENSORS:
-            listed += f" and {len(tensors) - _MAX_REPR_TENSORS} more"
-        return f"<Params: {listed}>"
+        return f"<Params: {join_names(tensors, _MAX_REPR_TENSORS)}>"
 
     def __getitem__(self, name: str) -> Array:
         if name not in self.layout.names:

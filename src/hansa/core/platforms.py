@@ -73,6 +73,18 @@ def replace_file(source: Path, target: Path) -> None:
     source.replace(target)
 
 
+def write_atomically(path: Path, *content: bytes | memoryview, durable: bool = False) -> None:
+    """Replace a file that has one writer, by way of ``NAME.new``. With ``durable``, flush the content to disk first."""
+    temporary = path.with_name(f"{path.name}.new")
+    with temporary.open("wb") as file:
+        file.writelines(content)
+        if durable:
+            file.flush()
+            fsync(file.fileno())
+
+    replace_file(temporary, path)
+
+
 def map_file(path: Path) -> memoryview:
     """Return a read-only view of a file that may be replaced or removed while the view is in use.
 

@@ -194,6 +194,11 @@ def _draw(seeds: npt.NDArray[np.uint64], size: int) -> npt.NDArray[np.uint64]:
     return _mix(seeds + np.arange(1, size + 1, dtype=np.uint64) * _GOLDEN)
 
 
+def mix_bits(values: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+    """Return SplitMix64's next output from each state, a bijection in which every bit affects all others."""
+    return _mix(values + _GOLDEN)
+
+
 def _mix(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
     """Apply SplitMix64's output function to each element."""
     x = (x ^ (x >> _S30)) * _MIX_1

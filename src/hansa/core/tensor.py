@@ -332,6 +332,17 @@ def rounded(array: Array, dtype: np.dtype[Any]) -> Array:
     return upcast(downcast(array, dtype))
 
 
+def softmax(logits: Array) -> Array:
+    """Return the class probabilities, float64 of shape (n, classes).
+
+    >>> softmax(np.array([[0.0, 0.0], [1000.0, 0.0]])).tolist()
+    [[0.5, 0.5], [1.0, 0.0]]
+    """
+    wide = logits.astype(np.float64)
+    exps = np.exp(wide - wide.max(axis=1, keepdims=True))
+    return exps / exps.sum(axis=1, keepdims=True)
+
+
 def stacked(rows: Sequence[Array]) -> Array:
     """Stack vectors into a matrix. If they are already the rows of one matrix, in order, return it without copying.
 

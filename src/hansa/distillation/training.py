@@ -25,7 +25,7 @@ from hansa.core.learner import Learner, LocalWork, example_release, uses_dp_sgd
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, softmax
 from hansa.errors import DataError
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
@@ -177,17 +177,6 @@ def _forward_chain(networks: Sequence[Any], models: Sequence[Params], x: Array, 
         inputs.append(output)
         output = network.forward(model, output, rng)
     return inputs, output
-
-
-def softmax(logits: Array) -> Array:
-    """Return the class probabilities, float64 of shape (n, classes).
-
-    >>> softmax(np.array([[0.0, 0.0], [1000.0, 0.0]])).tolist()
-    [[0.5, 0.5], [1.0, 0.0]]
-    """
-    wide = logits.astype(np.float64)
-    exps = np.exp(wide - wide.max(axis=1, keepdims=True))
-    return exps / exps.sum(axis=1, keepdims=True)
 
 
 def _without_dp(learner: Learner) -> Any:

@@ -7,16 +7,15 @@ Source: Mitchell et al., "Model Cards for Model Reporting", arXiv:1810.03993.
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any, Final
 
 from hansa.artifacts import metric_series, model_file
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.core.escaping import printable
+from hansa.core.folder_digests import hash_file
 from hansa.core.params import Params
 from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
@@ -206,7 +205,7 @@ def _render_lineage(run: SavedRun, params: Params) -> list[str]:
     software_label = "software" if run.virtual else "software at the hub"
     entries: dict[str, Any] = {
         "plan digest": run.status.get("digest"),
-        "SHA-256 of `model.safetensors`": _hash_file(run.folder / model_file.FILE),
+        "SHA-256 of `model.safetensors`": hash_file(run.folder / model_file.FILE),
         "method": None if statement is None else statement.method,
         "model": None if statement is None else statement.model,
         "tensors": len(params.layout.names),
@@ -219,11 +218,6 @@ def _render_lineage(run: SavedRun, params: Params) -> list[str]:
     if statement is not None:
         lines += [f"- derived from: {_escape_markdown(ancestor.describe())}" for ancestor in statement.ancestors]
     return lines
-
-
-def _hash_file(file: Path) -> str:
-    with file.open("rb") as content:
-        return hashlib.file_digest(content, "sha256").hexdigest()
 
 
 def _render_limitations(run: SavedRun) -> list[str]:

@@ -58,7 +58,7 @@ from hansa.config.spellings import Spelling
 from hansa.config.toml import respell_text
 from hansa.core.learner import Learner
 from hansa.core.params import Params
-from hansa.core.platforms import fsync, replace_file
+from hansa.core.platforms import fsync, write_atomically
 from hansa.core.protocol import Verdict
 from hansa.core.tensor import Array
 from hansa.core.update import Credit
@@ -291,14 +291,7 @@ class RunFolder:
 
     def _replace(self, name: str, *content: bytes | memoryview) -> None:
         """Replace a file atomically."""
-        temporary = self.path / f"{name}.new"
-        with temporary.open("wb") as out:
-            out.writelines(content)
-            if self._syncs:
-                out.flush()
-                fsync(out.fileno())
-
-        replace_file(temporary, self.path / name)
+        write_atomically(self.path / name, *content, durable=self._syncs)
 
 
 def _build_initial_status(info: RunInfo) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from hansa.core.escaping import printable
 from hansa.core.initial_model import GRAPHS, SCHEME, UNTRAINED, files_of
 from hansa.core.privacy.claim import Adjacency, DPClaim, GaussianReleases, Unit, format_epsilon
 from hansa.core.privacy.relation import Relation, apply_group_privacy, count_steps
+from hansa.errors import join_names
 from hansa.privacy import phrases
 from hansa.privacy.composition import compose_releases
 from hansa.privacy.data_versions import is_data_version
@@ -91,16 +92,16 @@ class ModelGuarantee(msgspec.Struct, frozen=True):
         if self.voided_by:
             return (
                 f"void: the model has no {self.unit}-level DP guarantee ({self.adjacency}), because it derives from "
-                f"{_join(self.voided_by)}, which used the same data without one"
+                f"{join_names(self.voided_by, _MAX_NAMES)}, which used the same data without one"
             )
 
         text = format_epsilon(self.epsilon, self.delta, self.unit, self.adjacency)
         if self.composed:
-            text += f", composed with {_join(self.composed)}"
+            text += f", composed with {join_names(self.composed, _MAX_NAMES)}"
         if self.replace_epsilon is not None:
             text += f"; at most {self.replace_epsilon:.3g} for one record of a known member (replace-one)"
         if self.not_covered:
-            text += f"; not covered: {_join(self.not_covered)}, so no guarantee holds for any data used there"
+            text += f"; not covered: {join_names(self.not_covered, _MAX_NAMES)}, so no guarantee holds for any data used there"
 
         return text
 
@@ -311,8 +312,3 @@ def _convert(claim: DPClaim, target: Relation) -> tuple[float, float] | None:
     if claim.replace_epsilon is not None:
         return claim.replace_epsilon, claim.delta
     return apply_group_privacy(claim.epsilon, claim.delta)
-
-
-def _join(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
-    return ", ".join(names[:_MAX_NAMES]) + more

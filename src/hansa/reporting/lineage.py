@@ -15,7 +15,7 @@ from hansa.core.examples import has_index_names
 from hansa.core.initial_model import SCHEME
 from hansa.core.plurals import format_count
 from hansa.data.signature.signature import Signature
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, join_names
 from hansa.presentation.html_blocks import paragraph
 from hansa.presentation.svg_charts import text
 from hansa.reporting import facts
@@ -51,7 +51,10 @@ def describe_signature(signature: Signature) -> dict[str, str]:
     if not has_index_names(signature.features):
         columns = signature.recipe.get("columns") or signature.features
 
-    rows = {"Columns": _join_names(columns), "Classes": _join_names(signature.classes)}
+    rows = {
+        "Columns": join_names(map(str, columns), _MAX_NAMES),
+        "Classes": join_names(map(str, signature.classes), _MAX_NAMES),
+    }
     definitions = signature.recipe.get("variables", {}).get("definitions", ())
     rows["Variables"] = "; ".join(f"{name} = {text}" for name, text in definitions)
     if not columns:
@@ -60,13 +63,6 @@ def describe_signature(signature: Signature) -> dict[str, str]:
         rows["Preprocessing"] = "not in the model file; each party must supply it"
 
     return {label: value for label, value in rows.items() if value}
-
-
-def _join_names(names: Sequence[object]) -> str:
-    joined = ", ".join(map(str, names[:_MAX_NAMES]))
-    if len(names) > _MAX_NAMES:
-        joined += f" and {len(names) - _MAX_NAMES} more"
-    return joined
 
 
 def render_models(run: SavedRun, at: str = "") -> str:

@@ -11,6 +11,7 @@ from typing import Final
 from hansa.artifacts import metric_series
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.plurals import format_count
+from hansa.errors import join_names
 from hansa.presentation.html_blocks import paragraph, table
 from hansa.presentation.svg_charts import text
 from hansa.reporting import facts, fleet
@@ -160,10 +161,7 @@ def _render_outliers(run: SavedRun, recent: int | None) -> str:
     if not outliers:
         return ""
 
-    listed = ", ".join(outliers[:_MAX_OUTLIERS])
-    if len(outliers) > _MAX_OUTLIERS:
-        listed += f" and {len(outliers) - _MAX_OUTLIERS:,} more"
-
+    listed = join_names(outliers, _MAX_OUTLIERS)
     period = f" in the last {format_count(len(judged), 'round')}" if len(judged) < len(run.records) else ""
     return paragraph(
         f"Outlying updates{period}, by distance to the aggregate relative to the median: "

@@ -38,7 +38,7 @@ from hansa.config import schema
 from hansa.config.respell import to_standard
 from hansa.config.toml import read_toml_text, tables_of
 from hansa.core.file_format import FileFormat
-from hansa.core.platforms import replace_file
+from hansa.core.platforms import write_atomically
 from hansa.core.privacy.claim import format_epsilon
 from hansa.core.privacy.relation import Relation
 from hansa.errors import ConfigError
@@ -304,10 +304,8 @@ def _read_key(file: Path) -> Any:
 
 def _save_trials(folder: Path, trials: Sequence[Trial]) -> None:
     """Save the trials atomically."""
-    temporary = folder / f"{TRIALS}.new"
     lines = [dumps(FORMAT.mark(msgspec.to_builtins(trial))) + "\n" for trial in trials]
-    temporary.write_text("".join(lines), encoding="utf-8")
-    replace_file(temporary, folder / TRIALS)
+    write_atomically(folder / TRIALS, "".join(lines).encode())
 
 
 def _select_best(trials: Sequence[Trial], minimize: bool) -> Trial | None:

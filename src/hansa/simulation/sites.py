@@ -27,7 +27,7 @@ from hansa.core.examples import Examples, LocalData, Shard, attach_site
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
-from hansa.core.platforms import remove_tree
+from hansa.core.platforms import remove_tree, write_atomically
 from hansa.core.site import LOG_FOLDER, STATE_FOLDER, RunContext, Site, SupportsSite, get_site_folder, list_programs
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
@@ -64,9 +64,7 @@ class Sites:
     def mark_checkpoint(self) -> None:
         """Make each site keep its current state until the next checkpoint, because the run can resume from it."""
         self.root.mkdir(parents=True, exist_ok=True)
-        pending = self.root / f"{_CHECKPOINT_MARKER}.pending"
-        pending.write_text(uuid.uuid4().hex)
-        pending.replace(self.root / _CHECKPOINT_MARKER)
+        write_atomically(self.root / _CHECKPOINT_MARKER, uuid.uuid4().hex.encode())
 
 
 @final

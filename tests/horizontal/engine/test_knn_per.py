@@ -11,8 +11,9 @@ import pytest
 import hansa as hs
 from hansa.core.examples import Examples
 from hansa.core.rng import Key
+from hansa.core.tensor import softmax
 from hansa.horizontal.engine.algorithm import ClientRound
-from hansa.horizontal.engine.knn_per import evaluate_knn_per, softmax
+from hansa.horizontal.engine.knn_per import evaluate_knn_per
 from hansa.horizontal.engine.local_baselines import estimate_log_prior
 
 RNG = np.random.default_rng(3)

@@ -100,20 +100,6 @@ class QuantileSearch:
         return low + (high - low) * np.arange(1, _FANOUT) // _FANOUT
 
 
-def compute_ranks(rows: Array, quantiles: Sequence[float]) -> Array:
-    """Return the rank of each quantile, shape (columns, quantiles).
-
-    Args:
-        rows: the number of values in each column.
-        quantiles: the quantile levels, as fractions.
-
-    >>> compute_ranks(np.array([10.0]), [0.25, 0.3]).tolist()
-    [[3.0, 3.0]]
-    """
-    # The small offset keeps a product that rounding error has put just above an integer from reaching the next rank.
-    return np.ceil(np.rint(rows)[:, None] * np.array(quantiles) - 1e-9)
-
-
 def from_ordinals(ordinals: Array) -> Array:
     """Convert integer ordinals to float32 values; ordinal 0 is the value 0.
 
@@ -122,14 +108,3 @@ def from_ordinals(ordinals: Array) -> Array:
     """
     magnitudes = np.abs(ordinals).astype(np.int32).view(np.float32).astype(np.float64)
     return np.where(ordinals < 0, -magnitudes, magnitudes)
-
-
-def to_ordinals(values: Array) -> Array:
-    """Convert values to their float32 ordinals, int64; the inverse of :func:`from_ordinals`.
-
-    >>> to_ordinals(from_ordinals(np.array([-7, 0, 1 << 30]))).tolist()
-    [-7, 0, 1073741824]
-    """
-    with np.errstate(over="ignore"):
-        magnitudes = np.abs(values).astype(np.float32).view(np.int32).astype(np.int64)
-    return np.where(values < 0, -magnitudes, magnitudes)

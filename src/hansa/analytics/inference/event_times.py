@@ -18,7 +18,7 @@ from typing import Final
 import numpy as np
 
 from hansa.analytics.query import State
-from hansa.analytics.value_keys import mix_bits
+from hansa.core.rng import mix_bits
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 

@@ -13,9 +13,9 @@ import numpy.typing as npt
 
 from hansa.benchmarks.setting import Split
 from hansa.core.examples import Examples, Shard
+from hansa.core.folder_digests import hash_file
 from hansa.data import FederatedData, from_function
 from hansa.data.public import DATA_SETS
-from hansa.data.public.cache import hash_file
 from hansa.errors import DataError
 
 Table = npt.NDArray[np.float64]

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from hansa.core.folder_digests import hash_file
 from hansa.data.public.catalogue import DATA_SETS, PublicDataSet
 from hansa.data.public.download import fetch
 from hansa.data.public.unpacking import is_packed, unpack
@@ -48,12 +49,6 @@ def get_cache_folder() -> Path:
     if cache := os.environ.get("HANSA_CACHE"):
         return Path(cache).expanduser()
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hansa"
-
-
-def hash_file(path: Path) -> str:
-    """Return the SHA-256 digest of a file in hexadecimal."""
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _locate_download(name: str, data_set: PublicDataSet) -> Path:

@@ -28,6 +28,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from hansa._compat.home import audit_log as legacy
+from hansa.core.folder_digests import hash_file
 from hansa.core.plurals import format_count
 from hansa.crypto.transparency.merkle_tree import MerkleTree
 from hansa.crypto.transparency.signed_note import (
@@ -410,12 +411,6 @@ def complete_lines_size(path: Path) -> int:
         raise store_error(path, error) from error
 
 
-def file_hash(path: Path) -> str:
-    """Return the SHA-256 of a file in hexadecimal."""
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
-
-
 class _Opening(msgspec.Struct):
     """The part of a first record that every format keeps, so that a newer one is recognised."""
 
@@ -441,7 +436,7 @@ def _find_verified_archive(path: Path) -> Path | None:
         return None
 
     try:
-        if file_hash(archive) != digest:
+        if hash_file(archive) != digest:
             raise AuditError(f"{archive} is not the log that {path.name} continues: it was altered or replaced")
     except FileNotFoundError:
         raise AuditError(f"{archive} is missing, and {path.name} continues it; restore it from a backup") from None

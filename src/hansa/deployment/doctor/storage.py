@@ -27,7 +27,7 @@ from hansa.deployment.store.in_flight import find_damaged_in_flight
 from hansa.deployment.store.inspection import Inspection
 from hansa.deployment.store.loss import describe_absence, explain_hub_loss, explain_node_loss
 from hansa.deployment.worker import signatures
-from hansa.errors import HansaError, MissingExtra, StoreError, Unavailable
+from hansa.errors import HansaError, MissingExtra, StoreError, Unavailable, join_names
 
 _MAX_NAMED_RUNS: Final = 50
 _IN_THE_HOME: Final = Store()
@@ -226,6 +226,4 @@ def _check_audit_log(home: Path) -> Iterator[Diagnostic]:
 
 
 def _name_runs(runs: Collection[str]) -> str:
-    named = sorted(runs)[:_MAX_NAMED_RUNS]
-    n_others = len(runs) - len(named)
-    return ", ".join(named) + (f" and {n_others} more" if n_others else "")
+    return join_names(sorted(runs), _MAX_NAMED_RUNS)

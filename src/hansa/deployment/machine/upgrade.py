@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from hansa._compat.home.audit_log import ARCHIVE
 from hansa._compat.home.schema import is_legacy_database
+from hansa.core.folder_digests import hash_file
 from hansa.deployment.audit_log import reader
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity.authority import Authority
@@ -133,9 +134,9 @@ def _continue_legacy_log(path: Path, folder: Path, key: Ed25519PrivateKey, now: 
     """
     reader.require_unsigned(path)
     head, _ = reader.verify_legacy(path, signer=key.public_key(), end=reader.complete_lines_size(path))
-    digest = reader.file_hash(path)
+    digest = hash_file(path)
     archive = path.with_name(ARCHIVE)
-    if archive.exists() and reader.file_hash(archive) != digest:
+    if archive.exists() and hash_file(archive) != digest:
         raise AuditError(f"{archive} holds another log than {path.name}, and is not overwritten; move it away")
 
     # The empty file fixes the permissions, which the copy keeps.

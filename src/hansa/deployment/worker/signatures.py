@@ -18,7 +18,7 @@ from msgspec import structs
 from hansa.artifacts import prediction
 from hansa.core import folder_digests
 from hansa.core.examples import has_index_names
-from hansa.core.platforms import replace_file
+from hansa.core.platforms import write_atomically
 from hansa.core.site import SIGNATURE_FOLDER
 from hansa.data import Columns, FederatedData
 from hansa.data.forms import Tables
@@ -101,10 +101,8 @@ def record(data: FederatedData, party: str, table: Mapping[str, Any]) -> None:
 
     folder.parent.mkdir(mode=0o700, exist_ok=True)
     folder.mkdir(mode=0o700, exist_ok=True)
-    temporary = folder / f"{prediction.FILE}.new"
-    temporary.write_bytes(prediction.serialize_schema(signature))
     (folder / _LISTING).unlink(missing_ok=True)  # so that a crash leaves no digest of the previous file
-    replace_file(temporary, folder / prediction.FILE)
+    write_atomically(folder / prediction.FILE, prediction.serialize_schema(signature))
     folder_digests.write_listing(folder, folder / _LISTING)
 
 

@@ -12,7 +12,7 @@ import numpy as np
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, Metrics, SupportsPredict, SupportsRepresentations
 from hansa.core.params import Params
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, softmax
 from hansa.errors import ConfigError
 
 _K: Final = 10
@@ -93,17 +93,6 @@ def _vote(train: Examples, indices: Array, distances: Array, bandwidth: float, c
     probs = np.full((len(indices), classes), _MIN_PROB)
     np.add.at(probs, (np.arange(len(indices))[:, None], train.y[indices]), weights)
     probs /= probs.sum(1, keepdims=True)
-    return probs
-
-
-def softmax(scores: Array) -> Array:
-    """Return the probabilities of all classes, shape (n, classes).
-
-    >>> softmax(np.array([[0.0, 0.0], [1000.0, 0.0]])).tolist()
-    [[0.5, 0.5], [1.0, 0.0]]
-    """
-    probs: Array = np.exp(scores.astype(np.float64) - scores.max(axis=1, keepdims=True))
-    probs /= probs.sum(axis=1, keepdims=True)
     return probs
 
 

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, final
 
 from hansa.core.message import Message, encode
 from hansa.core.protocol import OBSERVER, Progress, View
+from hansa.reporting.html import size
 
 DEFAULT_MAX_ENTRIES: Final = 5_000
 """The default entry limit: enough to draw a few rounds of a small federation."""
@@ -161,19 +162,12 @@ def mermaid(entries: Iterable[Entry], parties: int = 4, lines: int = 60) -> str:
                 participants[name] = None
 
         if entry.sender in participants and entry.to in participants:
-            arrows.append(f"    {entry.sender}->>{entry.to}: {entry.kind} ({_format_bytes(entry.nbytes)})")
+            arrows.append(f"    {entry.sender}->>{entry.to}: {entry.kind} ({size(entry.nbytes)})")
 
         if len(arrows) == lines:
             break
 
     return "\n".join(["sequenceDiagram", *arrows])
-
-
-def _format_bytes(count: int) -> str:
-    for unit, size in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if count >= size:
-            return f"{count / size:.1f} {unit}"
-    return f"{count} B"
 
 
 def total(traffic: Collection[Traffic]) -> Traffic:

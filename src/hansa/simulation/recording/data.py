@@ -20,6 +20,7 @@ from hansa.artifacts.manifest_file import PARTITION_SETTINGS, to_plain
 from hansa.config import schema
 from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.party import Roster
+from hansa.core.rng import mix_bits
 from hansa.core.table import Table
 from hansa.data import Columns, FederatedData
 from hansa.data.federated import Packed, Partition
@@ -32,7 +33,7 @@ from hansa.plan import Plan
 from hansa.plan.queries import has_queries
 from hansa.simulation.plan_data import BY_PERSON, list_queried_columns, select_query_data
 from hansa.simulation.recording.code import CodeDigests
-from hansa.simulation.recording.hashing import Hashes, add_hashes, digest, digest_array, hash_rows, mix, sample_indices
+from hansa.simulation.recording.hashing import Hashes, add_hashes, digest, digest_array, hash_rows, sample_indices
 from hansa.simulation.recording.lazy_data import LazyDigests
 
 MAX_LISTED_PARTIES: Final = 1000
@@ -242,7 +243,7 @@ def _accumulate(hashes: Hashes) -> Hashes:
 
 
 def _make_position_keys(size: int) -> Hashes:
-    return mix(np.arange(size, dtype=np.uint64)) | np.uint64(1)  # an odd factor loses no bit
+    return mix_bits(np.arange(size, dtype=np.uint64)) | np.uint64(1)  # an odd factor loses no bit
 
 
 def _add_in_order(hashes: Hashes, start: int = 0) -> int:
@@ -251,7 +252,7 @@ def _add_in_order(hashes: Hashes, start: int = 0) -> int:
 
 def _hash_examples(examples: Examples) -> Hashes:
     if isinstance(examples, LocalData):
-        return mix(np.arange(len(examples), dtype=np.uint64))
+        return mix_bits(np.arange(len(examples), dtype=np.uint64))
 
     ids = None
     with suppress(DataError):  # only vertical data has them
@@ -367,7 +368,7 @@ def _hash_lazy(data: LocalParties) -> _Hashes:
         if selection is None:
             sides.append((source_hash, source_hash[:0]))
         else:
-            train, test = (mix(rows.astype(np.uint64) + source_hash) for rows in (selection.train, selection.test))
+            train, test = (mix_bits(rows.astype(np.uint64) + source_hash) for rows in (selection.train, selection.test))
             sides.append((train, test))
 
     hashes = _collect(range(len(data)), sides)

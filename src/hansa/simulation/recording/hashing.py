@@ -16,11 +16,12 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from hansa.core.rng import mix_bits
+
 Hashes: TypeAlias = npt.NDArray[np.uint64]
 
 _DIGEST_LENGTH: Final = 16
 _BLOCK_WORDS: Final = 1 << 20
-_GOLDEN_GAMMA: Final = np.uint64(0x9E3779B97F4A7C15)
 _MAX_READ_FILES: Final = 256
 _MAX_LISTED_FILES: Final = 200_000
 _EDGE_BYTES: Final = 1 << 16
@@ -29,17 +30,6 @@ _EDGE_BYTES: Final = 1 << 16
 def digest(*parts: object) -> str:
     """Return a short digest of plain values, whose ``repr`` is the same in every process."""
     return sha256(repr(parts).encode("utf-8", "backslashreplace")).hexdigest()[:_DIGEST_LENGTH]
-
-
-def mix(values: Hashes) -> Hashes:
-    """Return the SplitMix64 finalizer of each value, a bijection in which every bit affects all others."""
-    values = values + _GOLDEN_GAMMA
-    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
-        values ^= values >> np.uint64(shift)
-        values *= np.uint64(factor)
-
-    values ^= values >> np.uint64(31)
-    return values
 
 
 def hash_rows(arrays: Sequence[npt.NDArray[Any] | None]) -> Hashes:
@@ -53,7 +43,7 @@ def hash_rows(arrays: Sequence[npt.NDArray[Any] | None]) -> Hashes:
     hashes = np.zeros(len(arrays[0]), np.uint64)
     for array in arrays:
         if array is not None:
-            hashes = mix(hashes + _project(array))
+            hashes = mix_bits(hashes + _project(array))
     return hashes
 
 
@@ -74,7 +64,7 @@ def _project(array: npt.NDArray[Any]) -> Hashes:
         return projections
 
     # The array is read in blocks, because it may be memory-mapped or not contiguous.
-    keys = mix(np.arange(width, dtype=np.uint64))
+    keys = mix_bits(np.arange(width, dtype=np.uint64))
     rows_per_block = max(1, _BLOCK_WORDS // width)
     for start in range(0, len(array), rows_per_block):
         block = np.ascontiguousarray(array[start : start + rows_per_block])

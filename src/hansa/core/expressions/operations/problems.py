@@ -11,6 +11,7 @@ from hansa.core.escaping import printable
 from hansa.core.expressions.operations.vectors import Vector, both, spread
 from hansa.core.table.column import Mask
 from hansa.core.table.spelling import fold_category
+from hansa.errors import join_names
 
 _MAX_EXAMPLES: Final = 5
 _MIN_SERIAL_DATE: Final = 10_000
@@ -97,7 +98,4 @@ def _list_strings(vector: Vector, rows: Mask) -> list[str]:
 
 
 def _quote(strings: Sequence[str]) -> str:
-    quoted = ", ".join(f"'{printable(text, 40)}'" for text in strings[:_MAX_EXAMPLES])
-    if len(strings) > _MAX_EXAMPLES:
-        quoted += f" and {len(strings) - _MAX_EXAMPLES:,} more"
-    return quoted
+    return join_names((f"'{printable(text, 40)}'" for text in strings), _MAX_EXAMPLES)

@@ -16,7 +16,7 @@ from hansa.data.readers.detection.evidence import ColumnFormat
 from hansa.data.readers.detection.numbers import find_unit_conflict
 from hansa.data.readers.detection.values import UNAMBIGUOUS
 from hansa.data.readers.raw_table import FileLayout
-from hansa.errors import DataError
+from hansa.errors import DataError, join_names
 
 _MAX_DESCRIBED_FILES: Final = 10
 _MAX_LISTED_ITEMS: Final = 5
@@ -203,10 +203,7 @@ def _get_only(values: set[str]) -> str:
 
 
 def _abbreviate(items: Sequence[str]) -> str:
-    text = ", ".join(items[:_MAX_LISTED_ITEMS])
-    if len(items) > _MAX_LISTED_ITEMS:
-        text += f" and {len(items) - _MAX_LISTED_ITEMS} more"
-    return text
+    return join_names(items, _MAX_LISTED_ITEMS)
 
 
 def _omit_empty(mapping: Mapping[str, Any]) -> dict[str, Any]:

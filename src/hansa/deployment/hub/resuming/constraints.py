@@ -7,7 +7,7 @@ The hub imports no plan, so it reads them from the plan's description and its ca
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from hansa.config.built_in_entries import ENTRIES
 from hansa.config.registry import standard_name
@@ -16,6 +16,7 @@ from hansa.core.terms import share_of
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS
 from hansa.deployment.wire import versions
 from hansa.deployment.wire.worker_messages import Described
+from hansa.reporting.facts import get_table
 
 _ALGORITHMS_WITH_COUPLED_STATE: Final = ("scaffold", "feddyn", "adabest", "afl")
 """The built-in algorithms for which :func:`hansa.horizontal.engine.roster_change.has_coupled_state` holds."""
@@ -38,7 +39,7 @@ class Minimum(NamedTuple):
 def find_constraint(plan: Described) -> Constraint | None:
     """Return what ties a started run of this plan to its parties, or None if they may change freely."""
     name = _get_protocol_name(plan)
-    settings = _get_table(tables_of(respell_text(plan.plan, "standard")), "protocol")
+    settings = get_table(tables_of(respell_text(plan.plan, "standard")), "protocol")
 
     if sum(role.owns for role in plan.roles.values()) > 1:
         return Constraint("each party of a vertical run holds its own columns and its own part of the state")
@@ -57,11 +58,11 @@ def find_constraint(plan: Described) -> Constraint | None:
 
     if _get_name(settings.get("sampling")) == "weighted":
         return Constraint("its sampling weights refer to the parties by position")
-    if _get_table(settings, "evaluation").get("held_out_clients"):
+    if get_table(settings, "evaluation").get("held_out_clients"):
         return Constraint("its held-out clients would be drawn again, also among those that have trained")
     if any(standard_name("stages", stage.name) == "secure_groups" for stage in plan.summary.stages):
         return Constraint("secure_groups would form other groups, and their sums could be subtracted from the earlier")
-    if _get_table(settings, "attribution").get("method") == "comfedsv":
+    if get_table(settings, "attribution").get("method") == "comfedsv":
         return Constraint("comfedsv values only the parties of the first round", allows_leaving=True)
     return None
 
@@ -95,11 +96,6 @@ def may_have_coupled_state(plan: Described) -> bool:
 
 def _get_protocol_name(plan: Described) -> str:
     return standard_name("protocols", plan.summary.protocol)
-
-
-def _get_table(parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-    value = parent.get(key)
-    return value if isinstance(value, Mapping) else {}
 
 
 def _get_name(component: object) -> object:

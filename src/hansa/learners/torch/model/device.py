@@ -78,11 +78,6 @@ def _explain_unavailable(device: torch.device) -> str:
     return ""
 
 
-def select_float64_device(device: torch.device) -> torch.device:
-    """Return the device for float64 arithmetic on tensors of ``device``: MPS has no float64, so it uses the CPU."""
-    return _CPU if device.type == "mps" else device
-
-
 def move_for_float64(tensor: torch.Tensor) -> torch.Tensor:
     """Return ``tensor``, in its own dtype, on a device that supports float64."""
     return tensor.cpu() if tensor.device.type == "mps" else tensor

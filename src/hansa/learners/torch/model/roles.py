@@ -16,7 +16,7 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from hansa.core.model.roles import TensorRole, TensorSpec, list_tensors, override_roles
 from hansa.core.params import Layout, Params
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, join_names
 
 _MAX_LISTED_LAYERS: Final = 3
 
@@ -161,7 +161,4 @@ def _depends_on_mode(module: nn.Module) -> bool:
 
 
 def _abbreviate(names: list[str]) -> str:
-    listed = ", ".join(map(repr, names[:_MAX_LISTED_LAYERS]))
-    if len(names) > _MAX_LISTED_LAYERS:
-        listed += f" and {len(names) - _MAX_LISTED_LAYERS} more"
-    return listed
+    return join_names(map(repr, names), _MAX_LISTED_LAYERS)
