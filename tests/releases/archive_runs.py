@@ -60,8 +60,11 @@ host = { shop = "csv:tables/shop.csv?ids=id" }
 """
 SITES: Final = """[data]
 source = "site:"
-sites = { north = { path = "north" }, south = { path = "south" }, coast = { path = "coast" } }
+sites.north.path = "tables/rows/north.csv"
+sites.south.path = "tables/rows/south.csv"
+sites.coast.path = "tables/rows/coast.csv"
 """
+"""The files must exist, or else a manifest covers their absolute paths, which differ where the archive is opened."""
 ENCODED_ROWS: Final = """[data]
 source = "csv:tables/mixed.csv?target=ill&missing=mean&task=classes"
 parties = 4
