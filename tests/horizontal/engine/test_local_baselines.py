@@ -15,7 +15,7 @@ from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.errors import ConfigError, HansaError
 from hansa.horizontal import PersonalizationBaselines
-from hansa.testing import regression
+from hansa.testing import loopback, regression
 
 RNG = np.random.default_rng(3)
 CENTRES = 1.5 * RNG.normal(size=(3, 4))
@@ -185,3 +185,16 @@ def test_clients_and_simulator_train_the_same_local_models(is_warm):
     by_simulator = hs.simulate(plan, DATA, inputs=inputs, baselines=True).raise_if_failed().gains
 
     assert by_clients["loss"].local == pytest.approx(by_simulator["loss"].local)
+
+
+@pytest.mark.slow
+def test_nodes_train_the_local_models_of_a_simulation(tmp_path):
+    earlier = hs.Plan(hs.FedAvg(rounds=2, cohort=4), LEARNER)
+    evaluation = hs.Evaluation(compare=PersonalizationBaselines(("local",), early_stopping=True))
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=4, evaluation=evaluation), LEARNER, inputs={"model": "run:earlier"})
+    simulated = hs.simulate(plan, DATA, inputs={"model": hs.simulate(earlier, DATA)})
+
+    reports = []
+    loopback.run(plan, DATA, tmp_path, "hub", earlier, {}, reports=reports)
+
+    assert reports[-1].metrics["party_local_loss"] == pytest.approx(simulated.metrics["party_local_loss"])

@@ -150,7 +150,7 @@ def share_warm_start(comparison: PersonalizationBaselines | None, learner: Learn
     """Return what the server adds to an evaluation task, so that the local models get the run's warm start too."""
     if comparison is None or "local" not in comparison.baselines or me.inputs.keys().isdisjoint(("model", "layers")):
         return {}
-    return {_WARM_START: get_initial_model(me, learner, me.rng("init"), me.data.test).tensor}
+    return {_WARM_START: get_initial_model(me, learner, me.rng("init"), fill_gaps(me.data.test)).tensor}
 
 
 async def evaluate_baselines(
