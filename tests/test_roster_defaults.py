@@ -6,6 +6,7 @@ import hansa as hs
 from hansa.deployment.machine.policy import RunRequest, list_obstacles
 from hansa.deployment.machine.settings import load_new_node_policy
 from hansa.deployment.wire.catalogue import NodeEntry
+from hansa.deployment.wire.plan_summary import summary_of
 from hansa.plan import parse
 from hansa.remote.plan_source import read_source
 from hansa.remote.roster import resolve_for_nodes
@@ -51,3 +52,15 @@ def test_submitted_text_is_the_plan_that_a_simulation_runs(tmp_path, settings):
     submitted = resolve_for_nodes(source, [NodeEntry(name, True) for name in ("north", "south", "west")], print)
 
     assert parse(submitted.text, {})[0].digest == source.plan.for_parties(3).digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", ["fedavg", "boosting"])
+@pytest.mark.parametrize("privacy", ["", "[privacy]\nepsilon = 3\n[codebook]\nage = { range = [0, 100] }"])
+def test_new_nodes_admit_a_secure_sum_with_and_without_dp(protocol, privacy):
+    for n_sites in (2, 3, 10):
+        sites = tuple(f"site-{number}" for number in range(n_sites))
+        plan = read_plan(protocol, f'[[aggregation]]\nname = "secure_sum"\n{privacy}').for_parties(n_sites)
+
+        assert summary_of(plan).terms.min_parties <= n_sites
+        assert list_obstacles(NEW, plan, RunRequest("run", plan.digest, "ada", "rows", sites)) == []

@@ -239,7 +239,7 @@ def test_second_run_over_budget_is_refused(tmp_path: Path) -> None:
             await fed.stop_node("node-0")
             await fed.start_node("node-0")
             view = await fed.end(await fed.submit(PLAN, parties=NAMES))
-            assert "node-0 refused" in view.cause and "account for 1.7" in view.cause
+            assert "required: node-0" in view.cause and "account for 1.7" in view.cause
             for name in NAMES:
                 await fed.stop_node(name)
                 manual_policy = replace(fed.policy, approval="manual", max_epsilon={DATA: 3.0})
