@@ -46,7 +46,11 @@ Reads: TypeAlias = Literal["predictions", "scores", "probabilities", "numbers"]
 
 AUTO_METRICS: Final = ("auto",)
 """The ``metrics`` of a learner that reports ROC AUC or R², whichever suits its task, before its usual metrics."""
-_METRICS_BY_TASK: Final = {True: ("r2", "mse", "mae"), False: ("roc_auc", "accuracy"), None: ()}
+_METRICS_BY_TASK: Final[Mapping[bool | None, tuple[str, ...]]] = {
+    True: ("r2", "mse", "mae"),
+    False: ("roc_auc", "accuracy"),
+    None: (),
+}
 """What that means for a regression, for a classifier, and while the task is unknown."""
 MOST_SUMS: Final = 4096
 """The maximum number of sufficient statistics reported per metric; beyond it, aggregation is a weighted mean."""

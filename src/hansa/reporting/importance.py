@@ -56,6 +56,8 @@ def render_importance(run: SavedRun) -> str:
     shares = {name: by_column[name] / total for name in ranked[:_MAX_COLUMNS]}
     if len(ranked) > len(shares):
         method += f" These are the first {len(shares)} of {len(ranked):,} columns."
+    if run.statement is not None and run.statement.dp:
+        method += " DP noise gives every column some share, so the order is rough."
     return svg_charts.bars("Feature importance", shares, format_value="{:.1%}".format) + paragraph(method, "faint")
 
 
