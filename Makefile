@@ -16,11 +16,10 @@ help: ## list the targets
 
 install: $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model $(VENV)/packaging/.linters ## install what the tests and checks need
 
-demo: $(VENV)/.hansa-base ## train a model with a hub and four hospitals as local processes
+demo: $(VENV)/.hansa-base ## go from four hospitals' CSV files to predictions, with a hub and nodes as local processes
 	@$(BIN)/hansa demo
 
-demo-private: $(VENV)/.hansa-base ## the same with secure aggregation
-	@$(BIN)/hansa demo --private
+demo-private: demo
 
 demo-devices: $(SDK) $(VENV)/.hansa-devices ## train a keyboard on virtual phones, and join from your browser; needs Node.js 20
 	@cd examples/keyboards && exec $(abspath $(BIN))/python -m demo
@@ -93,7 +92,7 @@ $(BIN)/python:
 $(VENV)/.hansa-base: pyproject.toml constraints.txt | $(BIN)/python
 	@echo "installing Hansa into $(VENV)"
 	@$(PIP) hatchling editables
-	@$(PIP) --no-build-isolation --editable '.[net]'
+	@$(PIP) --no-build-isolation --editable '.[net,sklearn]'
 	@touch $@
 
 $(VENV)/.hansa-devices: $(VENV)/.hansa-base

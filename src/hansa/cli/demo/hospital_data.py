@@ -1,59 +1,87 @@
-"""The data of the horizontal demo: handwritten digits, divided among four hospitals and a public test set."""
+"""The tables of the horizontal demo: real rows, dealt at random to four small hospitals, and their baselines."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
-from hansa.core.examples import Shard
-from hansa.core.tensor import Array
-from hansa.data import Dirichlet, FederatedData, from_parties, load
+from hansa.core.rng import Key
+from hansa.data import from_parties, load
+from hansa.data.readers import sklearn_datasets
+from hansa.data.readers.formats.csv_output import format_csv
+from hansa.horizontal import FederatedGBDT
+from hansa.plan import Plan
+from hansa.simulation.plan_data import load_data
+from hansa.simulation.run import Run
+from hansa.simulation.simulate import simulate
 
 HOSPITALS: Final = ("hospital-a", "hospital-b", "hospital-c", "hospital-d")
+ROWS_PER_HOSPITAL: Final = 60
+ROUNDS: Final = 30
+"""So few rows need fewer trees than the default, and the demo should be short."""
 
 
-def format_frequent_digits(labels: Array) -> str:
-    """Return the digits that make up more than a tenth of the labels."""
-    counts = np.bincount(labels, minlength=10)
-    frequent = np.flatnonzero(counts > 0.1 * len(labels))
-    return " ".join(str(digit) for digit in frequent)
+class Tables(NamedTuple):
+    """What the tables hold, the column to predict, and its values in the rows that no hospital has."""
+
+    description: str
+    target: str
+    truth: list[str]
 
 
-def partition_digits() -> FederatedData:
-    """Partition the digits with Dirichlet label skew.
+def write_tables(folder: Path, seed: int = 0) -> Tables:
+    """Write the hospitals' files into ``sites``, and the other rows as ``test.csv`` and, without labels, ``new.csv``."""
+    table = sklearn_datasets.read("breast_cancer")
+    description = "breast tumours (Wisconsin Diagnostic, from scikit-learn)"
+    target = "diagnosis"
+    if table is None:  # the extra net alone must be enough to check an installation
+        digits = sklearn_datasets.read("digits")
+        assert digits is not None
+        is_kept = np.isin(digits.target, (3, 8))
+        table = replace(digits, data=digits.data[is_kept], target=digits.target[is_kept])
+        description = "handwritten 3s and 8s (with the extra 'sklearn', they are patients)"
+        target = "digit"
 
-    Each hospital trains on few images, which is where federating pays. The others are its own test images, and those of all
-    hospitals together are the hub's public test set.
+    order = Key.root(seed).generator().permutation(len(table.data))
+    header = ["id", *table.feature_names, target]
+    rows = [[index + 1, *table.data[index], table.target_names[table.target[index]]] for index in order]
+
+    files = {}
+    for name in HOSPITALS:
+        files[f"sites/{name}.csv"] = format_csv(header, rows[:ROWS_PER_HOSPITAL])
+        del rows[:ROWS_PER_HOSPITAL]
+    files["test.csv"] = format_csv(header, rows)
+    files["new.csv"] = format_csv(header[:-1], [row[:-1] for row in rows])
+
+    (folder / "sites").mkdir()
+    for name, text in files.items():
+        (folder / name).write_text(text, encoding="utf-8", newline="")
+    return Tables(f"{len(order)} {description}", target, [row[-1] for row in rows])
+
+
+def shorten(plan: Plan) -> Plan:
+    """Return the starter plan with the demo's number of rounds."""
+    assert isinstance(plan.protocol, FederatedGBDT)
+    return replace(plan, protocol=replace(plan.protocol, rounds=ROUNDS))
+
+
+def simulate_baselines(plan: Plan, folder: Path) -> Run:
+    """Train the plan's trees at each hospital alone, together, and on the pooled rows.
+
+    A hospital's own dozen test rows cannot show a gain, so each is tested on its share of ``test.csv`` instead.
     """
-    partitioned = load("sklearn:digits").partition(Dirichlet(alpha=0.5), parties=len(HOSPITALS), seed=1, test=0.85)
-    parties = {}
-    for index, name in enumerate(HOSPITALS):
-        shard = partitioned.shard(index)
-        parties[name] = (shard.train.x, shard.train.y, shard.test.x, shard.test.y)
-
-    return from_parties(parties)
-
-
-def write_datasets(work_dir: Path, data: FederatedData) -> None:
-    """Write each machine's dataset to its own file."""
-    for index, name in enumerate(HOSPITALS):
-        train = data.shard(index).train
-        np.savez(work_dir / f"{name}.npz", x=train.x, y=train.y)
-    public = data.central_test
-    np.savez(work_dir / "public.npz", x=public.x, y=public.y, x_test=public.x, y_test=public.y)
-
-
-def pool_node_datasets(work_dir: Path, data: FederatedData) -> FederatedData:
-    """Pool the datasets that the nodes bind with the test rows of ``data``, for the baselines. A real federation could not do this."""
-    from hansa.deployment import daemon
-    from hansa.deployment.worker import loading
-
+    hospitals = load_data(plan)
+    test = load(folder / "test.csv", target=plan.target, drop="id").all_rows
+    shares = np.array_split(np.arange(len(test)), len(HOSPITALS))
     shards = {}
-    for index, name in enumerate(HOSPITALS):
-        dataset = daemon.node_settings(work_dir / name).data["digits"]
-        train = loading.load(dataset, many=True).train
-        shards[name] = Shard(train, data.shard(index).test)
+    for index, (name, rows) in enumerate(zip(HOSPITALS, shares, strict=True)):
+        train = hospitals.shard(index).train
+        shards[name] = (train.x, train.y, test.x[rows], test.y[rows])
 
-    return from_parties(shards)
+    # Plain sums grow the same trees in less time.
+    assert isinstance(plan.protocol, FederatedGBDT)
+    with_plain_sums = Plan(replace(plan.protocol, reveal_histograms=True), plan.learner)
+    return simulate(with_plain_sums, from_parties(shards), baselines=True, progress=False).raise_if_failed()

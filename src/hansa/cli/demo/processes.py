@@ -7,12 +7,17 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from hansa.errors import StoreError
+
+if TYPE_CHECKING:
+    from hansa.deployment.identity import Credentials
 
 BOOTSTRAP: Final = """\
 import sys
@@ -68,10 +73,62 @@ def wait_for_line(child: subprocess.Popen[str], wanted: str) -> str:
     raise StoreError(f"a demo process exited during startup with status {child.wait()}; try: hansa demo --simulate")
 
 
-def append(file: Path, text: str) -> None:
-    """Append text to a settings file."""
-    with file.open("a", encoding="utf-8") as stream:
-        stream.write(f"\n{text}")
+def start_members(
+    children: contextlib.ExitStack,
+    folder: Path,
+    federation: str,
+    nodes: Mapping[str, Sequence[str]],
+    hub_settings: str = "",
+) -> Credentials:
+    """Start a hub on a free loopback port and its nodes, and return the credentials of the submitter ada.
+
+    Args:
+        children: ends the processes.
+        folder: where each member has its home. A node keeps the settings that it finds there.
+        federation: the federation's name.
+        nodes: further options of ``hansa node``, by the node's name.
+        hub_settings: tables to add to the hub's settings.
+    """
+    from hansa.deployment import client, daemon
+    from hansa.deployment.wire import api
+
+    hub = folder / "hub"
+    daemon.found_federation(hub, federation, "grace", daemon.hub_settings(hub, "127.0.0.1:0"))
+    with (hub / daemon.HUB_FILE).open("a", encoding="utf-8") as stream:
+        stream.write(f"\n{hub_settings}")
+    wait_for_line(start(children, hub, "hub", "--home", str(hub)), "listens at")
+    operator = client.credentials_at(hub)
+
+    started = []
+    for name, options in nodes.items():
+        home = folder / name
+        home.mkdir(mode=0o700, exist_ok=True)
+        invitation = folder / f"{name}.invitation"
+        invitation.write_text(client.ask(operator, api.Invite(name), api.Invited).token, encoding="utf-8")
+        started.append(start(children, home, "node", "--home", str(home), "--join", str(invitation), *options))
+
+    for node in started:
+        wait_for_line(node, "is connected")
+    return client.join(folder / "ada", client.ask(operator, api.Invite("ada", "submitter"), api.Invited).token)
+
+
+def wait_for_request(submitter: Credentials, home: Path, run: str) -> bool:
+    """Wait until the node in ``home`` asks its owner about a run; return False if the run ends first."""
+    from hansa.deployment import client
+    from hansa.deployment.node import owner_socket
+
+    while not any(request.run == run and not request.is_loading for request in owner_socket.list_pending(home).runs):
+        if client.find_run(submitter, run).ended is not None:
+            return False
+        time.sleep(0.2)
+    return True
+
+
+@contextlib.contextmanager
+def open_work_dir() -> Iterator[Path]:
+    """Yield a temporary directory, which is removed even if a signal ends the demo."""
+    with graceful_shutdown(), tempfile.TemporaryDirectory(prefix="hansa-demo-", ignore_cleanup_errors=True) as name:
+        yield Path(name)
 
 
 @contextlib.contextmanager

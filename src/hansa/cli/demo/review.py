@@ -9,17 +9,15 @@ from __future__ import annotations
 import contextlib
 import signal
 import tempfile
-import time
 from pathlib import Path
 from typing import Final
 
-from hansa.cli.demo.processes import graceful_shutdown, start, wait_for_line
+from hansa.cli.demo.processes import open_work_dir, start, start_members, wait_for_line, wait_for_request
 from hansa.cli.output import show
 from hansa.core.escaping import printable
 from hansa.core.rng import Key
 from hansa.deployment import client, daemon
 from hansa.deployment.identity import Credentials
-from hansa.deployment.node import owner_socket
 from hansa.deployment.wire import api
 
 _MAX_CAUSE_LENGTH: Final = 1000
@@ -76,13 +74,9 @@ query = { name = "regression", family = "logistic", target = "carrier", event_va
 
 def review_demo() -> None:
     """Offer two requests in north's console, one after the other, and keep the console open until Ctrl-C."""
-    with (
-        graceful_shutdown(),
-        tempfile.TemporaryDirectory(prefix="hansa-demo-", ignore_cleanup_errors=True) as work_dir,
-        contextlib.ExitStack() as children,
-    ):
+    with open_work_dir() as work_dir, contextlib.ExitStack() as children:
         show("Starting a hub and three hospitals on this computer. Their patients are made up.")
-        ada = start_federation(children, Path(work_dir))
+        ada = start_federation(children, work_dir)
         north = Path(work_dir, "north")
         link = start_console(children, north)
 
@@ -131,26 +125,17 @@ def write_tables(home: Path) -> None:
 
 def start_federation(children: contextlib.ExitStack, folder: Path) -> Credentials:
     """Start the hub and the nodes, of which only north asks its owner, and return the submitter's credentials."""
-    hub_home = folder / "hub"
-    daemon.found_federation(hub_home, "hearts", "grace", daemon.hub_settings(hub_home, "127.0.0.1:0"))
-    wait_for_line(start(children, hub_home, "hub", "--home", str(hub_home)), "listens at")
-    operator = client.credentials_at(hub_home)
-
-    nodes = []
     for site in SITES:
         home = folder / site
-        client.join(home, client.ask(operator, api.Invite(site), api.Invited).token)
+        home.mkdir(mode=0o700, parents=True)
         write_tables(home)
         if site == "north":
             settings = NODE_SETTINGS.format(approval="manual", registry_person="mrn")
         else:  # These sites do not hide the column, so the second query waits for north alone.
             settings = NODE_SETTINGS.format(approval="automatic", registry_person="")
         (home / daemon.NODE_FILE).write_text(settings, encoding="utf-8")
-        nodes.append(start(children, home, "node", "--home", str(home)))
 
-    for node in nodes:
-        wait_for_line(node, "is connected")
-    return client.join(folder / "ada", client.ask(operator, api.Invite("ada", "submitter"), api.Invited).token)
+    return start_members(children, folder, "hearts", dict.fromkeys(SITES, ()))
 
 
 def start_console(children: contextlib.ExitStack, home: Path) -> str:
@@ -163,9 +148,5 @@ def start_console(children: contextlib.ExitStack, home: Path) -> str:
 def submit(ada: Credentials, home: Path, query: str, name: str, data: str) -> str:
     """Submit a query, wait until the node in ``home`` has reviewed its data or the run has ended, and return its ID."""
     run = client.ask(ada, api.Submit(query + SECURE_SUM, name, data), api.Submitted).run
-    while not any(request.run == run and not request.is_loading for request in owner_socket.list_pending(home).runs):
-        has_ended = client.find_run(ada, run).ended is not None  # the owner may have decided already
-        if has_ended:
-            break
-        time.sleep(0.2)
+    wait_for_request(ada, home, run)
     return run

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import csv
-import tempfile
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from hansa.artifacts.strict_json import dumps
-from hansa.cli.demo.processes import append, graceful_shutdown, start, wait_for_line
+from hansa.cli.demo.processes import open_work_dir, start_members
 from hansa.cli.federation.watch import watch_until_end
 from hansa.cli.output import show
 from hansa.core.rng import Key
@@ -50,7 +49,7 @@ options = {{ ids = "patient" }}
 
 [policy]
 approval = "automatic"
-submitters = ["researcher"]
+submitters = ["ada"]
 data = ["patients", "newcomers"]
 protocols = ["vertical_regression", "joint_prediction"]
 published_constructions_only = false  # the published encryption scheme would make the demo take minutes
@@ -60,8 +59,8 @@ published_constructions_only = false  # the published encryption scheme would ma
 def vertical_demo(out: Path | None, json: bool) -> None:
     """Run the vertical demo, with the clinic, the laboratory and the hub as separate processes."""
     folder = numbered(out or Path("runs", "demo-*"))
-    with graceful_shutdown(), tempfile.TemporaryDirectory(prefix="hansa-demo-", ignore_cleanup_errors=True) as work_dir:
-        _VerticalDemo(Path(work_dir), folder, json).run()
+    with open_work_dir() as work_dir:
+        _VerticalDemo(work_dir, folder, json).run()
 
 
 class _VerticalDemo:
@@ -133,27 +132,13 @@ class _VerticalDemo:
 
     def _start_federation(self, children: contextlib.ExitStack) -> Credentials:
         """Start the hub and both nodes as a real deployment does, and return the researcher's credentials."""
-        from hansa.deployment import client, daemon
-        from hansa.deployment.wire import api
-
-        hub = self.work_dir / "hub"
-        daemon.found_federation(hub, "diabetes", "ada", daemon.hub_settings(hub, "127.0.0.1:0"))
-        wait_for_line(start(children, hub, "hub", "--home", str(hub)), "listens at")
-
-        operator = client.credentials_at(hub)
-        nodes = []
-        for name, target in (("clinic", ', target = "progression"'), ("laboratory", "")):
+        targets = {"clinic": ', target = "progression"', "laboratory": ""}
+        for name, target in targets.items():
             home = self.work_dir / name
-            token = client.ask(operator, api.Invite(name), api.Invited).token
-            client.join(home, token)
-            append(home / daemon.NODE_FILE, _NODE_TOML.format(home=home, target=target))
-            nodes.append(start(children, home, "node", "--home", str(home)))
+            home.mkdir(mode=0o700)
+            (home / "node.toml").write_text(_NODE_TOML.format(home=home, target=target), encoding="utf-8")
 
-        token = client.ask(operator, api.Invite("researcher", "submitter"), api.Invited).token
-        researcher = client.join(self.work_dir / "researcher", token)
-        for node in nodes:
-            wait_for_line(node, "is connected")
-
+        researcher = start_members(children, self.work_dir, "diabetes", dict.fromkeys(targets, ()))
         self._print("both are connected; a researcher submits a plan, and each checks it against its own policy")
         return researcher
 
