@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from docs.tools.replay.steps import File, read_steps
+from docs.tools.replay.steps import File, Session, read_steps
 from hansa.plan import Plan
 from hansa.simulation.settings import TABLES
 
@@ -95,6 +95,16 @@ def test_relative_links_resolve(page: Path) -> None:
         path = (page.parent / target).resolve()
         if "://" not in target and not any(map(path.is_relative_to, GENERATED)):
             assert path.exists(), target
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/index.md"])
+def test_first_example_is_replayed_by_the_first_tutorial(page: str) -> None:
+    example = blocks((ROOT / page).read_text(encoding="utf-8"), "sh")[0]
+    shown = [line.partition("#")[0].strip() for line in example.splitlines()]
+
+    steps = read_steps((ROOT / "docs" / "tutorials" / "first-simulation.md").read_text(encoding="utf-8"))
+    replayed = [command.text for step in steps if isinstance(step, Session) for command in step.commands]
+    assert [command for command in replayed if command in shown] == shown
 
 
 def test_blocks_skips_doctests_and_other_languages() -> None:

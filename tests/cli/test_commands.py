@@ -170,6 +170,10 @@ def test_init_plan_runs(capfd: pytest.CaptureFixture[str]) -> None:
 
 def test_init_private_plan_has_budget(capfd: pytest.CaptureFixture[str]) -> None:
     ran(capfd, "init", "--private")
+    assert "example, add/remove adjacency" in ran(capfd, "explain", "plan.toml")
+
+    text = Path("plan.toml").read_text().replace('unit = "example"', 'unit = "client"')
+    Path("plan.toml").write_text(text.replace("parties = 3", "parties = 40"))
     explained = ran(capfd, "explain", "plan.toml")
     assert "skellam: distributed DP" in explained and "budget ε = 3" in explained
     table = explained.splitlines()[3:6]
@@ -185,7 +189,7 @@ def test_init_private_plan_learns(capfd: pytest.CaptureFixture[str]) -> None:
     out = ran(capfd, "simulate", "plan.toml")
     result = re.search(r"test_accuracy +([0-9.]+)", out)
     assert result is not None and float(result[1]) > 0.7
-    assert re.search(r"epsilon +2\.9\d* of 3, at delta 1e-05", out)
+    assert re.search(r"epsilon +(2\.9\d*|3\.0*) of 3, at delta 1e-05", out)
 
 
 @pytest.mark.slow

@@ -7,6 +7,8 @@ import sys
 import pytest
 
 from hansa.cli.local.init import init, list_templates
+from hansa.deployment.machine.policy import RunRequest, list_obstacles
+from hansa.deployment.machine.settings import load_new_node_policy
 from hansa.errors import ConfigError
 from hansa.plan import Plan
 from hansa.simulation.settings import TABLES
@@ -18,6 +20,19 @@ SCRIPT_TEMPLATES = ("huggingface", "lightning", "pytorch", "sklearn")
 def test_plan_loads(template, tmp_path):
     init(tmp_path / "new" / "study.toml", template=template)
     assert Plan.load(tmp_path / "new" / "study.toml", TABLES).name
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"private": True}, *({"template": name} for name in list_templates())], ids=str
+)
+def test_policy_of_three_new_nodes_admits_every_starter(options, tmp_path):
+    init(tmp_path / "plan.toml", **options)
+    assert 'defaults = "0.5"' in (tmp_path / "plan.toml").read_text()
+
+    plan = Plan.load(tmp_path / "plan.toml", TABLES).for_parties(3)
+    request = RunRequest("run", plan.digest, "ada", "rows", ("north", "south", "west"))
+    settings = {obstacle.setting for obstacle in list_obstacles(load_new_node_policy(), plan, request)}
+    assert settings == set()
 
 
 def test_existing_script_is_kept_and_nothing_is_written(tmp_path):

@@ -77,6 +77,7 @@ def test_tutorial_with_several_machines_or_servers_has_no_notebook(block):
 def test_only_tutorials_with_a_federation_have_no_notebook():
     assert {name for name, page in TUTORIALS.items() if not has_notebook(page)} == {
         "federate-a-web-app",
+        "first-simulation",
         "from-simulation-to-two-machines",
         "join-a-federation",
         "review-a-run",

@@ -129,7 +129,9 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
     """Read and partition the plan's source; see :func:`load_data`."""
     spec = plan.data
     if spec is None:
-        raise ConfigError("the plan has no [data] table")
+        raise ConfigError(
+            'the plan has no [data] table; to simulate it, add one with sample tables, as in source = "csv:sites/*.csv"'
+        )
     if spec.roles:
         raise ConfigError("this operation needs a single [data] source, but the plan specifies its data by role")
 

@@ -90,20 +90,25 @@ def read_columns(sources: Sequence[Any], target: str) -> dict[str, SiteColumn]:
             for name in failed:
                 columns[fold(name)].parts.append(table[name])
 
-    # The names are written into the plan, so a first row that was taken for the header would be disclosed.
-    if target and target in columns[fold(target)].counts and _has_cells_as_names(columns):
-        raise DataError(
-            f"'{target}' is also a value of its column, so the table seems to have no header; add one, or name the"
-            " columns as in 'sites/*.csv?header=age,sex,outcome'"
-        )
+    if fold(target) in columns:
+        _require_header(columns[fold(target)], list(columns.values()))
     return columns
 
 
-def _has_cells_as_names(columns: Mapping[str, SiteColumn]) -> bool:
-    """Return whether most names could be cells of their columns, other than the positions 0, 1, 2 and so on."""
-    names = [column.name for column in columns.values()]
-    are_cells = [name[-1:].isdigit() or name in columns[fold(name)].parts[0].categories for name in names]
-    return 2 * sum(are_cells) >= len(names) and names != [str(position) for position in range(len(names))]
+def _require_header(target: SiteColumn, columns: Sequence[SiteColumn]) -> None:
+    """Check that the first row was not taken for the header, because the plan would disclose it as names of columns."""
+    are_positions = [column.name for column in columns] == [str(position) for position in range(len(columns))]
+    if _has_cell_as_name(target) and not are_positions and sum(map(_has_cell_as_name, columns)) > 1:
+        raise DataError(
+            f"'{target.name}' looks like a value of its column, so the table seems to have no header; add one, or name"
+            " the columns as in 'sites/*.csv?header=age,sex,outcome'"
+        )
+
+
+def _has_cell_as_name(column: SiteColumn) -> bool:
+    if "string" in column.kinds:
+        return column.name in column.counts
+    return not any(map(str.isalpha, column.name))
 
 
 def list_published_columns(datasets: Sequence[DatasetEntry]) -> dict[str, SiteColumn]:

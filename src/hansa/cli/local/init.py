@@ -20,30 +20,25 @@ PROJECTS = Path(__file__).with_name("templates")
 _PLAN_NAME = "plan.toml"
 
 TEMPLATE = """\
-# A plan: the run configuration that all parties agree on. Run it with: hansa simulate {name}
+# Run this example with: hansa simulate {name}
+# For your own tables: hansa init --data 'sites/*.csv' --target COLUMN
+defaults = "0.5"
 name = "digits"
-seed = 7                          # seeds all public randomness, so runs are reproducible
+seed = 7
 
 [protocol]
 name = "fedavg"                   # hansa list protocols; its settings: hansa list fedavg
 rounds = 40
-cohort = 10                       # clients sampled per round
-deadline = 600.0                  # round timeout in seconds; late updates are dropped
-quorum = 0.5                      # minimum fraction of the cohort that must report
-evaluation = {{ every = 1, parties = 100 }}
-# sampling = {{ name = "poisson" }}    # hansa list samplings
-# stop = {{ metric = "test_accuracy", target = 0.97, patience = 20 }}
+cohort = {{ fraction = 0.5, at_least = 3 }}   # the parties that train in each round
 
 [learner]
 name = "mlp"                      # hansa list learners
 hidden = [64]
 batch_size = 10
-epochs = 2                        # local epochs per round
+epochs = 2
 optimizer = {{ name = "sgd", learning_rate = 0.2 }}
-# name = "torch"                  # to train your own PyTorch model, replace name and hidden with:
-# model = "my_module:MyNet"       # the class MyNet in my_module.py, next to this file
 
-[[aggregation]]                   # pipeline stages, applied in order: hansa list stages
+[[aggregation]]                   # stages, applied in order: hansa list stages
 name = "clip"
 clip_norm = 10.0
 
@@ -51,46 +46,40 @@ clip_norm = 10.0
 name = "mean"
 
 [data]
-source = "sklearn:digits"         # hansa list sources; or a CSV next to this file: "csv:patients.csv?target=diagnosis"
-parties = 20                      # omit parties and partition for one party per file: "csv:hospitals/*.csv?target=diagnosis"
-partition = {{ name = "dirichlet", alpha = 0.3 }}   # hansa list partitioners
-test = 0.2                        # fraction of each party's rows held out for testing
+source = "sklearn:digits"         # hansa list sources
+parties = 20
+partition = {{ name = "dirichlet", alpha = 0.3 }}
 
 [simulation]
-workers = 1                       # worker processes (0: one per core); does not affect results
-baselines = true                  # also train each party alone, to see who gains on its own test rows
-# faults = {{ drop = 0.05, delay = [0.0, 2.0] }}
+baselines = true                  # also train each party alone, to see who gains
 """
 
 PRIVATE_TEMPLATE = """\
-# A plan with client-level differential privacy. Run it with: hansa simulate {name}
+# Run this example of differential privacy with: hansa simulate {name}
+# For your own tables: hansa init --private --data 'sites/*.csv' --target COLUMN
+defaults = "0.5"
 name = "private-digits"
 seed = 7                          # seeds public randomness; DP noise is secret, and fresh in every deployed run
-published_constructions_only = true  # avoids Hansa's own, unreviewed constructions; they would need a little less noise
+published_constructions_only = true
 
 [protocol]
-name = "fedavg"                   # hansa list protocols; its settings: hansa list fedavg
+name = "fedavg"
 rounds = 10                       # more rounds need more noise per round
-cohort = 40                       # clients per round; a larger cohort means less noise on the mean
-quorum = 0.9                      # minimum fraction of the cohort; the noise is calibrated to it
 
 [learner]
-name = "softmax"                  # hansa list learners; small models tolerate more noise
-batch_size = 10
-epochs = 2                        # local epochs per round
-optimizer = {{ name = "sgd", learning_rate = 0.5 }}
+name = "softmax"                  # small models tolerate more noise
+batch_size = 64
+epochs = 2
+optimizer = {{ name = "sgd", learning_rate = 2.0 }}
 
-[privacy]                         # adds clipping, secure aggregation and calibrated noise: hansa explain {name}
-epsilon = 3.0                     # privacy budget of the whole run, which stops before exceeding it
-delta = 1e-5                      # should be well below 1 / number of parties
-unit = "client"                   # client-level DP: protects a party with all of its examples
-# population = 1000               # total number of parties, if each round samples only some
+[privacy]                         # adds clipping and calibrated noise: hansa explain {name}
+epsilon = 3.0                     # the budget of the whole run
+unit = "example"                  # protects a person; "client" protects a whole party, and needs dozens of them
 
 [data]
-source = "sklearn:digits"         # hansa list sources; or a CSV next to this file: "csv:patients.csv?target=diagnosis"
-parties = 40                      # omit parties and partition for one party per file: "csv:hospitals/*.csv?target=diagnosis"
-partition = {{ name = "iid" }}      # hansa list partitioners
-test = 0.2                        # fraction of each party's rows held out for testing
+source = "sklearn:digits"
+parties = 3
+partition = {{ name = "iid" }}
 """
 
 
@@ -136,7 +125,7 @@ def init(
         raise ConfigError(
             f"{'--private' if private else '--data'} and --template each choose a plan; pass only one of them"
         )
-    if (tables or template is not None) and file.suffix != ".toml":
+    if (tables or template is not None) and file.suffix.lower() != ".toml":
         file = file / _PLAN_NAME
 
     draft = _draft_plan(tables, target, file.parent, home) if tables else None
@@ -180,7 +169,7 @@ def init(
 
 def _separate_arguments(arguments: list[Path], tables: list[str]) -> tuple[Path, list[str]]:
     """Return the plan's path and all tables. A shell expands ``--data sites/*.csv`` into an option and further arguments."""
-    plans = [path for path in arguments if path.suffix == ".toml" or not (path.suffix or path.is_file())]
+    plans = [path for path in arguments if path.suffix.lower() == ".toml" or not (path.suffix or path.is_file())]
     tables = [*tables, *(str(path) for path in arguments if path not in plans)]
     if len(plans) > 1 or not tables:
         raise ConfigError(
