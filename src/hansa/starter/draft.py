@@ -40,7 +40,7 @@ name = "secure_sum"       # the server sees only sums over the sites
 _PRIVACY: Final = """\
 [privacy]
 epsilon = 3.0             # the budget of the whole run
-unit = "example"          # protects a person, not a whole site
+unit = "example"          # protects a person's row, not a whole site
 """
 _VERBS: Final = {"drop": "Left out", "encode": "Categorical", "group": "Split by", "keep": "Kept"}
 _MAX_LISTED: Final = 8
@@ -82,6 +82,11 @@ class Draft:
             blocks.append(to_toml({"data": self.data}).replace("[data]", header, 1))
         if private:
             blocks.append(_PRIVACY)
+        if private and self.preparation.get("split_by", "").startswith("group"):
+            warnings.warn(
+                "epsilon covers one row, so a person with several rows is protected less; keep one row per person",
+                stacklevel=2,
+            )
         if codebook:
             blocks.append(to_toml({"codebook": codebook}))
         elif private:

@@ -32,7 +32,7 @@ def test_federating_gains_over_ten_seeds(tmp_path):
         alone = simulate_baselines(plan, folder).baselines["local only"]["accuracy"]
         scores.loc[seed] = [federated, alone, score_scikit_learn_alone(folder)]
 
-    print(scores, scores.agg(["mean", "std"]).round(3), sep="\n")
+    print(scores, scores.agg(["mean", "std"]).round(3), sep="\n")  # noqa: T201
     for baseline in scores.columns[1:]:
         assert ttest_rel(scores["federated"], scores[baseline]).confidence_interval().low > 0
 
