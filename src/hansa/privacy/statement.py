@@ -507,7 +507,7 @@ def disclosed(kind: type[Message], plan: Plan, *, payload: Payload | None = None
 
 def models_in(kind: type[Message], plan: Plan) -> int:
     """Return the minimum number of model-sized vectors in a message of this class."""
-    if "learner" not in plan.protocol.uses:
+    if "learner" not in plan.protocol.uses or plan.protocol.sums:
         return 0
     if kind in plan.aggregation.messages and any(isinstance(stage, Projection) for stage in _list_stages(plan)):
         return 0

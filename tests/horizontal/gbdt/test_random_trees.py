@@ -17,6 +17,7 @@ from hansa.horizontal.gbdt.random_trees import RandomTrees
 from hansa.learners import BoostedTrees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.plan import parse
+from hansa.simulation.plan_data import load_data
 from tests.analytics.test_row_noise import gaussian_delta
 from tests.horizontal.gbdt.test_defaults import load_plan, write_sites
 
@@ -92,3 +93,14 @@ def test_an_error_names_what_to_change(tmp_path, options, rest, learner, words):
     write_sites(tmp_path)
     with pytest.raises(hs.errors.HansaError, match=words):
         hs.simulate(load_plan(tmp_path, options, learner, rest=rest)).raise_if_failed()
+
+
+def test_rows_with_empty_cells_are_kept(tmp_path):
+    write_sites(tmp_path)
+    table = pd.read_csv(tmp_path / "0.csv")
+    table.loc[::5, ["x", "kind"]] = None
+    table.to_csv(tmp_path / "0.csv", index=False)
+
+    budget = BUDGET.replace('"c"', '"c", "missing"')
+    shard = load_data(load_plan(tmp_path, CLASSES, rest=budget + RANGE)).shard(0)
+    assert len(shard.train) + len(shard.test) == len(table)

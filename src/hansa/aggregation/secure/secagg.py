@@ -119,7 +119,9 @@ THREAT_MODEL: Final = ThreatModel(
     " and omits one client from the second obtains that client's update. An eavesdropper who records a round and later"
     " breaks X25519 could remove its masks.",
     only_if={
-        ("A malicious server that", "It learns who"): lambda run: run.cohort != 2,
+        ("A malicious server that", "It learns who", "If the quorum allows", "That includes"): lambda run: (
+            run.cohort != 2
+        ),
         "In a sum of two": lambda run: run.component.two_parties,
         "A cohort above 2000": lambda run: run.cohort is None or run.cohort > MAX_GROUP_SIZE,
         "The sparse graph": lambda run: (

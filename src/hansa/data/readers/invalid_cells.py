@@ -40,10 +40,16 @@ class Screen:
     Args:
         classes: the declared class names, if any.
         drops_unique: whether an undeclared class or category is invalid if only one row holds it.
+        keeps_gaps: whether the learner takes the empty cells of ``missing=keep``.
     """
 
     classes: tuple[str, ...]
     drops_unique: bool
+    keeps_gaps: bool = False
+
+    def encodes_gaps(self, name: str, options: TableOptions) -> bool:
+        """Return whether an empty cell of this column becomes a feature's value."""
+        return name != options.target and (options.missing == "mean" or (options.missing == "keep" and self.keeps_gaps))
 
 
 def find_nonfinite_rows(array: Array) -> Mask:
@@ -73,7 +79,7 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
     codebook_entry = options.codebook.get(name, CodebookEntry())
     is_target = name == options.target
     has_classes = is_target and options.threshold is None and options.task != "regression"
-    accepts_missing = options.missing == "drop" or (options.missing == "mean" and not is_target)
+    accepts_missing = options.missing == "drop" or screen.encodes_gaps(name, options)
     if isinstance(cells, DateCells | DurationCells) and not options.is_categorical(name):
         return np.zeros(len(cells), bool) if accepts_missing else np.isnat(cells.values)
 
@@ -135,7 +141,7 @@ def _select_valid_categories(
         match = partial(categorical_columns.canonicalize, value_format=value_format)
 
     category_by_text = {text: match(text) or text for text in texts}
-    if options.missing == "mean" and name != options.target:
+    if screen.encodes_gaps(name, options):
         category_by_text |= dict.fromkeys(markers, MISSING_CATEGORY)
 
     if options.adjusts_categories(name):  # the encoder accepts any category

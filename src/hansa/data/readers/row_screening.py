@@ -49,15 +49,16 @@ _ACTIVE: Final[ContextVar[Screen | None]] = ContextVar("row screen", default=Non
 
 
 @contextmanager
-def screen_rows(unit: str, classes: Sequence[str] = ()) -> Iterator[None]:
+def screen_rows(unit: str, classes: Sequence[str] = (), *, keeps_gaps: bool = False) -> Iterator[None]:
     """Screen the files that are read in this context, including those that a ``python:`` source reads.
 
     Args:
         unit: the DP unit; empty disables screening. With ``"example"``, a row is also skipped if it alone holds an
             undeclared class or category, which would change the model's shape.
         classes: the declared class names, if any.
+        keeps_gaps: whether the learner takes the empty cells of ``missing=keep``, so that their rows are valid.
     """
-    screen = Screen(tuple(classes), drops_unique=unit == "example") if unit else None
+    screen = Screen(tuple(classes), drops_unique=unit == "example", keeps_gaps=keeps_gaps) if unit else None
     token = _ACTIVE.set(screen)
     try:
         yield

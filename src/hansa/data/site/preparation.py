@@ -99,7 +99,8 @@ def read_site(binding: Binding, request: DataRequest, *, frame: Any = None) -> D
     open_source = partial(load_party, binding.source) if frame is None else partial(load, frame)
 
     # A partitioned source is shared, and every machine must assign the same rows, so none of them is skipped.
-    with screen_rows(request.dp_unit if binding.partition is None else "", binding.classes):
+    keeps_gaps = request.handles_gaps and request.is_horizontal
+    with screen_rows(request.dp_unit if binding.partition is None else "", binding.classes, keeps_gaps=keeps_gaps):
         read = partial(read_with_gaps, open_source, Address(binding.source, binding.options), request)
         source: Dataset | LocalDataset
         source = read_for_query(binding.source, binding.partition, read) if request.form == "table" else read()
