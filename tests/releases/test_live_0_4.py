@@ -54,5 +54,5 @@ def check_everything(federation, commands):
 
     rows = federation.folder / "rows.csv"
     labels = np.loadtxt(rows, dtype=str, delimiter=",", skiprows=1, usecols=3)
-    predictions = hs.read_run(federation.folder / "trees").predict(rows)["prediction"]
+    predictions = hs.read_run(federation.folder / "trees").predict(rows)
     assert np.mean(labels == predictions) > 0.75

@@ -189,7 +189,7 @@ def test_clients_and_simulator_train_the_same_local_models(is_warm):
 
 @pytest.mark.slow
 def test_nodes_train_the_local_models_of_a_simulation(tmp_path):
-    earlier = hs.Plan(hs.FedAvg(rounds=2, cohort=4), LEARNER)
+    earlier = hs.Plan(hs.FedAvg(rounds=2, cohort=4), LEARNER, name="earlier")
     evaluation = hs.Evaluation(compare=PersonalizationBaselines(("local",), early_stopping=True))
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=4, evaluation=evaluation), LEARNER, inputs={"model": "run:earlier"})
     simulated = hs.simulate(plan, DATA, inputs={"model": hs.simulate(earlier, DATA)})

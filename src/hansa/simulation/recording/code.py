@@ -174,8 +174,9 @@ def _digest_source(blocks: set[CodeType]) -> str:
     """Return a digest of the text of those named functions whose source is available."""
     texts = set()
     for block in blocks:
-        # Python versions differ in which expressions have a block, and a lambda's line may also hold the run's rounds.
-        if block.co_name.isidentifier() and block.co_name != "__annotate__" and not block.co_filename.startswith("<"):
+        # Versions differ in the blocks of expressions, classes and annotations. A lambda's line may also hold the rounds.
+        is_function = bool(block.co_flags & inspect.CO_OPTIMIZED) and block.co_name != "__annotate__"
+        if is_function and block.co_name.isidentifier() and not block.co_filename.startswith("<"):
             with suppress(OSError, SyntaxError, tokenize.TokenError):  # its file was removed or edited
                 texts.add(inspect.getsource(block).strip())
     return digest(sorted(texts))

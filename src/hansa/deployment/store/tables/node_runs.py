@@ -265,6 +265,10 @@ class NodeRunTable:
         )
         return (run for (run,) in rows if self.offer(run).data == data)
 
+    def last_approved(self, data: str) -> Offer | None:
+        """Return the latest offer on ``data`` that this node approved or started, or None. Release 0.2.0 made it public."""
+        return next(map(self.offer, self.list_approved(data)), None)
+
     def ended_before(self, now: float, until: float, most: int) -> list[str]:
         """Return up to ``most`` runs that had ended by ``until``, in order of end time.
 
