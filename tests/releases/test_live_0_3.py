@@ -168,7 +168,8 @@ def check_refusals(federation, commands):
     forbidden = federation.wait_for_run(federation.submit(commands, make_fedavg(aggregation=TOP_K)))
     assert (forbidden.status, forbidden.round) == ("failed", None)
     assert "top_k" in forbidden.cause
-    assert "--min-parties" in forbidden.remedy
+    is_hub_current = commands != CURRENT
+    assert ("change the plan" if is_hub_current else "--min-parties") in forbidden.remedy
 
     # Only north is asked, so the remedy must come from the refusal of the other release's node.
     run = federation.submit(commands, make_fedavg(cohort=1), "--parties", "north", "--no-check", data="unknown")
