@@ -71,6 +71,8 @@ def add_setting(classes, monkeypatch):
 @pytest.fixture(autouse=True)
 def _forget_type_hints():
     """The caches of type hints must not keep the added field for other tests."""
+    schema.resolve_hints.cache_clear()
+    hs.config.settings._hints.cache_clear()
     yield
     schema.resolve_hints.cache_clear()
     hs.config.settings._hints.cache_clear()

@@ -3,7 +3,7 @@
 A subject trains from a file, and predicts the same rows from the saved run.
 """
 
-from dataclasses import MISSING, fields
+from dataclasses import fields
 from functools import partial
 
 import numpy as np
@@ -13,6 +13,7 @@ import hansa as hs
 from tests.generated import small_driver
 from tests.generated.file_forms import FORMS
 from tests.generated.subject import Subject
+from tests.required_settings import is_required
 
 FEATURES = ("x", "z", "code")
 STEPS, RATE, BATCH = 4, 0.2, 1000
@@ -241,7 +242,7 @@ def _plan_protocol(name, parties):
     from hansa.config import registry
 
     kind = registry.find("protocols", name)
-    required = [field.name for field in fields(kind) if field.default is field.default_factory is MISSING]
+    required = [field.name for field in fields(kind) if is_required(field)]
     known = {"rounds": 2, "cohort": parties, "edges": 1, "edge_rounds": 1, "clusters": 2, "buffer": 2, "concurrency": 3}
     learner = hs.learners.MLP(hidden=(4,), classes=2, **FULL_BATCH) if name in LAYERED else LEARNERS["softmax"]()
     settings = {field: known.get(field, 0.1) for field in required} | SETTINGS.get(name, {})

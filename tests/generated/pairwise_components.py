@@ -16,6 +16,7 @@ from hansa.core.pipeline_typing import compose
 from hansa.core.protocol import Aggregation
 from hansa.errors import ConfigError
 from tests.generated import small_driver
+from tests.required_settings import is_required
 
 PARTIES, ROUNDS, ROWS = 7, 8, 280
 """Bulyan needs 4 f + 3 parties."""
@@ -95,7 +96,7 @@ def list_fields(group, name):
 def build(group, name, **changes):
     required = [
         key for key, field in list_fields(group, name).items()
-        if field.init and field.default is field.default_factory is dataclasses.MISSING
+        if field.init and is_required(field)
     ]  # fmt: skip
     quorum = {"quorum": 1.0} if "quorum" in list_fields(group, name) else {}  # robust rules count on the quorum
     settings = quorum | SETTINGS.get(name, {}) | changes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import MISSING, dataclass, fields
+from dataclasses import dataclass, fields
 from typing import Any
 
 import pytest
@@ -17,6 +17,7 @@ from hansa.core.terms import Terms
 from hansa.simulation import FaultPlan
 from hansa.testing import laws
 from tests.generated import small_driver
+from tests.required_settings import is_required
 from tests.simulation.cases import FLEET, federation
 
 SETTINGS = {
@@ -48,7 +49,7 @@ def build_minimal_protocol(name: str) -> Protocol:
         return hs.Driven(main=small_driver.REFERENCE, rounds=3, quorum=0.5)
 
     kind = registry.find("protocols", name)
-    required = [field.name for field in fields(kind) if field.default is MISSING and field.default_factory is MISSING]
+    required = [field.name for field in fields(kind) if is_required(field)]
     assert not set(required) - set(SETTINGS), f"{name}: give its settings a value in SETTINGS"
     turns = {"turns": ("weight", "bias")} if name == "rolora" else {}  # its default is for adapters
     quick = {"local_steps": 3, "inner_steps": 2} if name == "pfedme" else {}

@@ -232,6 +232,7 @@ MANAGED_LEARNERS = {
     f"torch:{LORA}:unfreeze_at_round": Change({"body": 2}),
     "mlp:*:loss": Change("mse", INVALID),
     "learners:mlp:loss": Change("mse", given={".classes": None}),
+    "learners:linear:loss": Change("auto", given={"data": make_data()}),
     f"{LEARNERS}:*:dp_sgd.budget": Change(ExampleBudget(2.0, 1e-5, 3), INVALID),  # beside a noise multiplier
     f"{LEARNERS}:*:batch_size": Change(16),
     "learners:linear:metrics": Change(("r2",), "records"),
