@@ -352,7 +352,10 @@ class ByColumn:
     column: str
 
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
-        """Group rows by value; ``parties`` must be None or the number of distinct values."""
+        """Group rows by value; ``parties`` must be None or the number of distinct values.
+
+        The groups of ``split_by`` may outnumber the parties, and are then dealt to them in turn.
+        """
         del rng
         if self.column in dataset.columns:
             column = dataset.columns[self.column]
@@ -364,6 +367,8 @@ class ByColumn:
 
         party_names = _clean_party_names(column, f"column '{self.column}' of {dataset.name}")
         values, owner = np.unique(party_names, return_inverse=True)
+        if parties is not None and 0 < parties < len(values) and dataset.split_by == f"group:{self.column}":
+            return Assignment.by_owner(owner.reshape(-1) % parties, parties)
         if parties is not None and parties != len(values):
             raise DataError(
                 f"column '{self.column}' of {dataset.name} defines {len(values)} parties, not {parties}; omit parties="

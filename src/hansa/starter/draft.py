@@ -164,7 +164,7 @@ def draft_from_catalogue(nodes: Sequence[NodeEntry], name: str, target: str) -> 
     if not datasets:
         raise DataError(
             f"{name!r} is no file, and no node publishes the columns of such a dataset to you; an owner does so with"
-            f" publish = true in [data.{name}] of node.toml"
+            f" publish = true in [data.{name}] of node.toml, and confirms their names as hansa doctor shows"
         )
     return _draft(list_published_columns(datasets), target or datasets[0].target, Located(datasets, {}, {}))
 
@@ -208,7 +208,12 @@ def _draft(columns: dict[str, SiteColumn], target_name: str, located: Located) -
             preparation[choice.action].append(name)
 
     preparation = {option: value for option, value in preparation.items() if value}
-    draft = Draft(target, list(columns.values()), choices, preparation, located.data)
+    data = dict(located.data)
+    split, _, person = preparation.get("split_by", "").partition(":")
+    if split == "group" and "partition" in data:  # a person's rows must also stay at one simulated party
+        data["partition"] = {"name": "by_column", "column": person}
+
+    draft = Draft(target, list(columns.values()), choices, preparation, data)
     if not draft.features:
         raise DataError(". ".join(["no column is left to predict from", *draft.summarize()[2:]]))
     return draft
