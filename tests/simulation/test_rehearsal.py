@@ -146,6 +146,15 @@ def test_levels_are_named_by_the_given_threshold(tmp_path):
     assert find_line(strict, "ward", "codebook")
 
 
+def test_quorum_that_the_hub_raises_is_no_obstacle(tmp_path):
+    tables = make_tables()
+    del tables["west"]
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Softmax(), target="died")
+    run = hs.simulate(plan, hs.data.load(tables), node=write_node(tmp_path))
+
+    assert "admit" in run.rehearsal[0] and find_line(run, "hub", "quorum")
+
+
 def test_research_run_has_no_rules_and_no_remark():
     pooled = hs.data.load(pd.concat(make_tables().values()), target="died")
     run = hs.simulate(make_training(), pooled.partition(hs.data.IID(), parties=10)).raise_if_failed()

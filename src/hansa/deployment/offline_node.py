@@ -17,6 +17,8 @@ from msgspec import structs
 from hansa.config import schema
 from hansa.config.toml import read_toml_text
 from hansa.data import FederatedData
+from hansa.deployment.blocking import run_blocking
+from hansa.deployment.hub.published_variants import Variant, find_published_variant, find_quorum_variant
 from hansa.deployment.identity.coordinator_names import make_coordinator_name
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.policy import ANY
@@ -33,10 +35,10 @@ from hansa.deployment.wire.plan_summary import DRIVER_ROLE, summary_of
 from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle, format_obstacles
 from hansa.deployment.wire.releases import RELEASE_PROTOCOL
 from hansa.deployment.wire.worker_messages import Described, Unusable
-from hansa.deployment.worker.definition_review import review_definitions
+from hansa.deployment.worker.definition_review import get_subject, review_definitions
 from hansa.deployment.worker.measuring import count_rows
 from hansa.deployment.worker.setup import describe
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, join_names
 from hansa.plan import Plan
 
 
@@ -76,11 +78,11 @@ class OfflineNode:
     def review(
         self, plan: Plan, role_data: Mapping[str, FederatedData], *, reads_rows: bool
     ) -> tuple[list[str], list[str]]:
-        """Return why nodes with these settings would refuse a plan, and what they would point out to their owners."""
-        # The simulation has already imported the plan's code. Whether a node would is among the policy's obstacles.
-        described = describe(plan.to_toml(), (ANY,))
-        if isinstance(described, Unusable):
-            return [f"a node cannot read the plan: {described.reason}"], []
+        """Return why nodes with these settings would refuse a plan, and remarks on how they would receive it."""
+        try:
+            described, notes = run_blocking(self._submit(plan, role_data))
+        except ConfigError as error:
+            return [f"a node cannot read the plan: {error}"], []
 
         offer = self._make_offer(plan, described, role_data)
         obstacles: dict[str, list[Obstacle]] = {}
@@ -93,7 +95,33 @@ class OfflineNode:
                         require_floors(self._policy, self._data, described, count_rows(data.shard(index)))
                     concerns[site] = self._list_concerns(plan, described, data, index)
 
-        return format_obstacles(obstacles, all_sites=obstacles), format_obstacles(concerns, all_sites=concerns)
+        subjects = sorted({subject for subjects in concerns.values() for subject in subjects})
+        if subjects:
+            sites = join_names(site for site in concerns if concerns[site])
+            notes.append(
+                f"owners are warned: at {sites}, a few people are set apart by {', '.join(subjects)}; they may still approve"
+            )
+
+        return format_obstacles(obstacles, all_sites=obstacles), notes
+
+    async def _submit(self, plan: Plan, role_data: Mapping[str, FederatedData]) -> tuple[Described, list[str]]:
+        """Return the plan as a hub would adapt it to such nodes, with a note on each change."""
+        text = plan.to_toml()
+        current = Variant(text, await _describe(text))
+        sites = [site for data in role_data.values() for site in data.names]
+        needs_published, needs_several = self._settings.policy.plan_requirements
+
+        changes = []
+        if needs_published and (variant := await find_published_variant(*current, len(sites), _describe)):
+            current = variant
+            changes.append("published_constructions_only = true")
+        if needs_several and (variant := await find_quorum_variant(*current, sites, _describe)):
+            current = variant
+            changes.append("the protocol's quorum = 1")
+
+        return current.plan, [
+            f"note: the hub would set {change}; set it in the plan to rehearse that" for change in changes
+        ]
 
     def _make_offer(self, plan: Plan, described: Described, role_data: Mapping[str, FederatedData]) -> Offer:
         """Return the offer of a submission that places each role by default."""
@@ -139,7 +167,7 @@ class OfflineNode:
         return [obstacle for obstacle in obstacles if not isinstance(obstacle, DatasetNotBound)]
 
     def _list_concerns(self, plan: Plan, described: Described, data: FederatedData, index: int) -> list[str]:
-        """Return how the plan's cohort and variables set a few of one site's people apart."""
+        """Return the names of the plan's definitions that set a few of one site's people apart."""
         if described.summary.definitions is None or data.origin.tables is None:
             return []
 
@@ -147,7 +175,15 @@ class OfflineNode:
             self._policy, described.summary, described.statement.dp if described.statement else ()
         )
         findings = review_definitions(plan.study, data.origin.tables(index).hide_auxiliary(), Comparison(threshold))
-        return [concern.text for concern in findings.concerns]
+        return [get_subject(concern) for concern in findings.concerns]
+
+
+async def _describe(text: str) -> Described:
+    # The simulation has already imported the plan's code. Whether a node would is among the policy's obstacles.
+    described = describe(text, (ANY,))
+    if isinstance(described, Unusable):
+        raise ConfigError(described.reason)
+    return described
 
 
 def _load_settings(file: Path | None) -> NodeSettings:

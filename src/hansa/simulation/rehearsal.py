@@ -47,7 +47,7 @@ class Node(Protocol):
     def review(
         self, plan: Plan, role_data: Mapping[str, FederatedData], *, reads_rows: bool
     ) -> tuple[list[str], list[str]]:
-        """Return why such nodes would refuse a plan, and what they would point out to their owners, merged across sites."""
+        """Return why such nodes would refuse a plan, and remarks on how they would receive it, merged across sites."""
 
 
 def open_node(plan: Plan, file: Path | None) -> Node:
@@ -118,13 +118,12 @@ class Rehearsal:
         except ConfigError as error:
             return (f"rehearsal: {error}", *_indent(self.losses)) if self.follows_rules else ()
 
-        obstacles, concerns = node.review(self.plan, self.role_data, reads_rows=self.follows_rules)
-        if not (obstacles or self.follows_rules):
+        obstacles, remarks = node.review(self.plan, self.role_data, reads_rows=self.follows_rules)
+        if not (obstacles or remarks or self.follows_rules):
             return ()
 
         details = [f"refused: {obstacle}" for obstacle in obstacles]
-        details += [f"owners are warned: {concern}" for concern in concerns]
-        details += self.losses
+        details += [*self.losses, *remarks]
         details += [f"note: {note}" for data in self.role_data.values() for note in data.origin.notes]
 
         nodes = "new nodes" if self.node is None else "nodes with these settings"
