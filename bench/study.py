@@ -35,7 +35,8 @@ def measure(size: Size) -> Figures:
         shutil.copytree(FOLDER, folder / "data")
 
         start = time.perf_counter()
-        simulated = hs.simulate(hs.Plan.load(plan), progress=False).raise_if_failed().results["server"]
+        run = hs.simulate(plan, node=PLAN.with_name("node.toml"), progress=False)
+        simulated = run.raise_if_failed().results["server"]
         simulation_seconds = time.perf_counter() - start
 
         with network.start_federation(folder, plan, {"per_site_output": True}) as sites:

@@ -112,8 +112,10 @@ class FineTune(Protocol):
 if __name__ == "__main__":
     data = regression((8, 9, 7, 10))
     learner = LeastSquares()
-    global_run = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=4), learner), data).raise_if_failed()
-    tuned = hs.simulate(hs.Plan(FineTune(), learner), data, inputs={"model": global_run}).raise_if_failed()
+    training = hs.Plan(hs.FedAvg(rounds=3, cohort=4), learner, defaults="0.5")
+    global_run = hs.simulate(training, data).raise_if_failed()
+    tuning = hs.Plan(FineTune(), learner, defaults="0.5")
+    tuned = hs.simulate(tuning, data, inputs={"model": global_run}).raise_if_failed()
 
     losses = tuned.results["server"]
     for name, before, after in zip(data.names, losses["before"], losses["after"], strict=True):

@@ -97,10 +97,10 @@ def test_plugin_extends_every_registry_group_and_passes_conformance(installed: P
     for name in ("cooled", "centroids", "grid", "every_nth", "rings:300"):
         assert f'"{name}"' in result["toml"]
     patterns = [
-        r"line 9: \[protocol.half_lives\].*did you mean 'half_life'",
-        r"line 11: \[learner\] Centroids: pull must be above 0",
+        r"line 10: \[protocol.half_lives\].*did you mean 'half_life'",
+        r"line 12: \[learner\] Centroids: pull must be above 0",
         r"no stage is named 'grit'; did you mean 'grid'",
-        r"line 28: \[data.partition.offset\] expected 'int'",
+        r"line 29: \[data.partition.offset\] expected 'int'",
     ]
     for error, pattern in zip(result["mistakes"], patterns, strict=True):
         assert re.search(pattern, error), error
@@ -141,3 +141,10 @@ def test_plugin_names_are_unknown_until_installed(tmp_path: Path) -> None:
     assert process.returncode == 1
     for name in ("cooled", "centroids", "grid", "every_nth"):
         assert f"'{name}'" in process.stderr.splitlines()[-1] or f"is named '{name}'" in process.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plan", ["plan.toml", "plans/fedproto.toml"])
+def test_simulation_names_what_new_nodes_refuse(installed: Path, plan: str) -> None:
+    command = [sys.executable, "-m", "tests.examples.admission", str(EXAMPLES / "third_party" / plan)]
+    assert run(command, EXAMPLES.parent, {"PYTHONPATH": str(installed)}).strip()

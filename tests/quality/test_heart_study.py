@@ -21,7 +21,9 @@ PAIN = {1: "typical", 2: "atypical", 3: "non-anginal", 4: "asymptomatic"}
 def simulate_exactly(plan_file):
     plan = hs.Plan.load(plan_file)
     plan = replace(plan, protocol=replace(plan.protocol, min_rows=1))
-    answer = hs.simulate(plan, progress=False).raise_if_failed().results["server"]
+    node = Path(plan_file).with_name("node.toml")
+    node.write_text("policy = { min_rows = 1, per_site_output = true }")
+    answer = hs.simulate(plan, node=node, progress=False).raise_if_failed().results["server"]
     assert not answer.sentences
     return plan, answer.tables
 
