@@ -26,8 +26,8 @@ def test_copies_of_an_update(bound):
 
 def test_copies_of_a_gradient_histogram():
     """Counted beyond plaintext sums, so that the budget does not depend on how trees are grown."""
-    x = np.random.default_rng(0).integers(2, size=(60, 8)).astype(np.float32)
-    data = hs.data.arrays(x, x[:, 0].astype(np.int64)).partition(hs.data.IID(), parties=PARTIES, test=0.0)
+    x = np.random.default_rng(0).normal(size=(255, 8)).astype(np.float32)  # a value for every bin
+    data = hs.data.arrays(x, (x[:, 0] > 0).astype(np.int64)).partition(hs.data.IID(), parties=PARTIES, test=0.0)
     trees = hs.learners.BoostedTrees(depth=1, bins=256, min_samples_leaf=1)
 
     def count_copies(aggregation):
@@ -37,4 +37,5 @@ def test_copies_of_a_gradient_histogram():
 
         return measure_per_unit(run, 1, 2).copied / (8 * 256 * 3 * 8)
 
-    check_budget((count_copies(hs.clip(1.0) | hs.secure_sum()) - count_copies(hs.mean())) / PARTIES, 1.5)
+    count_copies(hs.secure_sum())  # the first measurement includes allocations that happen only once
+    check_budget((count_copies(hs.clip(1.0) | hs.secure_sum()) - count_copies(hs.mean())) / PARTIES, 0.8)
