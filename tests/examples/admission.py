@@ -15,6 +15,7 @@ import numpy as np
 
 import hansa as hs
 from hansa.artifacts import model_file
+from hansa.core.params import Params
 from hansa.deployment.machine.policy import HubPolicy
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, load_new_node_policy
 from hansa.deployment.wire.reasons import format_obstacles, split_refusal
@@ -37,7 +38,7 @@ def name_sites(plan):
 
 
 def write_small_model(plan, settings, file):
-    model_file.write(file, hs.Params.of({"weight": np.zeros(2, np.float32)}), with_digest=False)
+    model_file.write(file, Params.of({"weight": np.zeros(2, np.float32)}), with_digest=False)
 
 
 def ask_nodes(plan, folder):
@@ -81,7 +82,7 @@ def check_admission(plan, folder, rehearsal=None):
         rehearsal = Rehearsal(plan, role_data, None, follows_rules=False, losses=(), has_failed=False).conclude()()
 
     named = set(re.findall(r"(?m)^  refused: (?:at [^:]+: )?(.*)", "\n".join(rehearsal)))
-    refused = ask_nodes(plan, folder)
+    refused = [line.replace("coordinator/operator", "coordinator/your-name") for line in ask_nodes(plan, folder)]
     assert named == set(refused), (named, refused)
     return refused
 

@@ -15,6 +15,7 @@ from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.deployment.offline_node import OfflineNode
 from hansa.errors import ConfigError, ResumeError
 from hansa.learners import Softmax
+from hansa.testing import laws
 
 SECURE = hs.clip(1.0) | hs.secure_sum()
 STUDY = Study(
@@ -108,6 +109,14 @@ def test_output_per_site_is_an_obstacle_or_costs_one_analysis():
 
     study = ask(Study({"all": ages, "each": PerSite(ages)}), defaults="0.5").raise_if_failed()
     assert "admit" in study.rehearsal[0] and find_line(study, "withheld: each", "per_site_output")
+
+
+@pytest.mark.slow
+def test_law_of_the_network_applies_the_same_rules():
+    plan = hs.Plan(Analysis(query=STUDY.analyses["cox"]), aggregation=SECURE, defaults="0.5")
+    table = hs.data.load(make_tables())
+
+    laws.runs_over_a_network(plan, table.partition(hs.data.ByColumn(table.party)))
 
 
 def test_small_site_is_named():

@@ -63,7 +63,7 @@ class OfflineNode:
         grants = [grant for variant in policy.variants for grant in product(variant.data, variant.submitters)]
         usable = [grant for grant in grants if policy.select(*grant, protocol).covers(*grant, protocol)]
         self._data, submitter = (usable or grants)[0]
-        self._submitter = "submitter" if submitter == ANY else submitter
+        self._submitter = "your-name" if submitter == ANY else submitter
 
         self._policy = policy.select(self._data, self._submitter, protocol)
         self.checker = self._policy.output_checker

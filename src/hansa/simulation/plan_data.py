@@ -237,7 +237,8 @@ def apply_study(plan: Plan, data: FederatedData) -> FederatedData:
     data = prepare_sites(plan, data)
     data = prepare_for(data, _choose_study(plan, data))
 
-    stated = [option for option, value in plan.preparation.items() if value != AUTO]
+    unchanged = {"standardize": "none", "missing": "error"}  # these suit any data
+    stated = [option for option, value in plan.preparation.items() if value not in (AUTO, unchanged.get(option))]
     if stated and not data.origin.study.options:
         raise DataError(f"[preparation] {stated[0]} needs a table source, such as csv: or a data frame; remove it")
 

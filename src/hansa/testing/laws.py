@@ -546,7 +546,7 @@ def runs_over_a_network(
     exchanges = {party: (requests[party], type(response)) for party, response in responses.items()}
     reports: list[Progress] = []
     with _temporary_folder() as folder:
-        deployed = loopback.run(plan, data, folder, server, earlier, exchanges, reports=reports)
+        deployed = loopback.run(plan, data, folder, server, earlier, exchanges, reports=reports, checker=run.checker)
 
     expected = {name: result for name, result in run.results.items() if result is not None} | responses
     _require(

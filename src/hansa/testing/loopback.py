@@ -18,6 +18,7 @@ import msgspec
 import numpy as np
 
 from hansa.config.schema import type_name
+from hansa.core.disclosure import OutputChecker
 from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.message import Message, decode, encode
 from hansa.core.params import Params
@@ -92,6 +93,7 @@ def run(
     asked: Mapping[str, tuple[Sequence[Message], type[Message]]] | None = None,
     *,
     reports: list[Progress] | None = None,
+    checker: OutputChecker | None = None,
 ) -> dict[str, Params | Message]:
     """Run a plan on an in-process federation and return the results of the starting programs, by party.
 
@@ -103,6 +105,7 @@ def run(
         earlier: a plan to run first, with the same data and roles, which ``plan`` takes as input.
         asked: per party, the owner requests to send one at a time and the response type. The last response becomes the
             party's result.
+        checker: the disclosure rules of the nodes, as in a rehearsal; None for no rules.
         reports: a list to which the report of each round is appended.
 
     Raises:
@@ -129,8 +132,14 @@ def run(
     placements = _place_roles(roles, role_data, machines, server)
     exchanges = asked or {}
 
+    policy = _PERMISSIVE_POLICY
+    if checker is not None:
+        policy = replace(
+            policy, min_rows=checker.min_rows, disclosure=checker.rules, per_site_output=checker.allows_per_site_output
+        )
+
     async def run_federation() -> dict[str, Params | Message]:
-        async with asyncio.timeout(TIMEOUT), _federation(role_data, machines, folder) as (hub, nodes, caller):
+        async with asyncio.timeout(TIMEOUT), _federation(role_data, machines, folder, policy) as (hub, nodes, caller):
             request = api.Submit(plan.to_toml(), data=_DATA, server=server, roles=placements)
             if earlier is not None:
                 await _submit_and_wait(caller, msgspec.structs.replace(request, plan=earlier.to_toml()))
@@ -233,7 +242,7 @@ async def _send_owner_requests(
 
 @contextlib.asynccontextmanager
 async def _federation(
-    data: Mapping[str, FederatedData], machines: Mapping[str, _NodeData], folder: Path
+    data: Mapping[str, FederatedData], machines: Mapping[str, _NodeData], folder: Path, policy: Policy
 ) -> AsyncIterator[tuple[Hub, list[Node], Caller]]:
     """Yield a running hub, one connected node per data-owning party, and an operator client."""
     bindings = {_DATA: Binding("memory:")}
@@ -260,7 +269,7 @@ async def _federation(
             invited = await caller.ask(api.Invite(name), api.Invited)
             await join(folder / name, read_invitation(invited.token), now)
 
-            node_settings = NodeSettings(data=bindings, policy=_PERMISSIVE_POLICY)
+            node_settings = NodeSettings(data=bindings, policy=policy)
             role, index = machines[name]
             node = Node(
                 home=folder / name,
