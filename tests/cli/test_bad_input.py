@@ -75,7 +75,10 @@ CASES = {
         with_edit("rounds = 2", "rounds = 2\nround = 3"),
         "line 7: [protocol.round] 'fedavg' has no setting",
     ),
-    "missing setting": (with_edit("fedavg", "fedadam"), "line 4: [protocol] 'fedadam' needs the setting 'server_learning_rate'"),
+    "missing setting": (
+        with_edit("fedavg", "fedadam"),
+        "line 4: [protocol] 'fedadam' needs the setting 'server_learning_rate'",
+    ),
     "wrong type": (with_edit("rounds = 2", 'rounds = "two"'), "line 6: [protocol.rounds] expected 'int', got 'str'"),
     "no rounds": (with_edit("rounds = 2", "rounds = 0"), "rounds must be at least 1, not 0"),
     "negative cohort": (with_edit("cohort = 4", "cohort = -4"), "cohort must be at least 1, not -4"),

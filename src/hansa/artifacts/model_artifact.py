@@ -95,7 +95,6 @@ class ModelArtifact:
             return with_standard_names(learner).to_native(self.params)
         return remove_scaling(learner, self.params).tensors()
 
-
     def transform(self, table: Any, *, scale: bool = True, strict: bool = False) -> Array:
         """Return a table's features, in the order of ``signature.features``, without rows that ``missing=drop`` skips.
 
@@ -178,11 +177,16 @@ class ModelArtifact:
             raise prediction.make_no_recipe_error(self.source)
 
         trees = decode_trees(self.learner, self.params)
-        if trees is not None and recipe.get("reading", {}).get("missing") == "keep":
+        keeps_gaps = recipe.get("reading", {}).get("missing") == "keep"
+        if keeps_gaps and trees is not None:
             is_complete = trees.find_complete_features()
-            numeric = [column for column in list_columns(recipe) if not column.categories]
-            return {**recipe, "complete": [column.name for column in numeric if is_complete[column.start]]}
-        return allow_empty_cells(recipe, accepts_nan=trees is not None)
+        elif keeps_gaps and self.params.layout.scaling and Scaling.of(self.params).has_gaps.size:
+            is_complete = Scaling.of(self.params).has_gaps == 0
+        else:
+            return allow_empty_cells(recipe, accepts_nan=trees is not None)
+
+        numeric = [column for column in list_columns(recipe) if not column.categories]
+        return {**recipe, "complete": [column.name for column in numeric if is_complete[column.start]]}
 
 
 def decode_trees(learner: Learner, params: Params) -> Trees | None:

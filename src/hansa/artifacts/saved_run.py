@@ -19,7 +19,6 @@ import msgspec
 from msgspec import structs
 
 from hansa import plan as plans
-from hansa.core.model.scaling import remove_scaling
 from hansa._compat import run_folder
 from hansa.artifacts import formats, manifest_file, model_file, part_file, personal_models, pretrained_folder
 from hansa.artifacts.gains import Gains, read_gains
@@ -34,6 +33,7 @@ from hansa.artifacts.strict_json import finite
 from hansa.config.bundles.folder import read_bundle
 from hansa.config.toml import Lines, respell_text, tables_of
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
+from hansa.core.model.scaling import remove_scaling
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature

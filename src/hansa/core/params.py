@@ -63,8 +63,8 @@ class Layout:
     trained: int = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
-        if self.scaling and len(self.scaling) % 24 != 16:
-            raise ValueError("a scaling has two float64 values for the target, and three for each feature")
+        if self.scaling and len(self.scaling) % 32 != 16:
+            raise ValueError("a scaling has two float64 values for the target, and four for each feature")
 
         offsets = [0]
         for shape in self.shapes:

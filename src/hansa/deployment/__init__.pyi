@@ -1,3 +1,4 @@
+from hansa.data.site.binding import Binding as Binding
 from hansa.deployment.daemon import run_hub as run_hub
 from hansa.deployment.daemon import run_node as run_node
 from hansa.deployment.doctor import Diagnostic as Diagnostic
@@ -28,7 +29,6 @@ from hansa.deployment.wire.api import RunList as RunList
 from hansa.deployment.wire.api import RunView as RunView
 from hansa.deployment.wire.api import Submit as Submit
 from hansa.deployment.wire.api import Submitted as Submitted
-from hansa.deployment.worker.binding import Binding as Binding
 from hansa.deployment.worker.process import Workers as Workers
 
 # Names of 0.2.0

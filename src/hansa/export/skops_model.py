@@ -8,12 +8,11 @@ from typing import Any
 
 import numpy as np
 
-from hansa.core.model.scaling import Scaling
-from hansa.data.signature.affine import add_scaling
 from hansa.core.learner import Learner, SupportsNativeModel
+from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
-from hansa.data.signature.affine import Affine
+from hansa.data.signature.affine import Affine, add_scaling
 from hansa.errors import ConfigError, MissingExtra
 
 

@@ -125,8 +125,7 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
         values["privacy"] = schema.read(registry.find("budgets", "privacy"), document["privacy"], "privacy", note)
 
     values |= parse_study(document, note).to_dict()
-    values["aggregation"] = _parse_aggregation(document, values.get("protocol"), note
-    )
+    values["aggregation"] = _parse_aggregation(document, values.get("protocol"), note)
     if "data" in document:
         values["data"] = _parse_data_spec(document["data"], folder, note)
     return values

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl
 
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, split_source
@@ -17,10 +17,6 @@ from hansa.core.learner import Learner, TreeLearner
 from hansa.core.protocol import Protocol
 from hansa.errors import nearest
 from hansa.plan.data_spec import DataSpec
-
-if TYPE_CHECKING:
-    from hansa.plan.data_spec import DataSpec
-    from hansa.plan.plan import Plan
 
 AUTO: Final = "auto"
 """The value of ``missing`` and ``standardize`` that leaves the choice to the learner."""
@@ -36,6 +32,10 @@ _CHOICES: Final = {
     "categories": ("onehot", "ordinal"),
     "task": (AUTO, "classification", "regression"),
 }
+
+
+PlanParts: TypeAlias = Any
+"""A :class:`~hansa.plan.Plan`. It calls these functions while it is constructed, so they cannot import its class."""
 
 
 def is_vertical(protocol: Protocol) -> bool:
@@ -64,13 +64,13 @@ def check_preparation(protocol: Protocol, preparation: Mapping[str, Any]) -> lis
     return errors
 
 
-def get_split_settings(plan: Plan) -> dict[str, Any]:
+def get_split_settings(plan: PlanParts) -> dict[str, Any]:
     """Return the ``test`` fraction and the ``seed`` of a plan's ``[data]`` table, unless they are the defaults."""
     spec = plan.data or DataSpec()
     return {name: getattr(spec, name) for name in ("test", "seed") if getattr(spec, name) != getattr(DataSpec, name)}
 
 
-def list_selecting_options(plan: Plan) -> dict[str, tuple[str, ...]]:
+def list_selecting_options(plan: PlanParts) -> dict[str, tuple[str, ...]]:
     """Return the settings with which a plan chooses, weights or labels rows, as text, each with the column that it reads.
 
     They can set a few people apart as a cohort can, so an owner approves them as definitions.
@@ -93,7 +93,7 @@ def may_read_table(data: DataSpec | None) -> bool:
     return data is None or split_source(add_scheme(data.source))[0] in TABLE_SCHEMES
 
 
-def get_stated_options(plan: Plan) -> dict[str, Any]:
+def get_stated_options(plan: PlanParts) -> dict[str, Any]:
     """Return the modelling options that a plan states, in ``[preparation]`` or in its source."""
     options: dict[str, Any] = {}
     if plan.data is not None:
@@ -122,7 +122,7 @@ def list_names(value: Any) -> list[str]:
     return [str(name).strip() for name in names if name != ""]
 
 
-def resolve_options(plan: Plan) -> dict[str, Any]:
+def resolve_options(plan: PlanParts) -> dict[str, Any]:
     """Return the modelling options with which each site reads its table for a plan that trains a learner."""
     if "learner" not in plan.protocol.uses:
         return {}
@@ -131,12 +131,13 @@ def resolve_options(plan: Plan) -> dict[str, Any]:
     agreed = plan.protocol.scaling_request  # the model itself applies what the sites agree on
     if agreed.imputes or options.get("missing") == AUTO:
         options["missing"] = "keep" if agreed.imputes or isinstance(plan.learner, TreeLearner) else "mean"
-    if agreed.standardizes or options.get("standardize") == AUTO:
+    is_scale_free = isinstance(plan.learner, TreeLearner) and options.get("standardize") == "global"
+    if agreed.standardizes or is_scale_free or options.get("standardize") == AUTO:
         options["standardize"] = "none"
     return options
 
 
-def adapt_to_outcome(plan: Plan) -> Learner:
+def adapt_to_outcome(plan: PlanParts) -> Learner:
     """Return the plan's learner. Trees that have the default loss get the one for the outcome that the plan states."""
     learner: Any = plan.learner
     if not isinstance(plan.learner, TreeLearner) or not getattr(learner, "infers_loss", False):

@@ -5,20 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hansa.config import schema
 from hansa.core.learner import TreeLearner
 from hansa.core.model.scaling import UNSCALED, ScalingRequest
 from hansa.core.pipeline import stages
 from hansa.errors import PlanError
-from hansa.plan.preparation import AUTO, get_stated_options, may_read_table
-
-if TYPE_CHECKING:
-    from hansa.plan.plan import Plan
+from hansa.plan.preparation import AUTO, PlanParts, get_stated_options, may_read_table
 
 
-def adapt_to_scaling(plan: Plan) -> dict[str, Any]:
+def adapt_to_scaling(plan: PlanParts) -> dict[str, Any]:
     """Return the plan's protocol with its :class:`ScalingRequest`, and the codebook with the entries that it implies.
 
     Raises:

@@ -160,9 +160,11 @@ def resolve_for_data(plan: Plan, data: FederatedData | Dataset | Mapping[str, Fe
     """Return the plan for the parties of this data; see :meth:`~hansa.plan.Plan.for_parties`."""
     if isinstance(data, FederatedData):
         return plan.for_parties(len(data))
-    if not plan.shares:
+    if not plan.shares and not plan.aggregation.is_secure:
         return plan
-    return plan.for_parties(max(map(len, assign_for_plan(plan, data).values())))
+
+    role_data = assign_to_roles(plan.protocol.roles(plan.learner, plan.aggregation), data)
+    return plan.for_parties(max(map(len, role_data.values())))
 
 
 def assign_for_plan(

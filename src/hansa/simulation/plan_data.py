@@ -12,6 +12,7 @@ from typing import Any, Final
 from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.core import fitted_steps
+from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.examples import Examples, Shard, require_independent_rows
 from hansa.core.study import Study
 from hansa.core.study.definitions import fold_name
@@ -46,15 +47,14 @@ from hansa.data.site.request import DataRequest
 from hansa.data.sources import list_addresses, load_one, load_party
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import DataSpec, Plan
-from hansa.plan.preparation import AUTO, get_stated_options, list_names
+from hansa.plan.preparation import AUTO, get_stated_options, is_vertical, list_names
 from hansa.plan.queries import trains_and_queries
 from hansa.simulation.settings import Simulation
-from hansa.simulation.site_tables import can_rehearse, prepare_sites, read_sites
 
 BY_PERSON: Final = "person"
 """What a manifest records as ``split_by`` if the split has kept each person's rows together."""
-_MAX_CHECKED_PARTIES: Final = 100
-"""Larger populations come from one source, so their parties have the same columns."""
+MAX_SITES: Final = 100
+"""A simulation of more parties is no rehearsal. Such populations come from one source, so their parties have the same columns."""
 
 
 def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
@@ -110,7 +110,7 @@ def has_site_tables(data: FederatedData) -> bool:
     """Return whether each of a few parties has a table that no random partition has made."""
     partition = data.origin.partition
     is_drawn = partition is not None and partition.is_drawn
-    return data.origin.tables is not None and not is_drawn and len(data) <= _MAX_CHECKED_PARTIES
+    return data.origin.tables is not None and not is_drawn and len(data) <= MAX_SITES
 
 
 def count_parties(plan: Plan) -> int | None:
@@ -140,7 +140,7 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
     if plan.preparation and not spec.sites and spec.partition is None and spec.parties is None:
         resolved = list_addresses(*_resolve_paths(plan, Address(spec.source, spec.options)))
     if "" not in resolved and can_rehearse(plan, resolved):
-        return read_sites(plan, resolved, spec.test, spec.seed)
+        return _read_sites(plan, resolved, spec.test, spec.seed, NEW_NODE_CHECKER.min_rows)
     if spec.sites:
         return _load_sites(plan, spec, addresses)
 
@@ -207,6 +207,42 @@ def _load_sites(plan: Plan, spec: DataSpec, addresses: Mapping[str, Address]) ->
     return from_parties(parties, seed=spec.seed, test=spec.test)
 
 
+def can_rehearse(plan: Plan, addresses: Mapping[str, Address]) -> bool:
+    """Return whether a plan decides how tables become examples, and these are a few sites' own tables."""
+    sources = [address.source for address in addresses.values() if isinstance(address.source, str)]
+    are_tables = all(split_source(source)[0] in TABLE_SCHEMES for source in sources)
+    is_for_nodes = not is_vertical(plan.protocol) and not plan.protocol.terms().has_devices
+    return bool(plan.preparation) and is_for_nodes and are_tables and 0 < len(addresses) <= MAX_SITES
+
+
+def prepare_sites(plan: Plan, data: FederatedData, min_rows: int | None = None) -> FederatedData:
+    """Return data that came from sites' own tables as their nodes would prepare it, and any other data unchanged.
+
+    Args:
+        plan: the plan.
+        data: the parties' data. It is read again unless it was prepared in the same way.
+        min_rows: the number of people who must hold a level for a site to name it; None keeps the data's.
+    """
+    origin = data.origin
+    if not can_rehearse(plan, origin.addresses) or list(origin.addresses) != list(data.names):
+        return data
+
+    if min_rows is None:
+        min_rows = origin.prepared_for[-1] if origin.prepared_for else NEW_NODE_CHECKER.min_rows
+    if origin.prepared_for == (DataRequest.of(plan), plan.codebook, min_rows):
+        return data
+
+    prepared = _read_sites(plan, origin.addresses, origin.test, origin.seed, min_rows)
+    prepared.spec = data.spec
+    return prepared
+
+
+def _read_sites(plan: Plan, addresses: Mapping[str, Address], test: float, seed: int, min_rows: int) -> FederatedData:
+    from hansa.simulation.site_tables import read_sites  # other simulations start faster without a node's modules
+
+    return read_sites(plan, addresses, test, seed, min_rows)
+
+
 def prepare_data(plan: Plan, data: FederatedData, *, splits_by_row: bool = False) -> FederatedData:
     """Return ``data`` with the rows, the split and the form that the plan reads. The function is idempotent.
 
@@ -245,7 +281,7 @@ def apply_study(plan: Plan, data: FederatedData) -> FederatedData:
     # One site may lack a column that the others drop, but a name that none has is a mistake.
     names = [name for option in ("drop", "encode") for name in list_names(plan.preparation.get(option, ()))]
     if names and data.origin.tables is not None:
-        tables = map(data.origin.tables, range(min(len(data), _MAX_CHECKED_PARTIES)))
+        tables = map(data.origin.tables, range(min(len(data), MAX_SITES)))
         columns = {fold_name(column): column for table in tables for column in (*table.names, *table.omitted)}
         for name in names:
             if fold_name(name) not in columns and plan.study.find_variable(name) is None:
@@ -319,7 +355,7 @@ def _require_common_dates(plan: Plan, data: FederatedData, names: Iterable[str])
         return
 
     parties_by_kind = defaultdict[str, dict[str, str]](dict)
-    for party in range(min(len(data), _MAX_CHECKED_PARTIES)):
+    for party in range(min(len(data), MAX_SITES)):
         for name, kind in classify_numeric_columns(tables(party), suspects).items():
             parties_by_kind[name].setdefault(kind, data.names[party])
 
@@ -337,7 +373,7 @@ def list_readings(plan: Plan, data: FederatedData) -> Iterator[tuple[Shard, Read
     if trains_and_queries(plan):
         data = _convert_for_queries(plan, data)
 
-    for party in range(min(len(data), _MAX_CHECKED_PARTIES)):
+    for party in range(min(len(data), MAX_SITES)):
         shard = data.shard(party)
         try:
             yield shard, check_shard(plan, shard)

@@ -25,9 +25,8 @@ from hansa.presentation.answer_view import AnswerView, format_path
 from hansa.presentation.plots.choice import COLLECTIONS
 from hansa.reporting.methods.withheld import list_withheld
 from hansa.simulation.engine.scheduler import Failure
-from hansa.simulation.plan_data import has_site_tables, is_rehearsal, list_queried_columns
+from hansa.simulation.plan_data import MAX_SITES, has_site_tables, is_rehearsal, list_queried_columns
 from hansa.simulation.settings import Simulation
-from hansa.simulation.site_tables import MAX_SITES
 
 _HINT: Final = f'hint: nodes apply further rules; add defaults = "{LATEST}" to the plan to rehearse them'
 _MIN_ROWS: Final = "min_rows"

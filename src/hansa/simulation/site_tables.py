@@ -10,12 +10,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 
-from hansa.config.source_strings import TABLE_SCHEMES, split_source
-from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.table import Table
 from hansa.core.table.run_schema import RunSchema
@@ -35,46 +33,10 @@ from hansa.data.site.request import DataRequest
 from hansa.data.site.sharing import describe_shared
 from hansa.errors import DataError
 from hansa.plan import Plan
-from hansa.plan.preparation import get_stated_options, is_vertical
-
-MAX_SITES: Final = 100
-"""A simulation of more parties is research, and reads them as one table."""
-NEW_NODE_MIN_ROWS: Final = NEW_NODE_CHECKER.min_rows
+from hansa.plan.preparation import get_stated_options
 
 
-def can_rehearse(plan: Plan, addresses: Mapping[str, Address]) -> bool:
-    """Return whether a plan decides how tables become examples, and these are a few sites' own tables."""
-    sources = [address.source for address in addresses.values() if isinstance(address.source, str)]
-    are_tables = all(split_source(source)[0] in TABLE_SCHEMES for source in sources)
-    is_for_nodes = not is_vertical(plan.protocol) and not plan.protocol.terms().has_devices
-    return bool(plan.preparation) and is_for_nodes and are_tables and 0 < len(addresses) <= MAX_SITES
-
-
-def prepare_sites(plan: Plan, data: FederatedData, min_rows: int | None = None) -> FederatedData:
-    """Return data that came from sites' own tables as their nodes would prepare it, and any other data unchanged.
-
-    Args:
-        plan: the plan.
-        data: the parties' data. It is read again unless it was prepared in the same way.
-        min_rows: the number of people who must hold a level for a site to name it; None keeps the data's.
-    """
-    origin = data.origin
-    if not can_rehearse(plan, origin.addresses) or list(origin.addresses) != list(data.names):
-        return data
-
-    if min_rows is None:
-        min_rows = origin.prepared_for[-1] if origin.prepared_for else NEW_NODE_MIN_ROWS
-    if origin.prepared_for == (DataRequest.of(plan), plan.codebook, min_rows):
-        return data
-
-    prepared = read_sites(plan, origin.addresses, origin.test, origin.seed, min_rows)
-    prepared.spec = data.spec
-    return prepared
-
-
-def read_sites(
-    plan: Plan, addresses: Mapping[str, Address], test: float, seed: int, min_rows: int = NEW_NODE_MIN_ROWS
-) -> FederatedData:
+def read_sites(plan: Plan, addresses: Mapping[str, Address], test: float, seed: int, min_rows: int) -> FederatedData:
     """Prepare each site's table for a plan, and return all of them in the encoding on which they agree.
 
     Raises:

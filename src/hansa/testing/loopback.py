@@ -31,6 +31,7 @@ from hansa.data import FederatedData
 from hansa.data.forms import add_table, convert_form, prepare_for, select_study
 from hansa.data.lazy.choice import reads_lazily
 from hansa.data.lazy.deferred import DeferredParties
+from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import split_and_convert
 from hansa.data.site.request import AS_BOUND
 from hansa.deployment.hub.bootstrap import create
@@ -50,7 +51,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.data_shape import shape_of, shape_of_reading
 from hansa.deployment.wire.worker_messages import Body, Described, Measured, Receiver, Result, Setup
-from hansa.deployment.worker.binding import REQUEST, Binding
+from hansa.deployment.worker.binding import REQUEST
 from hansa.deployment.worker.inline import InlineWorker, InlineWorkers
 from hansa.errors import ConfigError, RunError
 from hansa.plan import Plan

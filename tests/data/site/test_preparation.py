@@ -131,6 +131,12 @@ def test_rows_without_a_target_are_counted_and_left_out(tmp_path):
     assert site.examples.sizes.tolist() == [233]
 
 
+def test_two_data_frames_rehearse_a_secure_sum():
+    with pytest.warns(UserWarning, match="sum of two"):
+        run = hs.simulate(plan_trees(drop=["mrn"]), hs.data.load(SITES)).raise_if_failed()
+    assert run.rehearsal[0] == "rehearsal: new nodes would admit this plan"
+
+
 def test_a_dropped_column_must_exist_at_some_site():
     sites = hs.data.load({"north": VISITS.assign(xyz="x"), "south": VISITS})
     assert assign_for_plan(plan_trees(drop=["mrn", "xyz"]), sites)["client"].features == ("patient", "dose", "rare")

@@ -128,6 +128,17 @@ def test_every_learner_classifies(make_plan, learner):
     assert np.mean(train(plan).predict(NEW) == NEW["sold"]) > 0.9
 
 
+def test_a_first_empty_number_is_counted_or_refused(make_plan):
+    run = train(make_plan(protocol='"fedavg", rounds = 1'))
+    with_gaps = NEW.assign(rate=NEW["rate"].mask(NEW.index < 3))
+
+    assert None not in run.predict(NEW, strict=True)
+    with pytest.warns(UserWarning, match="3 of 120 rows"):
+        assert None not in run.predict(with_gaps)
+    with pytest.raises(hs.errors.DataError, match="'rate'"):
+        run.predict(with_gaps, strict=True)
+
+
 def test_codebook_scales_and_fills_are_kept(make_plan):
     codebook = "codebook = { rate = { mean = 0.5, std = 2 }, area = { fill = 7 } }"
     artifact = train(make_plan(codebook, protocol='"fedavg", rounds = 1')).artifact()

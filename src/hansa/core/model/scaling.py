@@ -53,23 +53,25 @@ class Scaling(NamedTuple):
     Args:
         mean, std, fill: float64, shape (features,); empty if only the target is scaled. An infinite ``std`` hides a feature.
         target: the mean and standard deviation by which the target is standardized for training.
+        has_gaps: 1 for each feature that is missing in some training row, and otherwise 0.
     """
 
     mean: Array = np.zeros(0)
     std: Array = np.zeros(0)
     fill: Array = np.zeros(0)
     target: tuple[float, float] = UNSCALED
+    has_gaps: Array = np.zeros(0)
 
     @staticmethod
     def of(params: Params) -> Scaling:
         """Return the scaling of a model that has one."""
         values = np.frombuffer(params.layout.scaling, "<f8")
-        mean, std, fill = values[2:].reshape(3, -1)
-        return Scaling(mean, std, fill, (values.item(0), values.item(1)))
+        mean, std, fill, has_gaps = values[2:].reshape(4, -1)
+        return Scaling(mean, std, fill, (values.item(0), values.item(1)), has_gaps)
 
     def attach(self, params: Params) -> Params:
         """Return a model with this scaling."""
-        values = np.concatenate([self.target, self.mean, self.std, self.fill])
+        values = np.concatenate([self.target, self.mean, self.std, self.fill, self.has_gaps])
         return params.with_scaling(values.astype("<f8").tobytes())
 
     def apply(self, inputs: Any, dtype: np.dtype[Any]) -> Any:

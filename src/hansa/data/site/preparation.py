@@ -192,8 +192,9 @@ def _partition(dataset: Dataset, binding: Binding, request: DataRequest) -> Fede
         return Columns({"party": dataset})
     if request.form != "table" and dataset.standardize == "global":
         raise DataError(
-            f"{dataset.name}: standardize=global needs all parties' rows, but this party has only its own; with"
-            ' defaults = "0.5" in the plan, the sites agree on the scales. Otherwise use standardize=party or a codebook'
+            f"{dataset.name}: standardize=global needs all parties' rows, but this party has only its own; give"
+            " each column a mean and a std in the codebook, or use standardize=party. Without DP, the sites of a FedAvg"
+            ' plan with defaults = "0.5" agree on the scales themselves'
         )
     return dataset.partition(IID(), parties=1, seed=binding.seed, test=binding.test)
 

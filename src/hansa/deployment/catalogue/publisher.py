@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, final
 from msgspec import structs
 
 from hansa.core.message import decode, encode, wire_size
+from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.policy import ANY, Policy
@@ -29,7 +30,7 @@ from hansa.deployment.store import Database, Mailbox
 from hansa.deployment.store.tables.catalogues import CatalogueTable, StoredCatalogue
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.catalogue import MAX_CATALOGUE_BYTES, MAX_SUBMITTERS, Catalogue, DatasetEntry, Publication
-from hansa.deployment.worker.binding import SCHEMA, Binding, stat_files
+from hansa.deployment.worker.binding import SCHEMA, stat_files
 from hansa.errors import HansaError
 
 CHECK_INTERVAL: Final = 10.0

@@ -14,10 +14,10 @@ from hansa import plan as plans
 from hansa.config import registry
 from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.core.initial_model import SCHEME
+from hansa.data.site.binding import Binding
 from hansa.deployment.doctor.diagnostic import Diagnostic
 from hansa.deployment.load_checks import try_import, try_load, try_mapping, try_publish
 from hansa.deployment.wire.plan_summary import summary_of
-from hansa.deployment.worker.binding import Binding
 
 _NOMINAL_PARTIES: Final = 120
 """Stands in for the roster of a plan with shares. The code that a plan references does not depend on it."""

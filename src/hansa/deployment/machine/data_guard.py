@@ -19,6 +19,7 @@ from msgspec import UNSET
 from hansa.config import schema
 from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, redact
 from hansa.core.codes import encode_code
+from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.machine.supervisor import RunSpec
 from hansa.deployment.store.tables.data_versions import BoundVersion, DataVersionTable
@@ -26,7 +27,7 @@ from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion, VersionCheck
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
-from hansa.deployment.worker.binding import VERSION_CHECK, Binding
+from hansa.deployment.worker.binding import VERSION_CHECK
 from hansa.errors import HansaError
 
 DATA_CHANGED: Final = "DataChanged"

@@ -20,6 +20,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.programs import Program
 from hansa.config.spellings import renames_of
 from hansa.config.toml import Lines, describe_error, read_toml_text
+from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.identity.credentials import has_identity, read_defaults_edition
@@ -45,7 +46,7 @@ from hansa.deployment.process.address import Address, Route, TunnelUrl
 from hansa.deployment.process.proxies import parse_proxy
 from hansa.deployment.transport.settings import HubAddress, OptionalHubAddress, Tunnel, resolve_ca_file
 from hansa.deployment.wire.catalogue import MAX_DATASETS
-from hansa.deployment.worker.binding import Binding, resolve_paths
+from hansa.deployment.worker.binding import resolve_paths
 from hansa.errors import ConfigError
 from hansa.monitoring.spans import traces_address
 

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from hansa.core.table.run_schema import RunSchema
+from hansa.data.site.binding import Binding
 from hansa.deployment.node.run_facts import find_column_options, reads_option
 from hansa.deployment.node.shared_names import list_shared
 from hansa.deployment.wire.definitions import Definitions
 from hansa.deployment.wire.worker_messages import Described
-from hansa.deployment.worker.binding import Binding
 from hansa.privacy.query_text import format_driver_queries, format_query, format_study
 
 _MAX_LIST_BYTES: Final = 8000

@@ -9,6 +9,7 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from hansa.config.source_strings import redact, split_source
+from hansa.data.site.binding import Binding
 from hansa.deployment.machine.policy.comparison import WeakerSetting, list_weaker_settings
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.ledger.freezing import describe_gaps
@@ -22,7 +23,6 @@ from hansa.deployment.wire.definitions import DefinitionFindings, Definitions
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.deployment.wire.worker_messages import DataUse, Described
-from hansa.deployment.worker.binding import Binding
 
 MAX_NAMES: Final = 200
 """Maximum number of columns, and of machines per role, that are named. The rest are counted."""

@@ -18,13 +18,13 @@ from hansa.data.forms import add_plan_study
 from hansa.data.lazy.parties import LocalDataset
 from hansa.data.raw import allow_unlabelled
 from hansa.data.readers.table_digest import digest_tables, sort_columns
+from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import PreparedSite, prepare_site, read_site
 from hansa.data.site.request import AS_BOUND, DataRequest
 from hansa.data.skipped_rows import count_skipped_rows
 from hansa.data.sources import load_one
 from hansa.deployment.wire.data_version import DataVersion, Scope, VersionCheck
 from hansa.deployment.worker import fingerprints, source_cache
-from hansa.deployment.worker.binding import Binding
 from hansa.errors import DataError, HansaError
 
 

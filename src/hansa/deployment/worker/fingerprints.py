@@ -22,9 +22,10 @@ from hansa.core.tensor import Array
 from hansa.data import Dataset
 from hansa.data.lazy.parties import LocalDataset
 from hansa.data.readers.table_digest import digest_array
+from hansa.data.site.binding import Binding
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion, Scope, VersionCheck
-from hansa.deployment.worker.binding import VERSION_CHECK, Binding
+from hansa.deployment.worker.binding import VERSION_CHECK
 from hansa.errors import DataError
 
 _FINGERPRINT_DIGITS: Final = 16

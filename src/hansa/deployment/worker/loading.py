@@ -12,18 +12,14 @@ from msgspec import structs
 from hansa.core.examples import Shard, make_empty_like
 from hansa.data import Dataset, FederatedData
 from hansa.data.forms import convert_form
+from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import PreparedSite
 from hansa.data.site.request import AS_BOUND, DataRequest
 from hansa.data.train_test_split import count_test_rows
 from hansa.deployment.wire.data_shape import shape_of
 from hansa.deployment.wire.data_version import DataVersion, VersionCheck
 from hansa.deployment.worker import fingerprints, schema_sharing, server_alignment, signatures
-from hansa.deployment.worker.binding import (
-    REQUEST,
-    SPLIT_SECRET,
-    Binding,
-    read_serialized,
-)
+from hansa.deployment.worker.binding import REQUEST, SPLIT_SECRET, read_serialized
 from hansa.deployment.worker.bound_data import read_bound_data
 from hansa.errors import ConfigError, DataError, HansaError
 

@@ -22,8 +22,8 @@ from hansa.data.forms import read_for_query
 from hansa.data.readers import categorical_columns
 from hansa.data.readers.derived.mapping import UNMAPPED_REMEDY, MappedFile, collect_mapped_files
 from hansa.data.readers.value_format import ValueFormat
+from hansa.data.site.binding import Binding
 from hansa.data.sources import load_one
-from hansa.deployment.worker.binding import Binding
 from hansa.errors import DataError, join_names, nearest
 
 Finding: TypeAlias = tuple[Literal["ok", "warning", "problem"], str]

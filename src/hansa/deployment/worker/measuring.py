@@ -19,6 +19,7 @@ from hansa.data.folds import hold_out
 from hansa.data.forms import Tables, convert_form
 from hansa.data.neighbours import find_dependence, format_declarations
 from hansa.data.readers.detection.record import get_units
+from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import PreparedSite
 from hansa.data.site.request import AS_BOUND, DataRequest
 from hansa.data.site.sharing import describe_shared
@@ -26,13 +27,7 @@ from hansa.deployment.wire.data_shape import add_kinds, add_reading, add_units, 
 from hansa.deployment.wire.definitions import Comparison, DefinitionFindings
 from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
 from hansa.deployment.worker import output_checks, schema_sharing, signatures
-from hansa.deployment.worker.binding import (
-    COMPARISON,
-    DECLARED_ONLY,
-    REQUEST,
-    Binding,
-    read_serialized,
-)
+from hansa.deployment.worker.binding import COMPARISON, DECLARED_ONLY, REQUEST, read_serialized
 from hansa.deployment.worker.bound_data import read_bound_data
 from hansa.deployment.worker.definition_review import review_definitions
 from hansa.deployment.worker.fingerprints import read_check

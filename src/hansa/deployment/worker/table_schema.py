@@ -25,6 +25,7 @@ from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES, name_threshold_classes
 from hansa.data.signature.vocabularies import list_frequent
+from hansa.data.site.binding import Binding
 from hansa.data.site.confirmed_names import digest_names, select_confirmed
 from hansa.data.sources import load_party
 from hansa.deployment.wire.catalogue import (
@@ -38,7 +39,6 @@ from hansa.deployment.wire.catalogue import (
     DatasetEntry,
     Private,
 )
-from hansa.deployment.worker.binding import Binding
 from hansa.errors import DataError
 
 _BUILT_IN: Final = ("sklearn", "synthetic")

@@ -9,7 +9,7 @@ and stores them in the model (:mod:`hansa.core.model.scaling`). The sums and thi
 a large offset, as of a timestamp, cancels no digits. Sample weights are not applied, and one-hot features are not scaled.
 
 *Disclosure*: with ``secure_sum`` the server learns the totals, and with ``mean`` each site's moments. Everyone who gets the
-model learns the means and standard deviations. A site sends zeros for a column that fails its output checker, so a total may
+model learns the means and standard deviations, and which columns have empty cells. A site sends zeros for a column that fails its output checker, so a total may
 come from a single site. No noise covers any of this, and a plan with differential privacy never asks for it.
 """
 
@@ -47,9 +47,9 @@ _ROUNDING_NOISE: Final = 2.0**-46
 
 # A column's row of the sum. A hub does not know the sites' codebooks, so they also say whether the column lacks a scale, and
 # which fill value is declared for it.
-_LACKS_SCALE, _HAS_FILL, _COUNT = range(3)
-_SUM, _SQUARES, _FILL = (slice(3 + index * LIMBS, 3 + (index + 1) * LIMBS) for index in range(3))
-_WIDTH: Final = 3 + 3 * LIMBS
+_LACKS_SCALE, _HAS_FILL, _HAS_GAPS, _COUNT = range(4)
+_SUM, _SQUARES, _FILL = (slice(4 + index * LIMBS, 4 + (index + 1) * LIMBS) for index in range(3))
+_WIDTH: Final = 4 + 3 * LIMBS
 
 
 class MomentsTask(Message, frozen=True):
@@ -58,7 +58,7 @@ class MomentsTask(Message, frozen=True):
     tag = "hansa.moments-task/1"
     discloses = (
         "nothing; a party answers with the count, sum and sum of squares of each numeric column of its training rows,"
-        " through the plan's aggregation"
+        " and whether it has empty cells, through the plan's aggregation"
     )
 
     round: int = 0
@@ -168,6 +168,7 @@ def _compute_moments(shard: Shard, with_target: bool) -> Array:
         if (mean, std) == UNSCALED and (column.is_ordinal or not column.categories):
             row[:] = _sum_column(x[:, column.start], train, shard)
 
+        row[_HAS_GAPS] = np.isnan(x[:, column.start]).any()
         if not column.categories and ("fill" in column.code or (mean, std) != UNSCALED):
             row[_HAS_FILL] = 1
             row[_FILL] = sum_to_limbs(np.array([(column.code.get("fill", mean) - mean) / std]))
@@ -211,7 +212,7 @@ def _compute_scaling(totals: Array, standardizes: bool, imputes: bool) -> Scalin
         fill[:] = np.nan
 
     target = (mean[-1], std[-1] if math.isfinite(std[-1]) else 1.0)
-    return Scaling(mean[:-1], std[:-1], fill[:-1], target)
+    return Scaling(mean[:-1], std[:-1], fill[:-1], target, has_gaps=totals[:-1, _HAS_GAPS] > 0)
 
 
 def _read_column(row: Array) -> tuple[float, float, float]:

@@ -17,7 +17,7 @@ from msgspec.structs import replace as replaced
 
 from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
-from hansa.config.schema import ASIDE, ONCE_REQUIRED, ONCE_REQUIRED
+from hansa.config.schema import ASIDE, ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import (
     TRAINING_OPTIONS,

@@ -109,7 +109,11 @@ class WorkerPool:
         """Start a batch; return False if workers cannot get its examples, model or work, so that it must run locally."""
         examples = [call[0] for call in batch.calls]
         refs = [data.ref for data in examples]
-        if any(ref is None for ref in refs) or batch.params is None or batch.params.with_scaling(b"").layout != self.layout:
+        if (
+            any(ref is None for ref in refs)
+            or batch.params is None
+            or batch.params.with_scaling(b"").layout != self.layout
+        ):
             return False
 
         works = []

@@ -14,7 +14,7 @@ from typing import Final
 from hansa.core.study.selection import require_column
 from hansa.core.table import Table
 from hansa.core.table.spelling import fold
-from hansa.data.readers.formats.shared_options import parse_table_options
+from hansa.data.readers.shared_options import parse_table_options
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError, find_closest

@@ -20,10 +20,10 @@ from hansa.data.readers.derived.variables import get_source_options
 from hansa.data.readers.detection.names import align_columns
 from hansa.data.readers.formats.files import adapt_options, expand_glob, name_parties, read_files, require_table
 from hansa.data.readers.formats.libsvm import LABEL
-from hansa.data.readers.formats.shared_options import parse_table_options, takes_table_options
 from hansa.data.readers.formats.sql import build_query, read_database, resolve_connection
 from hansa.data.readers.raw_table import RawTable, concatenate_tables, describe_different_columns
 from hansa.data.readers.row_screening import screen_cells, screen_table
+from hansa.data.readers.shared_options import parse_table_options, takes_table_options
 from hansa.data.readers.table import build
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
