@@ -19,6 +19,7 @@ from hansa.config import registry
 from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.core.examples import LocalData, Shard
 from hansa.core.plurals import format_count
+from hansa.data.site.binding import Binding
 from hansa.data.site.request import DataRequest
 from hansa.deployment.worker import binding, loading
 from hansa.deployment.worker.mapping_check import Finding, check_mapping
@@ -116,7 +117,7 @@ def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
     return _success(f"{len(train):,} training and {format_count(len(test), 'test example')} of {features}")
 
 
-def _leaves_target_to_plans(bound: binding.Binding) -> bool:
+def _leaves_target_to_plans(bound: Binding) -> bool:
     """Return whether a binding is a horizontal table without a target, which a plan must then name to train."""
     scheme, _, _ = bound.source.partition(":")
     has_builtin_target = scheme == "libsvm"

@@ -125,7 +125,7 @@ class OfflineNode:
 
     def _make_offer(self, plan: Plan, described: Described, role_data: Mapping[str, FederatedData]) -> Offer:
         """Return the offer of a submission that places each role by default."""
-        roles = {name: (name,) for name in described.roles}
+        roles: dict[str, tuple[str, ...]] = {name: (name,) for name in described.roles}
         hosts = {name: HUB for name in roles if name not in role_data}
         for name, data in role_data.items():
             if described.roles[name].many:

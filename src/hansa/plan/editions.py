@@ -187,7 +187,7 @@ def _fill(component: Any, path: str, value: Any, given: Any) -> Any:
     if is_given:
         return component
 
-    hint = schema.resolve_hints(type(component))[name]
+    hint = schema.resolve_hints(component.__class__)[name]
     return replace(component, **{name: schema.read(hint, value, setting, _raise_mistake)})
 
 

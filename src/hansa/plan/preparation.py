@@ -78,7 +78,7 @@ def list_selecting_options(plan: PlanParts) -> dict[str, tuple[str, ...]]:
     if not plan.preparation or not prepares_examples(plan.protocol):
         return {}
 
-    selecting = {}
+    selecting: dict[str, tuple[str, ...]] = {}
     for option, value in (get_stated_options(plan) | get_split_settings(plan)).items():
         column = str(value) if option in ("target", "weight", "event", "exposure") else ""
         if option == "split_by":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Literal, final
+from typing import Any, Literal, final
 
 from hansa.config import schema
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact
@@ -210,5 +210,3 @@ class Binding:
         options = add_plan_codebook(self.source, self.options, codebook or {})
         table: dict[str, Any] = schema.write(replace(self, options=options))
         return table
-
-

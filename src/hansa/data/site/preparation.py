@@ -16,12 +16,9 @@ from functools import cached_property, partial
 from typing import Any, final
 
 import numpy as np
-from msgspec import structs
 
 from hansa.config.source_strings import TABLE_SCHEMES, redact, split_source
-from hansa.data.raw import Address
 from hansa.core.examples import Examples, Shard
-from hansa.core.study import Study
 from hansa.data.dataset import Dataset, forget_persons
 from hansa.data.federated import FederatedData
 from hansa.data.folds import hold_out
@@ -30,6 +27,7 @@ from hansa.data.lazy.deferred import DeferredDataset
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.neighbours import find_dependence, require_independent_clients, split_for_unit
 from hansa.data.partitioners import IID
+from hansa.data.raw import Address
 from hansa.data.readers.row_screening import screen_rows
 from hansa.data.site.binding import Binding
 from hansa.data.site.request import DataRequest

@@ -18,6 +18,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from fractions import Fraction
 from typing import Any, Final, final
 
 import numpy as np
@@ -219,7 +220,7 @@ def _read_column(row: Array) -> tuple[float, float, float]:
     """Return the mean, standard deviation and fill value of one row of the total."""
     count = max(int(row[_COUNT]), 1)
     mean = to_fraction(row[_SUM]) / count
-    std = math.sqrt(max(to_fraction(row[_SQUARES]) / count - mean**2, 0))
+    std = math.sqrt(max(to_fraction(row[_SQUARES]) / count - mean**2, Fraction()))
     if std <= _ROUNDING_NOISE * abs(mean):
         std = math.inf if row[_LACKS_SCALE] else 1.0
 

@@ -429,7 +429,7 @@ def find_best_splits(
         bins = np.take_along_axis(bins, order[..., None], axis=2)
 
     # A cut after an empty bin repeats the one before it. The mask has the shape (columns, directions of missing values, cuts).
-    is_cut = bins.any(axis=0).any(axis=2)
+    is_cut: Array = np.logical_or.reduce(bins.any(axis=0), axis=2)
     is_cut[:, 0] = True
     has_missing = missing.any(axis=(0, 3))
     columns, missing_goes_left, cuts = np.stack([is_cut, is_cut & has_missing], axis=1).nonzero()
