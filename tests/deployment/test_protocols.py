@@ -33,6 +33,7 @@ from hansa.learners.optimizers import Optimizer
 from hansa.plan import Plan
 from hansa.simulation import Run
 from tests.deployment.federation import Federation, drive, federation, iris
+from tests.required_settings import is_required
 
 TESTED_ELSEWHERE = {
     "fedbn",
@@ -94,7 +95,7 @@ LEARNERS = dict.fromkeys(("fedper", "fedrep", "fedbabu", "lg_fedavg", "moon"), L
 def make_plan(name: str, seed: int = 7) -> str:
     """Return a small plan for a protocol, with all its required settings."""
     fields = dataclasses.fields(registry.find("protocols", name))
-    required = {f.name for f in fields if f.default is dataclasses.MISSING and f.default_factory is dataclasses.MISSING}
+    required = {f.name for f in fields if is_required(f)}
     settings = {name: value for name, value in REQUIRED_SETTINGS.items() if name in required}
     settings |= {f.name: SIZES[f.name] for f in fields if f.name in SIZES}
     assert required <= set(settings), f"{name} has a new setting without a default: add it to REQUIRED_SETTINGS"

@@ -2,7 +2,7 @@
 
 import inspect
 from contextlib import suppress
-from dataclasses import MISSING, fields
+from dataclasses import fields
 from functools import reduce
 from operator import or_
 
@@ -28,6 +28,7 @@ from hansa.horizontal.engine.local_tensors import expand_vector, omit_local_tens
 from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits
 from hansa.horizontal.engine.server import Synchronous
 from hansa.privacy import BLT
+from tests.required_settings import is_required
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(96, 3)).astype(np.float32)
@@ -356,7 +357,7 @@ SYNCHRONOUS = [
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_algorithm_respects_roles(name):
     kind = registry.find("protocols", name)
-    required = [field.name for field in fields(kind) if field.default is field.default_factory is MISSING]
+    required = [field.name for field in fields(kind) if is_required(field)]
     protocol = kind(**dict.fromkeys(required, 0.1) | {"rounds": 3, "cohort": 8})
     if name in NEEDS_OTHER_MODEL:
         with pytest.raises(HansaError, match=NEEDS_OTHER_MODEL[name]):

@@ -29,6 +29,7 @@ from hansa.simulation.plan_data import MAX_SITES, has_site_tables, is_rehearsal,
 from hansa.simulation.settings import Simulation
 
 _HINT: Final = f'hint: nodes apply further rules; add defaults = "{LATEST}" to the plan to rehearse them'
+_MAX_DRAWN_SITES: Final = 10
 _MIN_ROWS: Final = "min_rows"
 """The setting that a note or a remark names if the output checker has changed a result."""
 
@@ -139,7 +140,9 @@ class Rehearsal:
         if self.plan.protocol.terms().has_devices:  # devices hold its data, and no node does
             return ()
 
-        is_cross_silo = sum(map(len, self.role_data.values())) <= MAX_SITES
+        # Dealing one source out to many clients is research, which should not wait for a node's modules to load.
+        is_research = self.plan.data is not None and (self.plan.data.parties or 0) > _MAX_DRAWN_SITES
+        is_cross_silo = not is_research and sum(map(len, self.role_data.values())) <= MAX_SITES
         if self.follows_rules or (self.plan.preparation and is_cross_silo):
             return self
         return (_HINT,) if all(map(has_site_tables, self.role_data.values())) else ()

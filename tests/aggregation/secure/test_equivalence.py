@@ -2,7 +2,7 @@
 
 import random
 import re
-from dataclasses import MISSING, fields
+from dataclasses import fields
 from functools import partial
 from itertools import combinations, product
 
@@ -25,6 +25,7 @@ from hansa.horizontal.engine.server import Synchronous
 from hansa.privacy.statement import statement
 from tests.ci.seed import choose_one_per_group
 from tests.horizontal.lora_model import SCALE, Adapted
+from tests.required_settings import is_required
 
 SUMS = ("secure_sum", "two_server_sum", "encrypted_sum")
 REJECTING = ("fedex", "ifca")
@@ -64,7 +65,7 @@ def build_protocol(name):
     if name == "hierarchical":
         return kind(rounds=1, cohort=3, edges=2, edge_rounds=1)
     names = {field.name for field in fields(kind)}
-    required = [field.name for field in fields(kind) if field.default is field.default_factory is MISSING]
+    required = [field.name for field in fields(kind) if is_required(field)]
     settings = {"rounds": 1, "cohort": PARTIES, "generated": 8, "scale": SCALE}
     return kind(**dict.fromkeys(required, 0.1) | {key: settings[key] for key in names & settings.keys()})
 
