@@ -171,6 +171,14 @@ def test_research_run_has_no_rules_and_no_remark():
     assert run.checker is None and run.rehearsal == ()
 
 
+@pytest.mark.parametrize("defaults", ["", "0.5"])
+def test_arrays_are_no_tables_of_sites(defaults):
+    data = hs.data.from_parties({name: (np.eye(20), np.arange(20) % 2) for name in "abc"})
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), Softmax(), defaults=defaults), data)
+
+    assert run.checker is None and run.rehearsal == ()
+
+
 def test_rule_for_the_protocol_applies(tmp_path):
     rule = '[[policy.rules]]\nsubmitters = ["ada"]\ndata = ["{}"]\nprotocols = ["{}"]\nmin_rows = {}\n'
     node = write_node(tmp_path, rule.format("a", "fedavg", 7) + rule.format("b", "analysis", 9))

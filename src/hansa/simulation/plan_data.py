@@ -110,7 +110,11 @@ def has_site_tables(data: FederatedData) -> bool:
     """Return whether each of a few parties has a table that no random partition has made."""
     partition = data.origin.partition
     is_drawn = partition is not None and partition.is_drawn
-    return data.origin.tables is not None and not is_drawn and len(data) <= MAX_SITES
+
+    # Arrays can be viewed as tables too, but no table source has read them.
+    origin = data.origin
+    was_read = bool(origin.addresses or origin.read_again or origin.study)
+    return was_read and origin.tables is not None and not is_drawn and len(data) <= MAX_SITES
 
 
 def count_parties(plan: Plan) -> int | None:

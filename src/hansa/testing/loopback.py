@@ -74,6 +74,7 @@ _PERMISSIVE_POLICY: Final = Policy(
     max_rounds=0,
     max_deadline=1e9,
     approval="automatic",
+    expressions="any",
     min_key_level="toy",
 )
 
