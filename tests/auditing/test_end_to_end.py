@@ -73,7 +73,7 @@ def test_command_passes_dp_sgd_with_the_default_split(files):
 
 
 def test_command_detects_a_split_by_row_position(files, monkeypatch):
-    monkeypatch.setattr("hansa.simulation.plan_data.split_for_unit", lambda data, unit: data)
+    monkeypatch.setattr("hansa.data.site.preparation.split_for_unit", lambda data, unit, secret: data)
     result = CliRunner().invoke(privacy_audit, ["end-to-end", *files])
     assert result.exit_code == 1
     assert "privacy claim refuted: after preprocessing, 618 examples" in result.output

@@ -33,5 +33,5 @@ def test_gradient_descent_on_an_unscaled_column_warns(recwarn):
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax())
     hs.simulate(plan, hs.data.load(frame, target="y", standardize="party").partition(hs.data.IID(), parties=2))
     assert not [warning for warning in recwarn if "yen" in str(warning.message)]
-    with pytest.warns(UserWarning, match=r"'yen'.*standardize"):
+    with pytest.warns(UserWarning, match=r"'yen'.*defaults"):
         hs.simulate(plan, hs.data.load(frame, target="y").partition(hs.data.IID(), parties=2))

@@ -275,7 +275,7 @@ def test_bagging_and_cyclic_pass_protocol_conformance(how: str) -> None:
             FederatedGBDT(rounds=1),
             BoostedTrees(),
             hs.clip(9.0) | hs.skellam(1.0) | hs.secure_sum(),
-            "use record_level_dp",
+            "or record_level_dp",
         ),
         (
             FederatedGBDT(rounds=1, shown=True),

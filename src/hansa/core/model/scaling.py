@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from dataclasses import replace
-from functools import wraps
+from functools import cache, wraps
 from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
@@ -135,9 +135,10 @@ def applies_scaling(learner_class: T) -> T:
 
     A learner whose regression targets may be scaled too defines ``rescale_outputs(params, mean, std)``.
     """
+    wrap = cache(_wrap_method)  # a method and its former name stay one object
     for name, method in list(vars(learner_class).items()):
         if inspect.isfunction(method) and not name.startswith("_") and "params" in inspect.signature(method).parameters:
-            setattr(learner_class, name, _wrap_method(method))
+            setattr(learner_class, name, wrap(method))
 
     learner_class.applies_scaling = True  # type: ignore[attr-defined]
     return learner_class

@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from hansa.core.disclosure import DisclosureRules, OutputChecker
+from hansa.core.disclosure.rules import MIN_ROWS_ONLY
 from hansa.core.examples import Shard
 
 OUTPUT_CHECKER: Final = "@output_checker"
@@ -35,4 +36,6 @@ def attach_checker(shard: Shard, entries: Mapping[str, Any]) -> Shard:
 
 def _read_checker(entries: Mapping[str, Any]) -> OutputChecker:
     fields = dict(entries[OUTPUT_CHECKER])
-    return OutputChecker(rules=msgspec.convert(fields.pop("rules"), DisclosureRules), **fields)
+    return OutputChecker(
+        rules=msgspec.convert(fields.pop("rules", msgspec.to_builtins(MIN_ROWS_ONLY)), DisclosureRules), **fields
+    )
