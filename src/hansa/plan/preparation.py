@@ -139,9 +139,9 @@ def resolve_options(plan: PlanParts) -> dict[str, Any]:
 
 def adapt_to_outcome(plan: PlanParts) -> Learner:
     """Return the plan's learner. Trees that have the default loss get the one for the outcome that the plan states."""
-    learner: Any = plan.learner
+    learner: Learner = plan.learner
     if not isinstance(plan.learner, TreeLearner) or not getattr(learner, "infers_loss", False):
-        return plan.learner
+        return learner
 
     options = get_stated_options(plan)
     if options.get("event"):
@@ -151,7 +151,6 @@ def adapt_to_outcome(plan: PlanParts) -> Learner:
     elif plan.preparation and options.get("task") == "regression":  # earlier releases read 0 and 1 as classes even then
         loss = "squared_error"
     else:
-        return plan.learner
+        return learner
 
-    adapted: Learner = replace(learner, loss=loss)
-    return adapted
+    return replace(learner, loss=loss)  # type: ignore[type-var]
