@@ -51,7 +51,7 @@ SPLITS = {
     "time": {"options": {"split_by": "time:admitted"}},
     "column": {"options": {"split_by": "column:part"}},
     "fold": {"protocol": {"evaluation": {"folds": 3, "fold": 1}}},
-    "site": {"protocol": {"cohort": 2, "evaluation": {"held_out_site": "south"}}},
+    "site": {"protocol": {"evaluation": {"held_out_site": "south"}}},
 }
 LEARNERS = {
     "trees": {"protocol": {"name": "boosting", "rounds": 2}, "learner": {"name": "boosted_trees", "max_depth": 3}},

@@ -72,20 +72,24 @@ def invite(
 def _explain_next_step(members: dict[str, str], files: dict[str, Path], validity: str) -> str:
     """Return how the invitees join, given each one's kind and token file by name."""
     submitters = [name for name, kind in members.items() if kind == "submitter"] or ["SUBMITTER"]
-    options = "--data rows=FILE.csv " + " ".join(f"--allow {name}" for name in submitters)
     if len(members) > 1:
         return (
             f"single-use tokens, {validity}\n"
-            f"a node runs: hansa node --join NAME{SUFFIX} {options}\n"
+            f"a node runs: {_format_node_command('NAME' + SUFFIX, submitters)}\n"
             f"a user runs: hansa join NAME{SUFFIX}"
         )
 
     ((name, kind),) = members.items()
     token = files[name].name if files else "-"
-    next_step = f"hansa node --join {token} {options}" if kind == "node" else f"hansa join {token}"
+    next_step = _format_node_command(token, submitters) if kind == "node" else f"hansa join {token}"
     if not files:
         next_step += " (then paste the token)"
     return f"single-use token for {kind} '{name}', {validity}; the invitee runs: {next_step}"
+
+
+def _format_node_command(invitation: str, submitters: list[str]) -> str:
+    grants = " ".join(word for name in submitters for word in ("--allow", name))
+    return f"hansa node --join {invitation} --data rows=FILE.csv {grants}"
 
 
 def _parse_members(names: list[str], default_kind: str) -> dict[str, str]:
