@@ -18,57 +18,20 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
-from bench import (
-    analytics,
-    architectures,
-    averaging,
-    boosting,
-    check_ins,
-    console,
-    cores,
-    deployment,
-    device_training,
-    dp_noise,
-    dp_sgd,
-    emulated_sum,
-    encrypted_aggregation,
-    expressions,
-    failover,
-    fleet,
-    horizontal_boosting,
-    hugging_face,
-    image_folder,
-    incentives,
-    jax_training,
-    merkle_log,
-    mpc_regression,
-    own_loop,
-    paillier_regression,
-    peers,
-    personalization,
-    population,
-    prediction,
-    proofs,
-    psi,
-    queries,
-    ray_cluster,
-    regression,
-    robust,
-    scaling,
-    scheduler,
-    secure_aggregation,
-    secure_memory,
-    split_learning_pipeline,
-    starter,
-    study,
-    tables,
-    throughput,
-    tunnel,
-)
+from bench import peers
+from bench.analytics import descriptive as analytics
+from bench.analytics import queries, regression, study
+from bench.data import expressions, tables
+from bench.deployment import console, failover, secure_memory, tunnel
+from bench.deployment import rounds as deployment
 from bench.figure import Disagreement, Figure, Size, Unavailable, as_json, as_row, as_text
+from bench.fleet import check_ins, device_training
+from bench.fleet import gateway_rounds as fleet
+from bench.learners import boosting, dp_sgd, horizontal_boosting, hugging_face, image_folder, jax_training, own_loop
 from bench.peers import cifar10, flower_app, robust_rules
 from bench.peers.deployed import suite as deployed_peers
 from bench.progress import report_progress
+from bench.protection import averaging, dp_noise, encrypted_aggregation, merkle_log, proofs, robust, secure_aggregation
 from bench.quality import boosting as boosting_quality
 from bench.quality import (
     bucketing,
@@ -88,6 +51,20 @@ from bench.quality import (
     personalization as personalization_quality,
 )
 from bench.quality import vertical as vertical_quality
+from bench.simulation import (
+    architectures,
+    cores,
+    emulated_sum,
+    incentives,
+    personalization,
+    population,
+    ray_cluster,
+    scaling,
+    scheduler,
+    starter,
+    throughput,
+)
+from bench.vertical import mpc_regression, paillier_regression, prediction, psi, split_learning_pipeline
 from hansa.errors import nearest
 
 SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {

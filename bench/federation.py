@@ -52,7 +52,7 @@ from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.transport import hub_client
 from hansa.deployment.transport.settings import Tunnel
 from hansa.deployment.wire import api
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.deployment.worker.process import Workers
 
@@ -69,7 +69,7 @@ _ALLOW_ALL: Final = Policy(
     min_parties=1,
     approval="automatic",
     min_key_level="toy",
-    allowed_imports=("bench.image_program:*",),
+    allowed_imports=("bench.learners.image_program:*",),
 )
 
 
@@ -332,7 +332,7 @@ def hub_settings(port: int, store: str = "", other: int = 0) -> HubSettings:
         store=Store(*store.split()),
         limits=limits,
         # The hub runs the servers of plans whose learner is this package's own.
-        policy=HubPolicy(allowed_imports=("bench.noop_learner:*", "bench.image_program:*")),
+        policy=HubPolicy(allowed_imports=("bench.noop_learner:*", "bench.learners.image_program:*")),
     )
 
 

@@ -56,7 +56,8 @@ def generate_stubs(package: Path) -> dict[str, str]:
             lines.append(f"from {module} import {name} as {name}")
             lines.append(f"{former_name} = {name}")
 
-        path = former_module.replace(".", "/") + ".pyi"
+        is_package = any(other.startswith(f"{former_module}.") for other in successors)
+        path = former_module.replace(".", "/") + ("/__init__.pyi" if is_package else ".pyi")
         stubs[path] = "\n".join(lines) + "\n"
 
     return stubs

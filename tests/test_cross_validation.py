@@ -19,9 +19,15 @@ from hansa.core.examples import Examples
 from hansa.core.held_out import HeldOut
 from hansa.data.folds import hold_out
 from hansa.errors import ConfigError, DataError
-from hansa.learners.calibration import BINS, calibration_error, merge_small_bins, sum_by_bin, tabulate_calibration
-from hansa.learners.metric_checks import check_metrics
-from hansa.learners.metric_distribution import list_sums
+from hansa.learners.evaluation.calibration import (
+    BINS,
+    calibration_error,
+    merge_small_bins,
+    sum_by_bin,
+    tabulate_calibration,
+)
+from hansa.learners.evaluation.metric_checks import check_metrics
+from hansa.learners.evaluation.metric_distribution import list_sums
 from hansa.learners.metrics import WITHHELD, measure
 from hansa.vertical import PSI, FeatureSelection, MPCRegression, Split
 

@@ -188,7 +188,7 @@ def test_every_package_declares_exports() -> None:
         if not exports(path.parent)
         and len(list(path.parent.glob("*.py"))) > 1
         and path.parent.parent == SRC
-        and path.parent.name not in ("_compat", "artifacts", "config", "core", "presentation", "reporting")
+        and path.parent.name not in ("_compat", "artifacts", "config", "core", "fleet", "presentation", "reporting")
     ]
     assert undeclared == []
 

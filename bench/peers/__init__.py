@@ -26,10 +26,12 @@ from typing import Any, Literal, NoReturn
 
 import numpy as np
 
-from bench import boosting, encrypted_aggregation, psi, secure_aggregation
 from bench.clock import BlockTimer
 from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
+from bench.learners import boosting
+from bench.protection import encrypted_aggregation, secure_aggregation
 from bench.quality import vertical
+from bench.vertical import psi
 from bench.work import CASES, COHORT, SHORT, digits, install_dir, plan, run_simulation, use_one_thread
 from hansa.core.tensor import Array
 from hansa.crypto.parallel import count_cores

@@ -18,8 +18,8 @@ import numpy as np
 import hansa as hs
 from bench.clock import BlockTimer
 from bench.figure import Disagreement, Figure, Figures, Size
-from bench.loop import TOLERANCE
 from bench.peers import FLOWER, HERE, Peer, ensure_environment, run
+from bench.simulation.loop import TOLERANCE
 from bench.work import digits, use_one_thread
 from hansa.core.tensor import Array
 from hansa.learners.flower import Flower

@@ -1,4 +1,4 @@
-"""Time :mod:`bench.secure_aggregation` with Flower's SecAgg+, in its own environment; print one JSON object.
+"""Time :mod:`bench.protection.secure_aggregation` with Flower's SecAgg+, in its own environment; print one JSON object.
 
 One client's two stages run in Flower's own functions. The server's last stage is its workflow's loop, without messages.
 

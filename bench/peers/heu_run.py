@@ -1,4 +1,4 @@
-"""Time the root node of :mod:`bench.boosting` with SecretFlow's HEU, in its own environment; print one JSON object.
+"""Time the root node of :mod:`bench.learners.boosting` with SecretFlow's HEU, in its own environment; print one JSON object.
 
 Gradient and Hessian are packed into one plaintext. HEU uses 110-bit masking exponents, and Hansa 224-bit ones.
 

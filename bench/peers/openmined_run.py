@@ -1,4 +1,4 @@
-"""Time OpenMined's PSI on the sets of :mod:`bench.psi`, in its own environment; print one JSON object.
+"""Time OpenMined's PSI on the sets of :mod:`bench.vertical.psi`, in its own environment; print one JSON object.
 
 Both sides run sequentially, and only the client learns the intersection.
 

@@ -1,4 +1,4 @@
-"""Time :mod:`bench.encrypted_aggregation` with TenSEAL's CKKS, in its own environment; print one JSON object.
+"""Time :mod:`bench.protection.encrypted_aggregation` with TenSEAL's CKKS, in its own environment; print one JSON object.
 
 It uses the smallest 128-bit parameters that allow addition, and one key, since TenSEAL has no threshold decryption.
 

@@ -14,6 +14,7 @@ import ast
 import sys
 from collections.abc import Callable, Mapping
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -67,7 +68,9 @@ class _LazyPackage:
         if not name.startswith("_"):
             if name in self.exports.imports:
                 return self._load_public(name)
-            if (self._folder / f"{name}.py").is_file() or (self._folder / name / "__init__.py").is_file():
+            # The import system also knows the former paths of modules. A folder without code has no loader.
+            spec = find_spec(f"{self._package}.{name}") if name.isidentifier() else None
+            if spec is not None and spec.loader is not None:
                 return import_module(f"{self._package}.{name}")
 
         raise AttributeError(f"module {self._package!r} has no attribute {name!r}")

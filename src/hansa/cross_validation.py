@@ -20,8 +20,8 @@ from hansa.artifacts.records import RoundRecord
 from hansa.config import validation
 from hansa.core.terms import PartyShare
 from hansa.errors import ConfigError, RunError
-from hansa.learners.calibration import tabulate_calibration
-from hansa.learners.metric_distribution import TOTAL_WEIGHT, distribution, pool_sums
+from hansa.learners.evaluation.calibration import tabulate_calibration
+from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT, distribution, pool_sums
 from hansa.learners.metrics import own_metrics, values
 from hansa.plan import Plan
 from hansa.simulation.parties import assign_to_roles

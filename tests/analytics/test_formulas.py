@@ -7,7 +7,7 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Regression, Study
-from hansa.analytics.declarations import list_named_columns
+from hansa.analytics.disclosure.declarations import list_named_columns
 from hansa.analytics.formulas.parser import parse_formula
 from hansa.analytics.inference.factors import Design
 from hansa.deployment.wire.plan_summary import _columns, summary_of

@@ -13,8 +13,8 @@ import hansa as hs
 from hansa import analytics
 from hansa.aggregation.dp.local import LocalMechanism
 from hansa.analytics import Analysis, Answer, Query, RecordLevelDP, Table
+from hansa.analytics.descriptive.noisy_quantiles import compute_rank_errors
 from hansa.analytics.noise import DOMINATED, UNCERTAINTY, Noise
-from hansa.analytics.noisy_quantiles import compute_rank_errors
 from hansa.analytics.query import NOISY
 from hansa.core.privacy import events
 from hansa.errors import ConfigError

@@ -11,7 +11,8 @@ from hansa.analytics import Analysis, HeavyHitters, Histogram, RecordLevelDP, St
 from hansa.data.memory_mapped import write
 from hansa.data.site.request import DataRequest
 from hansa.deployment.wire.plan_summary import resolve_columns
-from hansa.deployment.worker import binding, loading, setup
+from hansa.deployment.worker import setup
+from hansa.deployment.worker.data import binding, loading
 from hansa.errors import DataError
 from hansa.simulation.modified_data import TransformedData
 from hansa.unlearning import WithoutParty

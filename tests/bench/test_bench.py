@@ -15,11 +15,12 @@ import pytest
 import torch
 
 from bench import __main__ as command
-from bench import loop, peers, work
-from bench.browser import find_obstacle
+from bench import peers, work
 from bench.clock import BlockTimer, time_interleaved
+from bench.deployment.postgresql import require_installed
 from bench.figure import LABELS, Disagreement, Figure, Size, Unavailable, as_json, as_text
-from bench.postgresql import require_installed
+from bench.fleet.browser import find_obstacle
+from bench.simulation import loop
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.horizontal.optimization.fedavg import FedAvg
 

@@ -10,15 +10,15 @@ import pytest
 
 from hansa.cli.app import main
 from hansa.deployment import daemon
-from hansa.deployment.gateway.tokens import TokenVerifier, load_keys
 from hansa.deployment.identity import Credentials
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.device.statistics import Mean
 from hansa.device.task import Work
+from hansa.fleet.gateway.tokens import TokenVerifier, load_keys
 from tests.cli.test_commands import ran
-from tests.deployment.gateway.running import SECRET
 from tests.device.documents import TRUST, make_privacy
 from tests.device.mock_gateway import MockGateway, serve
+from tests.fleet.gateway.running import SECRET
 
 PLAN = """
 [protocol]

@@ -10,7 +10,7 @@ from hansa.config.file_patterns import match_tables
 from hansa.config.plan_files import resolve_source_paths
 from hansa.data.lazy.text_source import _open_records
 from hansa.data.readers.csv import CsvDialect
-from hansa.deployment.worker import binding
+from hansa.deployment.worker.data import binding
 from hansa.errors import DataError
 
 

@@ -15,9 +15,10 @@ pytest.importorskip("grpc")
 from hansa.console.hub_runs import HubRun, HubRuns
 from hansa.console.member_logins import MEMBERSHIP_TTL, MemberLogins
 from hansa.core.message import Message
-from hansa.deployment import client, fetching
+from hansa.deployment import client
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.outputs import fetching
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError, IdentityError, NotAuthorized, Unreachable
 from tests.deployment.federation import PLAN, Federation, certify, drive, federation
@@ -126,7 +127,7 @@ def test_read_recovers_after_hub_outage(monkeypatch: pytest.MonkeyPatch) -> None
     def watch(_: object, name: str, each: object, after: int, lost: Callable[[str], None]) -> None:
         lost("no hub")
 
-    monkeypatch.setattr("hansa.deployment.fetching.fetch", fetch)
+    monkeypatch.setattr("hansa.deployment.outputs.fetching.fetch", fetch)
     monkeypatch.setattr("hansa.deployment.client.watch", watch)
     run = HubRun(lambda: cast(Any, None), "00ff00ff00ff00ff")
     with pytest.raises(Unreachable):
@@ -146,7 +147,7 @@ def test_deleted_run_is_not_served_from_cache(monkeypatch: pytest.MonkeyPatch) -
         raise ConfigError("no run that you may see")
 
     monkeypatch.setattr(
-        "hansa.deployment.fetching.fetch",
+        "hansa.deployment.outputs.fetching.fetch",
         lambda _, name, folder, model: write(folder, CURVE, status={"status": "completed"}),
     )
     monkeypatch.setattr("hansa.deployment.client.find_run", find_run)

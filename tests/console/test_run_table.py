@@ -17,7 +17,8 @@ from hansa.artifacts.saved_run import IncrementalReader, read_run
 from hansa.console.folders import Folders
 from hansa.console.run_rows import make_row
 from hansa.console.runs.hub_rows import HubRows, _make_row
-from hansa.deployment import client, fetching
+from hansa.deployment import client
+from hansa.deployment.outputs import fetching
 from hansa.deployment.wire import api
 from hansa.deployment.wire.releases import Hold
 from hansa.deployment.wire.summaries import RunSummaries, SummarizeRuns

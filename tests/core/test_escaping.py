@@ -20,8 +20,8 @@ from hansa.cli.output import show
 from hansa.core.escaping import printable, printable_lines, unmistakable
 from hansa.core.message import encode
 from hansa.core.protocol import Progress
-from hansa.deployment.doctor import Diagnostic, post_mortem
 from hansa.deployment.node.owner_messages import PendingRun
+from hansa.deployment.operations.doctor import Diagnostic, post_mortem
 from hansa.deployment.wire.api import Event, Participant, RunView
 from hansa.monitoring import run_folder
 from hansa.monitoring.progress import Lines, Live

@@ -10,7 +10,7 @@ import hansa as hs
 from hansa.analytics import Analysis, Statistics
 from hansa.core.platforms import write_atomically
 from hansa.deployment.transport import rpc, shared_connection
-from hansa.deployment.worker.cache_folder import CacheFolder
+from hansa.deployment.worker.data.cache_folder import CacheFolder
 from hansa.deployment.worker.process import Workers
 from hansa.monitoring import run_folder
 from tests.deployment.worker.test_process import run

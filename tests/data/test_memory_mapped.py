@@ -17,7 +17,7 @@ import hansa as hs
 from hansa.cli import main
 from hansa.data import IID, ByColumn, Dirichlet, FederatedData, Stored, arrays, from_function, load, write
 from hansa.data.readers import parquet_streaming
-from hansa.deployment.worker import binding, loading
+from hansa.deployment.worker.data import binding, loading
 from hansa.errors import ConfigError, DataError
 
 RNG = np.random.default_rng(0)

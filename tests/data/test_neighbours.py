@@ -14,7 +14,8 @@ import hansa as hs
 from hansa.analytics import Analysis, RecordLevelDP, Statistics
 from hansa.data import IID, ByColumn, split_for_unit
 from hansa.data.site.request import DataRequest
-from hansa.deployment.worker import binding, loading, measuring
+from hansa.deployment.worker.data import binding, loading
+from hansa.deployment.worker.review import measuring
 from hansa.errors import ConfigError
 from hansa.learners import DPSGDConfig, Softmax
 from hansa.simulation.checks import check

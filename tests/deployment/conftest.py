@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from bench.deployment.postgresql import Cluster, cluster
 from bench.figure import Unavailable
-from bench.postgresql import Cluster, cluster
 
 
 @pytest.fixture(scope="session")

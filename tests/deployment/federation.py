@@ -64,7 +64,7 @@ from hansa.deployment.store.backends.sqlite import SQLite
 from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
 from hansa.deployment.wire.worker_messages import Result
-from hansa.deployment.worker.binding import REQUEST, Binding
+from hansa.deployment.worker.data.binding import REQUEST, Binding
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.deployment.worker.process import Workers
 from hansa.errors import MessageError, TrustError

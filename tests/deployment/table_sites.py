@@ -14,9 +14,9 @@ import hansa as hs
 from hansa.deployment.identity import Credentials
 from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.settings import NodeSettings
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.deployment.worker.loading import load_serialized
 from hansa.remote.download import download
 from tests.deployment.federation import ANYTHING, DATA, Federation, federation, rename_parties
 

@@ -10,10 +10,10 @@ import pytest
 
 from hansa.core.message import encode
 from hansa.deployment.catalogue import directory
-from hansa.deployment.doctor.loading import check_data
 from hansa.deployment.machine.policy import PolicyRule
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
+from hansa.deployment.operations.doctor.loading import check_data
 from hansa.deployment.transport.hub_client import Caller
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import (
@@ -26,8 +26,8 @@ from hansa.deployment.wire.catalogue import (
     NodeList,
     Publication,
 )
-from hansa.deployment.worker.binding import Binding, read
-from hansa.deployment.worker.table_schema import describe_schema, explain_unconfirmed
+from hansa.deployment.worker.data.binding import Binding, read
+from hansa.deployment.worker.review.table_schema import describe_schema, explain_unconfirmed
 from hansa.errors import ConfigError, NotAuthorized, OversizedMessage
 from tests.deployment.federation import ANYTHING, TWO, Federation, drive, federation
 

@@ -7,7 +7,7 @@ import pytest
 
 import hansa as hs
 from hansa.deployment.machine.settings import HubPolicy, HubSettings, NodeSettings
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
 from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
 from tests.learners import loop_programs as programs
 

@@ -34,7 +34,7 @@ from hansa.device.task import (
     RateScale,
     Work,
 )
-from hansa.horizontal.fleet import seeded_hpke
+from hansa.fleet.protocols import seeded_hpke
 from tests.device.documents import (
     POPULATION,
     REPORT_KEY,

@@ -13,8 +13,8 @@ from hansa.device import ComputationFailed, LocalModel
 from hansa.device.local_model import ModelGraphs
 from hansa.device.task import LocalTraining
 from hansa.errors import DataError
-from hansa.export.device_graphs import export_graphs
-from hansa.horizontal.fleet.local_training import check_learner, describe_training
+from hansa.fleet.device_graphs import export_graphs
+from hansa.fleet.protocols.local_training import check_learner, describe_training
 from hansa.learners import MLP, SGD, Adam, AdamW, Linear, Softmax, Torch
 from hansa.learners.schedules import Cosine, Exponential, Warmup
 

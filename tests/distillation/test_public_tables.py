@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.deployment.worker import loading
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data import loading
+from hansa.deployment.worker.data.binding import Binding
 from hansa.distillation import OneShot
 from hansa.errors import DataError
 

@@ -13,9 +13,9 @@ import hansa as hs
 from docs.tools.replay.steps import File, read_steps
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.wire.catalogue import ListNodes
-from hansa.deployment.worker import binding
+from hansa.deployment.worker.data import binding
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.deployment.worker.loading import load_serialized
 from hansa.errors import ConfigError
 from tests.deployment.federation import ANYTHING, drive, federation, rename_parties
 

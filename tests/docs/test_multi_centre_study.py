@@ -15,9 +15,9 @@ from docs.tools.replay.steps import File, read_steps
 from hansa.deployment.machine.policy.defaults import SAFE_POLICY
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.review.sections import review_run
-from hansa.deployment.worker import binding
+from hansa.deployment.worker.data import binding
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.deployment.worker.loading import load_serialized
 from tests.deployment.federation import drive, federation, rename_parties
 
 pytestmark = pytest.mark.slow

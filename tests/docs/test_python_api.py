@@ -9,9 +9,9 @@ import pytest
 import hansa as hs
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.wire.catalogue import ListNodes
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.deployment.worker.loading import load_serialized
 from hansa.remote import Federation, RemoteRun
 from tests.deployment.federation import ANYTHING, drive, federation, rename_parties
 from tests.test_documents import ROOT, blocks

@@ -4,7 +4,7 @@ import tomllib
 
 import pytest
 
-from bench.browser import find_obstacle, launch_chromium
+from bench.fleet.browser import find_obstacle, launch_chromium
 from docs.tools.redirects import TABLE, write_redirects
 from tests.test_documents import GENERATED
 

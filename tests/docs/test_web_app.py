@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("aiohttp", reason="needs the extra 'gateway'")
 
-from bench.browser import find_obstacle, launch_chromium
+from bench.fleet.browser import find_obstacle, launch_chromium
 from docs.tools.replay.process import TIMEOUT
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import Command, Options, Session

@@ -9,8 +9,8 @@ import numpy as np
 
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.review.sections import review_run
-from hansa.deployment.worker import loading
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data import loading
+from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import ANYTHING, DATA, federation
 from tests.deployment.node.test_review import flatten

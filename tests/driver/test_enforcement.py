@@ -13,7 +13,7 @@ import hansa as hs
 from hansa.aggregation import Contribution
 from hansa.analytics import Analysis, Histogram
 from hansa.analytics.analysis import Question
-from hansa.analytics.output_checks import PublicState
+from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.core.disclosure import DisclosureRules, OutputChecker
 from hansa.core.examples import Examples
 from hansa.core.protocol import Withdraw

@@ -28,8 +28,9 @@ from hansa.deployment.store import Database
 from hansa.deployment.wire.api import Done, Revoke
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.plan_summary import PlanSummary, summary_of
-from hansa.deployment.worker import loading, setup
-from hansa.deployment.worker.binding import PLAN, Binding
+from hansa.deployment.worker import setup
+from hansa.deployment.worker.data import loading
+from hansa.deployment.worker.data.binding import PLAN, Binding
 from hansa.driver import api
 from hansa.driver.runners import ThreadRunner
 from hansa.errors import ConfigError, DataError, PolicyRefused

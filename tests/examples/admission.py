@@ -19,7 +19,7 @@ from hansa.core.params import Params
 from hansa.deployment.machine.policy import HubPolicy
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, load_new_node_policy
 from hansa.deployment.wire.reasons import format_obstacles, split_refusal
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
 from hansa.simulation.rehearsal import Rehearsal
 from tests.deployment.federation import DATA, drive, federation, rename_parties
 

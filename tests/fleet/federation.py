@@ -22,16 +22,16 @@ import sqlite3
 import tomllib
 
 import hansa as hs
-from bench.ingress import issue_certificate, run_nginx
+from bench.deployment.ingress import issue_certificate, run_nginx
 from hansa import plan as plans
-from hansa.deployment.gateway.tokens import issue_token
-from hansa.deployment.intake.folder import DATABASE, FOLDER
 from hansa.deployment.machine.settings import template_gateway
 from hansa.deployment.store import TERMINAL
 from hansa.device.backoff import Backoff
 from hansa.device.policy import Policy
 from hansa.device.sdk import Device
-from hansa.horizontal.fleet.messages import MaskedSum
+from hansa.fleet.gateway.tokens import issue_token
+from hansa.fleet.intake.folder import DATABASE, FOLDER
+from hansa.fleet.protocols.messages import MaskedSum
 from tests.deployment.faults.process_cluster import free_port
 from tests.generated.protocols.cluster import PATIENCE, ROOT, Cluster, Machine, until
 

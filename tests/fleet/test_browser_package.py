@@ -10,18 +10,18 @@ import pytest
 pytest.importorskip("aiohttp", reason="needs the extra 'gateway'")
 pytest.importorskip("onnx", reason="needs the export of graphs")
 
-from bench.browser import SDK, find_obstacle, launch_chromium, serve_folder, write_app
+from bench.fleet.browser import SDK, find_obstacle, launch_chromium, serve_folder, write_app
 from hansa.core.examples import Examples
 from hansa.core.rng import Key
-from hansa.deployment.gateway.tokens import issue_token
 from hansa.deployment.identity.keys import SealingKeys
 from hansa.deployment.identity.signed_statements import sign_statement
 from hansa.device.task import HELPER, MODEL_LABEL, SERVER, TASK_LABEL, Blob, LocalTraining, Model, Privacy, Task, Work
-from hansa.export.device_graphs import export_graphs
-from hansa.horizontal.fleet.rounds import serialize_parameters
+from hansa.fleet.device_graphs import export_graphs
+from hansa.fleet.gateway.tokens import issue_token
+from hansa.fleet.protocols.rounds import serialize_parameters
 from hansa.learners import Softmax
-from tests.deployment.gateway.running import RUN, SECRET, get_report_path, run_gateway, wait_until
-from tests.deployment.intake.rounds import POPULATION, make_round
+from tests.fleet.gateway.running import RUN, SECRET, get_report_path, run_gateway, wait_until
+from tests.fleet.intake.rounds import POPULATION, make_round
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(find_obstacle()), reason=find_obstacle())]
 

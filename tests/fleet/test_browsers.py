@@ -16,8 +16,8 @@ pytest.importorskip("aiohttp", reason="needs the extra 'gateway'")
 pytest.importorskip("onnxruntime", reason="needs the extra 'device'")
 
 import hansa as hs
-from bench.browser import SDK, find_obstacle, launch_chromium, serve_folder, write_app
-from bench.ingress import NGINX
+from bench.deployment.ingress import NGINX
+from bench.fleet.browser import SDK, find_obstacle, launch_chromium, serve_folder, write_app
 from hansa.artifacts.saved_run import read_run
 from hansa.core.party.keys import public_rng
 from hansa.horizontal import RoundRobin

@@ -17,7 +17,7 @@ import pytest
 
 import hansa as hs
 from hansa.core.protocol import Progress
-from hansa.horizontal.fleet.messages import MaskedSum, MaskRelease, Publication, Selection, SignedTask, Tally, Verdicts
+from hansa.fleet.protocols.messages import MaskedSum, MaskRelease, Publication, Selection, SignedTask, Tally, Verdicts
 from tests.ci.seed import choose
 from tests.deployment.faults.process_cluster import children
 from tests.fleet.federation import HELPER, SUBMITTER, federation
@@ -36,7 +36,7 @@ WORKER = "hansa.deployment.worker"
 VICTIMS = {
     "gateway": ("gateway-1", ""),
     "gateway-worker": ("gateway-1", WORKER),
-    "gateway-http": ("gateway-1", "hansa.deployment.gateway"),
+    "gateway-http": ("gateway-1", "hansa.fleet.gateway"),
     "helper": (HELPER, ""),
     "helper-worker": (HELPER, WORKER),
     "hub": ("hub", ""),

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from bench.ingress import NGINX
+from bench.deployment.ingress import NGINX
 from hansa.artifacts import model_file
 from hansa.artifacts.model_artifact import read_model
 from hansa.core.examples import Examples

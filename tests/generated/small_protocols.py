@@ -21,7 +21,7 @@ SETTINGS = {
 def list_horizontal_protocols():
     """Return the protocols whose parties hold different examples, and train a learner of any kind on them."""
     paths = registry.BUILT_IN["protocols"]
-    others = ("hansa.vertical", "hansa.analytics", "hansa.horizontal.fleet.analytics", "hansa.driver.flower")
+    others = ("hansa.vertical", "hansa.analytics", "hansa.fleet.protocols.analytics", "hansa.driver.flower")
     return [name for name, path in paths.items() if not path.startswith(others)]
 
 

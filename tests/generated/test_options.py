@@ -15,7 +15,7 @@ from hansa.core.capabilities.data_options import Option
 from hansa.core.examples import Examples, Shard
 from hansa.core.pipeline_typing import compose
 from hansa.deployment.wire.worker_messages import Measured
-from hansa.deployment.worker import binding
+from hansa.deployment.worker.data import binding
 from hansa.deployment.worker.setup import measure_binding
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.local_baselines import estimate_log_prior

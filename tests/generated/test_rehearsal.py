@@ -15,7 +15,7 @@ import hansa as hs
 from hansa.artifacts.result_table import read_answer
 from hansa.config.toml import to_toml
 from hansa.deployment.machine.policy.defaults import SAFE_POLICY
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
 from hansa.errors import HansaError
 from tests.deployment.federation import ANYTHING, drive
 from tests.deployment.table_sites import fetch_run, start_sites

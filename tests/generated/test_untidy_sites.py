@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
 from hansa.export import export
 from tests.ci.seed import choose
 from tests.deployment.federation import drive

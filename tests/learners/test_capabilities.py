@@ -24,7 +24,7 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.learners import MLP, SGD, Linear, Softmax
 from hansa.learners.jax import Jax
-from hansa.learners.sklearn import Sklearn
+from hansa.learners.sklearn.learner import Sklearn
 from hansa.learners.torch import Torch
 
 KEY = Key.root(4)

@@ -24,7 +24,7 @@ from hansa.learners import SGD, AdamW
 from hansa.learners.jax import Jax, engines, looped, stepwise
 from hansa.learners.jax.cohort import pack_cohort
 from hansa.learners.jax.model import infer_structure, to_jax_keys
-from hansa.learners.minibatches import minibatches
+from hansa.learners.training.minibatches import minibatches
 
 RNG = np.random.default_rng(3)
 X = RNG.normal(size=(64, 4)).astype(np.float32)

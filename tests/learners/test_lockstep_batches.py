@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from hansa.core.rng import Key
-from hansa.learners.minibatches import Minibatches, batches
 from hansa.learners.numpy import batches as lockstep
+from hansa.learners.training.minibatches import Minibatches, batches
 
 
 @pytest.mark.parametrize("entries_per_window", [1, 2**16])

@@ -17,7 +17,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.learners import MLP, Linear, Softmax, metrics
-from hansa.learners.metric_distribution import distribution
+from hansa.learners.evaluation.metric_distribution import distribution
 from hansa.learners.metrics import Metric, direction, measure, own_metrics, resolved, values
 
 NAMES = [*registry.BUILT_IN["metrics"]]

@@ -13,8 +13,8 @@ from hansa.core.learner import LocalWork
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
-from hansa.learners.minibatches import batches, minibatches
 from hansa.learners.optimizers import SGD, Adam, AdamW
+from hansa.learners.training.minibatches import batches, minibatches
 
 torch = pytest.importorskip("torch")
 import torch.nn.functional as F  # noqa: E402

@@ -26,11 +26,11 @@ from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
-from hansa.learners.minibatches import Minibatches, batches, minibatches, padded_batches
 from hansa.learners.optimizers import SGD, Adam
 from hansa.learners.torch import Torch
 from hansa.learners.torch.engines.selection import EngineName, ModelTraits, select_engine
 from hansa.learners.torch.engines.vectorized import has_compiler
+from hansa.learners.training.minibatches import Minibatches, batches, minibatches, padded_batches
 
 LINEAR = "torch.nn:Linear"
 

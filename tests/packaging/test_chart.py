@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 import yaml
 
-from hansa.deployment.gateway.tokens import issue_token
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse, template_gateway
+from hansa.fleet.gateway.tokens import issue_token
 
 CHART = Path(__file__).resolve().parents[2] / "packaging" / "helm" / "hansa"
 HELM = shutil.which("helm")

@@ -16,9 +16,9 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from hansa.deployment.gateway.metrics import scrape_gateway
 from hansa.deployment.process.metrics import Histogram, Metrics
 from hansa.deployment.store import ACTIVE, TERMINAL
+from hansa.fleet.gateway.metrics import scrape_gateway
 
 PACKAGING = Path(__file__).resolve().parents[2] / "packaging"
 RULES, CASES = PACKAGING / "prometheus" / "rules.yml", PACKAGING / "prometheus" / "rules_test.yml"

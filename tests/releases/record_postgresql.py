@@ -11,7 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from bench.postgresql import _program, cluster
+from bench.deployment.postgresql import _program, cluster
 from tests.releases.archive import pack
 from tests.releases.archive_federation import store_federation
 from tests.releases.archive_runs import write_inputs

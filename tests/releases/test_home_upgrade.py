@@ -341,7 +341,7 @@ def test_backup_restores_and_does_not_upgrade(home, tmp_path, upgraded):
 
 
 def test_doctor_announces_the_upgrade(hub):
-    from hansa.deployment.doctor import diagnose
+    from hansa.deployment.operations.doctor import diagnose
 
     before = read_files(hub)
     findings = diagnose(hub)

@@ -18,7 +18,7 @@ from hansa.cli.app import main
 from hansa.core.message import fields_of
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry, NodeEntry
-from hansa.deployment.worker import binding, loading
+from hansa.deployment.worker.data import binding, loading
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError, PlanError, RunError
 from hansa.remote.federation import Federation, Nodes

@@ -11,9 +11,9 @@ from hansa import analytics as an
 from hansa.deployment.wire.api import RolePlacement, Submit
 from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry, NodeEntry
 from hansa.deployment.wire.worker_messages import Measured
-from hansa.deployment.worker.binding import PLAN, Binding
+from hansa.deployment.worker.data.binding import PLAN, Binding
+from hansa.deployment.worker.review.table_schema import describe_schema
 from hansa.deployment.worker.setup import measure_binding
-from hansa.deployment.worker.table_schema import describe_schema
 from hansa.remote.plan_check import Findings, check_plan
 
 TRAINING = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax())

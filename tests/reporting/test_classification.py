@@ -19,7 +19,7 @@ from hansa.core.message import encode
 from hansa.core.patterns.progress import PooledProgress
 from hansa.core.protocol import Progress
 from hansa.errors import PlanError
-from hansa.learners.pooled_roc import count_scores
+from hansa.learners.evaluation.pooled_roc import count_scores
 from hansa.privacy.statement import statement
 from hansa.reporting.report import report
 
@@ -107,7 +107,7 @@ def test_report_says_why_there_is_no_curve(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_networked_run_matches_scikit_learn(tmp_path: Path) -> None:
     pytest.importorskip("grpc")
-    from hansa.deployment import fetching
+    from hansa.deployment.outputs import fetching
     from tests.deployment.federation import drive
     from tests.reporting.networked import DATA, hospitals, log_in
 

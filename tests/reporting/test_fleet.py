@@ -8,7 +8,7 @@ import pytest
 
 import hansa as hs
 from hansa.artifacts.saved_run import read_run
-from hansa.deployment.intake.counters import REJECTION_CAUSES
+from hansa.fleet.intake.counters import REJECTION_CAUSES
 from hansa.horizontal import Fleet, FleetStatistics
 from hansa.learners import Softmax
 from hansa.monitoring.progress import format_metrics

@@ -18,7 +18,7 @@ from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.core.codes import encode_code
 from hansa.core.message import encode
 from hansa.core.protocol import Progress
-from hansa.deployment import fetching
+from hansa.deployment.outputs import fetching
 from hansa.deployment.wire.api import Event
 from hansa.deployment.wire.events import Ended, EventCode, Inviting, NodeOffline, Started
 from hansa.deployment.wire.timeline import Timeline

@@ -16,7 +16,7 @@ from hansa.core.examples import Examples
 from hansa.core.rng import Key
 from hansa.horizontal import PersonalizationBaselines
 from hansa.learners import DPSGDConfig
-from hansa.learners.local_models import split_validation
+from hansa.learners.training.local_models import split_validation
 from hansa.reporting.report import report, result_picture
 
 SOFTMAX = hs.learners.Softmax(optimizer=hs.SGD(0.3))

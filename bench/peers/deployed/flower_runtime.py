@@ -9,8 +9,8 @@ from pathlib import Path
 from time import perf_counter
 from typing import Final
 
+from bench.deployment.ingress import issue_certificate
 from bench.federation import free_ports
-from bench.ingress import issue_certificate
 from bench.peers import Peer, ensure_environment
 from bench.peers.deployed.job import APP, Job, Submit
 from bench.peers.deployed.services import HERE, Services, make_peer_variables, open_services

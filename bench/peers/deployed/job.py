@@ -11,8 +11,8 @@ from typing import Final, TypeAlias
 import numpy as np
 
 from bench.figure import Disagreement
-from bench.loop import TOLERANCE
 from bench.peers.deployed.app.training import train
+from bench.simulation.loop import TOLERANCE
 from hansa.core.tensor import Array
 
 APP: Final = Path(__file__).resolve().parent / "app"

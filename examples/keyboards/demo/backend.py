@@ -11,7 +11,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from hansa.deployment.gateway.tokens import issue_token
+from hansa.fleet.gateway.tokens import issue_token
 
 PAGE = Path(__file__).parent / "page"
 SDK = Path(__file__).resolve().parents[3] / "sdk" / "dist" / "browser"

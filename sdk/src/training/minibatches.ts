@@ -1,4 +1,4 @@
-/** The minibatches of local training. Given the same key, they equal those of `hansa.learners.minibatches`. */
+/** The minibatches of local training. Given the same key, they equal those of `hansa.learners.training.minibatches`. */
 
 import type { LocalTraining } from "../protocol/documents.js";
 

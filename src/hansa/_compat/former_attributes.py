@@ -85,7 +85,7 @@ ATTRIBUTES: Final[dict[str, dict[str, dict[str, Any]]]] = {
             "can_return_model": True,
         }
     },
-    "hansa.learners.sklearn": {"Sklearn": {"supported_work": _DERIVED}},
+    "hansa.learners.sklearn.learner": {"Sklearn": {"supported_work": _DERIVED}},
     "hansa.learners.torch.custom_loop": {
         "TorchLoop": {
             "supported_options": ("missing", "event"),

@@ -41,15 +41,15 @@ from msgspec.structs import replace
 from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import ExactSum, find_clip_norm, is_noisy, require_linear
-from hansa.analytics import output_checks
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.compound import programs
 from hansa.analytics.compound.parts import list_plain_queries, walk_queries
 from hansa.analytics.compound.query import CompoundQuery
 from hansa.analytics.compound.schedule import CompoundCheckpoint
 from hansa.analytics.compound.study import Study
+from hansa.analytics.disclosure import output_checks
+from hansa.analytics.disclosure.output_checks import POSITION, PublicState
 from hansa.analytics.noise import Noise
-from hansa.analytics.output_checks import POSITION, PublicState
 from hansa.analytics.query import Answer, Query, State, Sums
 from hansa.analytics.rounds import party, server
 from hansa.analytics.rounds.exchange import Exchange, ask_and_sum, make_sum

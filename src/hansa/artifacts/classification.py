@@ -19,7 +19,7 @@ from hansa.core.params import Params
 from hansa.core.patterns.progress import PooledProgress
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
-from hansa.learners.pooled_roc import list_tasks, split_counts, trace_roc
+from hansa.learners.evaluation.pooled_roc import list_tasks, split_counts, trace_roc
 
 MAX_CLASSES: Final = 40
 """The maximum number of classes that are tabulated."""

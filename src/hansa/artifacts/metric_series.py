@@ -8,7 +8,7 @@ from typing import Final
 
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.strict_json import finite
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Better, direction
 
 RESULT_COUNTS: Final = {"common": "rows in common", "predicted": "rows predicted", "columns": "columns"}

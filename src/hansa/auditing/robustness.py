@@ -29,7 +29,7 @@ from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import ATTACK_OUTCOME
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.learners.metrics import list_declared_directions
 from hansa.plan import Plan
 from hansa.simulation.adversaries.effect import measure_backdoor, remove_defence, select_harm_metric

@@ -51,9 +51,9 @@ def choose_model(
 def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedData, str]:
     """Return a node's named dataset, encoded as a run reads it, and its party if the source has several."""
     from hansa.deployment.machine.settings import load_node
-    from hansa.deployment.worker.loading import population, read_as_in_run
+    from hansa.deployment.worker.data.loading import population, read_as_in_run
+    from hansa.deployment.worker.data.signatures import make_entries
     from hansa.deployment.worker.setup import add_plan_entries
-    from hansa.deployment.worker.signatures import make_entries
 
     datasets = load_node(home / "node.toml").data
     if name not in datasets:

@@ -51,8 +51,8 @@ ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
         "flower": "hansa.driver.flower:FlowerServer",
         "federaser": "hansa.horizontal.federaser:FedEraser",
         "hierarchical": "hansa.horizontal.hierarchical.protocol:Hierarchical",
-        "fleet": "hansa.horizontal.fleet.training:Fleet",
-        "fleet_statistics": "hansa.horizontal.fleet.analytics:FleetStatistics",
+        "fleet": "hansa.fleet.protocols.training:Fleet",
+        "fleet_statistics": "hansa.fleet.protocols.analytics:FleetStatistics",
         "d_psgd": "hansa.decentralized.d_psgd:DecentralizedSGD",
         "gradient_tracking": "hansa.decentralized.gradient_tracking:GradientTracking",
         "exact_diffusion": "hansa.decentralized.exact_diffusion:ExactDiffusion",
@@ -233,8 +233,8 @@ ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
         "f1": "hansa.learners.metrics:f1",
         "roc_auc": "hansa.learners.metrics:roc_auc",
         "auc": "hansa.learners.metrics:roc_auc",
-        "pooled_roc_auc": "hansa.learners.pooled_roc:pooled_roc_auc",
-        "calibration_error": "hansa.learners.calibration:calibration_error",
+        "pooled_roc_auc": "hansa.learners.evaluation.pooled_roc:pooled_roc_auc",
+        "calibration_error": "hansa.learners.evaluation.calibration:calibration_error",
         "ks": "hansa.learners.metrics:ks",
         "lift": "hansa.learners.metrics:lift",
         "average_precision": "hansa.learners.metrics:average_precision",
@@ -274,7 +274,7 @@ ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
 }
 
 UNLISTED: Final[Mapping[str, Mapping[str, str]]] = {
-    "learners": {"exported": "hansa.horizontal.fleet.exported:Exported"},
+    "learners": {"exported": "hansa.fleet.protocols.exported:Exported"},
 }
 """The components that only Hansa itself writes into a plan. No listing or error suggests them."""
 

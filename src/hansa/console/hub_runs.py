@@ -19,8 +19,9 @@ from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.console.feed import RunEvent
 from hansa.console.run_rows import RunRow
 from hansa.console.runs.hub_rows import HubRows
-from hansa.deployment import client, fetching
+from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.outputs import fetching
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire.api import Event, RunView
 from hansa.deployment.wire.timeline import Timeline

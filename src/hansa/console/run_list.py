@@ -29,7 +29,7 @@ from hansa.console.runs.selection import (
 from hansa.core.plurals import format_count
 from hansa.core.privacy.strength import describe_weakness
 from hansa.errors import ConfigError
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.presentation.html_blocks import paragraph
 from hansa.presentation.metric_text import format_metric
 from hansa.presentation.svg_charts import shorten, text

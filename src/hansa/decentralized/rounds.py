@@ -48,10 +48,10 @@ from hansa.decentralized.latency import PeerLinks, PeerPlaces, PeerProbe, place_
 from hansa.decentralized.mixing import RoundGraph, describe_consensus_rate, get_meeting
 from hansa.decentralized.topology import Ring, Topology
 from hansa.errors import ConfigError, DeadlineExpired, MessageError, NonFinite
-from hansa.learners.metric_checks import check_metrics, check_training_metrics, note_withheld
-from hansa.learners.metric_distribution import add_total_weight, distribution, select_measured
+from hansa.learners.evaluation.metric_checks import check_metrics, check_training_metrics, note_withheld
+from hansa.learners.evaluation.metric_distribution import add_total_weight, distribution, select_measured
+from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
 from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
-from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 RESUMED: Final = "resumed"
 """The reason of a :class:`~hansa.core.protocol.Withdraw` from its round and all earlier ones; see :func:`rejoin`."""

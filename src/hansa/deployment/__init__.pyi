@@ -1,8 +1,6 @@
 from hansa.data.site.binding import Binding as Binding
 from hansa.deployment.daemon import run_hub as run_hub
 from hansa.deployment.daemon import run_node as run_node
-from hansa.deployment.doctor import Diagnostic as Diagnostic
-from hansa.deployment.doctor import diagnose as diagnose
 from hansa.deployment.hub.bootstrap import create as create
 from hansa.deployment.hub.hub import Hub as Hub
 from hansa.deployment.hub.service import serving as serving
@@ -16,6 +14,8 @@ from hansa.deployment.machine.settings import load_hub as load_hub
 from hansa.deployment.machine.settings import load_node as load_node
 from hansa.deployment.node.node import Node as Node
 from hansa.deployment.node.predictions import predict as predict
+from hansa.deployment.operations.doctor import Diagnostic as Diagnostic
+from hansa.deployment.operations.doctor import diagnose as diagnose
 from hansa.deployment.process.logs import Log as Log
 from hansa.deployment.process.metrics import Metrics as Metrics
 from hansa.deployment.transport.hub_client import Caller as Caller

@@ -25,11 +25,6 @@ from hansa.core.site import EXCHANGE_FOLDER
 from hansa.core.untrusted_folder import UntrustedFolder
 from hansa.deployment.audit_log.reader import LOG_FILE
 from hansa.deployment.client import ADDRESS, is_free, listens_at
-from hansa.deployment.console_process import get_socket_path, require_console, supervise_console
-from hansa.deployment.doctor.identity import check_pins
-from hansa.deployment.gateway.metrics import scrape_gateway
-from hansa.deployment.gateway.supervision import prepare_gateway, supervise_gateway
-from hansa.deployment.health_reporter import report_periodically
 from hansa.deployment.hub.bootstrap import create, lock_bootstrap
 from hansa.deployment.hub.cosigning import PUBLISH_INTERVAL
 from hansa.deployment.hub.external_witnesses import WitnessClient
@@ -55,7 +50,10 @@ from hansa.deployment.machine.settings import (
 from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.node import Node
-from hansa.deployment.notifications.notifier import Notifier, sample_gauges
+from hansa.deployment.operations.console_process import get_socket_path, require_console, supervise_console
+from hansa.deployment.operations.doctor.identity import check_pins
+from hansa.deployment.operations.health_reporter import report_periodically
+from hansa.deployment.operations.notifications.notifier import Notifier, sample_gauges
 from hansa.deployment.process.address import Address, parse_hub_address
 from hansa.deployment.process.cgroups import MemoryGroups, set_up_memory_groups
 from hansa.deployment.process.disk import reason
@@ -66,10 +64,12 @@ from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.process.signals import Ending, run_until_signal
 from hansa.deployment.process.tcp_proxy import Relay
 from hansa.deployment.transport.settings import make_proxy_environment
-from hansa.deployment.worker.binding import missing_files
-from hansa.deployment.worker.cache_folder import CacheFolder
+from hansa.deployment.worker.data.binding import missing_files
+from hansa.deployment.worker.data.cache_folder import CacheFolder
 from hansa.deployment.worker.process import Workers
 from hansa.errors import ConfigError, HansaError, IdentityError, StoreError, Unavailable
+from hansa.fleet.gateway.metrics import scrape_gateway
+from hansa.fleet.gateway.supervision import prepare_gateway, supervise_gateway
 from hansa.monitoring.app import PATHS, App
 from hansa.monitoring.spans import AddSpan, SpanExporter
 

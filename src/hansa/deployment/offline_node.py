@@ -35,8 +35,8 @@ from hansa.deployment.wire.plan_summary import DRIVER_ROLE, summary_of
 from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle, format_obstacles
 from hansa.deployment.wire.releases import RELEASE_PROTOCOL
 from hansa.deployment.wire.worker_messages import Described, Unusable
-from hansa.deployment.worker.definition_review import get_subject, review_definitions
-from hansa.deployment.worker.measuring import count_rows
+from hansa.deployment.worker.review.definition_review import get_subject, review_definitions
+from hansa.deployment.worker.review.measuring import count_rows
 from hansa.deployment.worker.setup import describe
 from hansa.errors import ConfigError, join_names
 from hansa.plan import Plan

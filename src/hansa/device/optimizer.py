@@ -13,7 +13,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.device.norm import compute_norm
 from hansa.device.task import LocalTraining
-from hansa.learners.minibatches import batches, minibatches
+from hansa.learners.training.minibatches import batches, minibatches
 
 _CLIP_EPSILON: Final = 1e-6
 """The term by which ``torch.nn.utils.clip_grad_norm_`` avoids a division by zero."""

@@ -27,8 +27,8 @@ from hansa.core.update import Update
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, distil
 from hansa.errors import DataError
-from hansa.learners.metric_checks import check_metrics, check_training_metrics
-from hansa.learners.metric_distribution import add_total_weight
+from hansa.learners.evaluation.metric_checks import check_metrics, check_training_metrics
+from hansa.learners.evaluation.metric_distribution import add_total_weight
 from hansa.learners.metrics import split_count
 
 

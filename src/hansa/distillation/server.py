@@ -57,10 +57,10 @@ from hansa.distillation.client import (
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, distil, have_same_privacy
 from hansa.errors import ConfigError, MessageError, NonFinite, RunError
-from hansa.learners.metric_checks import check_metrics, note_withheld
-from hansa.learners.metric_distribution import distribution, select_measured
+from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
+from hansa.learners.evaluation.metric_distribution import distribution, select_measured
+from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
 from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
-from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The server sees as much of each client's logits as the plan's aggregation reveals; with the"

@@ -35,7 +35,7 @@ from hansa.horizontal.engine.client import TrainTask
 from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.engine.local_training import add_local_tensors
 from hansa.horizontal.engine.party_state import PartyState
-from hansa.learners.metric_checks import check_training_metrics
+from hansa.learners.evaluation.metric_checks import check_training_metrics
 
 SETTINGS: Final = "settings"
 """The key of the encoded settings in a task's broadcast state, to which secure aggregation binds its masks."""

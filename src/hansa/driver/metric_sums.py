@@ -26,7 +26,7 @@ from hansa.core.terms import Terms
 from hansa.driver.limits import Limits
 from hansa.driver.messages import HeldMetrics, MetricNames, SumMetrics, wrap_bytes
 from hansa.driver.replies import list_failures, require_quorum
-from hansa.learners.metric_distribution import TOTAL_WEIGHT
+from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT
 
 _MAX_MAGNITUDE: Final = 2.0**48
 """The bound on a value times its weight. Of the sum's 96 bits, this leaves 48 for the fraction."""

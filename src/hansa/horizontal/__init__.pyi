@@ -1,3 +1,5 @@
+from hansa.fleet.protocols.analytics import FleetStatistics as FleetStatistics
+from hansa.fleet.protocols.training import Fleet as Fleet
 from hansa.horizontal.cross_site import CrossSiteEvaluation as CrossSiteEvaluation
 from hansa.horizontal.cyclic import Cyclic as Cyclic
 from hansa.horizontal.engine.algorithm import Algorithm as Algorithm
@@ -23,8 +25,6 @@ from hansa.horizontal.fairness.qfedavg import QFedAvg as QFedAvg
 from hansa.horizontal.fairness.term import TERM as TERM
 from hansa.horizontal.fedbuff import FedBuff as FedBuff
 from hansa.horizontal.federaser import FedEraser as FedEraser
-from hansa.horizontal.fleet.analytics import FleetStatistics as FleetStatistics
-from hansa.horizontal.fleet.training import Fleet as Fleet
 from hansa.horizontal.gbdt.server import FederatedGBDT as FederatedGBDT
 from hansa.horizontal.hierarchical.protocol import Hierarchical as Hierarchical
 from hansa.horizontal.lora.fedex_lora import FedExLoRA as FedExLoRA

@@ -31,8 +31,8 @@ from hansa.core.terms import Terms, share_of
 from hansa.errors import QuorumNotReached, RunError
 from hansa.horizontal.engine.local_training import STATISTICS_STEPS
 from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE, Scores, collect_scores, is_unweighted
-from hansa.learners.metric_checks import check_metrics, note_withheld
-from hansa.learners.metric_distribution import add_total_weight, distribution, select_measured
+from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
+from hansa.learners.evaluation.metric_distribution import add_total_weight, distribution, select_measured
 from hansa.learners.metrics import own_metrics, split_count, values
 
 THREAT_MODEL: Final = ThreatModel(

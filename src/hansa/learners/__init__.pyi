@@ -20,7 +20,7 @@ from hansa.learners.server_optimizers import ServerAdam as ServerAdam
 from hansa.learners.server_optimizers import ServerOptimizer as ServerOptimizer
 from hansa.learners.server_optimizers import ServerSGD as ServerSGD
 from hansa.learners.server_optimizers import ServerYogi as ServerYogi
-from hansa.learners.sklearn import Sklearn as Sklearn
+from hansa.learners.sklearn.learner import Sklearn as Sklearn
 from hansa.learners.torch import ClientContext as ClientContext
 from hansa.learners.torch import HuggingFace as HuggingFace
 from hansa.learners.torch import Lightning as Lightning

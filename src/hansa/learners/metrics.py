@@ -55,7 +55,7 @@ _METRICS_BY_TASK: Final[Mapping[bool | None, tuple[str, ...]]] = {
 MOST_SUMS: Final = 4096
 """The maximum number of sufficient statistics reported per metric; beyond it, aggregation is a weighted mean."""
 WITHHELD: Final = "metrics_withheld"
-"""The metric, always 1, with which a party says that its node withheld others; see :mod:`hansa.learners.metric_checks`."""
+"""The metric, always 1, with which a party says that its node withheld others; see :mod:`hansa.learners.evaluation.metric_checks`."""
 
 
 def _check_choice(field: str, value: object, choices: Sequence[str | None]) -> None:

@@ -22,9 +22,10 @@ from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.data.signature.from_codebook import reconstruct_from_columns
 from hansa.data.signature.signature import Signature
-from hansa.deployment import client, fetching
+from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.node import local_models
+from hansa.deployment.outputs import fetching
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.worker_messages import Result
@@ -61,7 +62,7 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
         notify: receives a sentence for each part that could not be fetched.
 
     Raises:
-        HansaError: as for :func:`hansa.deployment.fetching.fetch`.
+        HansaError: as for :func:`hansa.deployment.outputs.fetching.fetch`.
     """
     local_params: Mapping[str, Params] = {}
     tables: Mapping[str, Message] = {}

@@ -25,11 +25,11 @@ from hansa.data.forms import check_support
 from hansa.data.signature.signature import Signature, describe
 from hansa.device.graph_files import GraphFiles
 from hansa.errors import ConfigError
-from hansa.export.device_graphs import export_graphs
-from hansa.horizontal.fleet.exported import Exported
-from hansa.horizontal.fleet.messages import DEVICE
-from hansa.horizontal.fleet.settings import FleetTerms
-from hansa.horizontal.fleet.training import Fleet
+from hansa.fleet.device_graphs import export_graphs
+from hansa.fleet.protocols.exported import Exported
+from hansa.fleet.protocols.messages import DEVICE
+from hansa.fleet.protocols.settings import FleetTerms
+from hansa.fleet.protocols.training import Fleet
 from hansa.plan import Plan
 from hansa.simulation.inputs import align_to_earlier
 from hansa.simulation.plan_data import load_data, prepare_data

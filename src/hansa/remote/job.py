@@ -16,10 +16,11 @@ from hansa.artifacts.records import RunEnd, RunInfo, Tracker, build_round_record
 from hansa.artifacts.saved_run import read_run
 from hansa.core.escaping import printable, printable_lines
 from hansa.core.patterns.progress import decode_progress
-from hansa.deployment import client, joint_prediction
+from hansa.deployment import client
 from hansa.deployment.catalogue.listing import render_table
 from hansa.deployment.identity.credentials import Credentials
-from hansa.deployment.results import describe_remainder, locate_results
+from hansa.deployment.outputs import joint_prediction
+from hansa.deployment.outputs.locations import describe_remainder, locate_results
 from hansa.deployment.transport.shared_connection import share_connection
 from hansa.deployment.wire import api
 from hansa.deployment.wire.waiting import describe_wait, find_hold_code, find_waits

@@ -41,7 +41,7 @@ from hansa.simulation.provenance import Provenance
 from hansa.simulation.run import Run
 
 if TYPE_CHECKING:
-    from hansa.horizontal.fleet.analytics import FleetAnswer
+    from hansa.fleet.protocols.analytics import FleetAnswer
 
 _MAX_CAUSE_LENGTH = 4000
 """The number of characters that are shown of a cause or remedy that the hub sent."""
@@ -197,7 +197,7 @@ class RemoteRun(Run):
             exact = result_table.get_answer(self.saved.status, "exact")
             return msgspec.msgpack.decode(b64decode(exact), type=Answer) if exact else decode(frame, Answer)
 
-        from hansa.horizontal.fleet.analytics import FleetAnswer  # other runs need not import the fleet
+        from hansa.fleet.protocols.analytics import FleetAnswer  # other runs need not import the fleet
 
         return decode(frame, FleetAnswer)
 

@@ -12,8 +12,9 @@ from hansa.artifacts.round_timing import decode_timing
 from hansa.artifacts.saved_run import SavedRun, read_tail
 from hansa.config.extras import Need, require
 from hansa.core.patterns.progress import decode_progress
-from hansa.deployment import client, fetching
+from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.outputs import fetching
 from hansa.deployment.wire.api import Event, RunView
 from hansa.errors import ConfigError
 from hansa.monitoring.by_name import create_tracker, require_known

@@ -21,7 +21,7 @@ from hansa.config.respell import to_standard
 from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Better
 from hansa.presentation.svg_charts import shorten
 from hansa.reporting.experiments.experiment import COMPLETED, MeanStd, average, format_label

@@ -20,7 +20,7 @@ from hansa.config.respell import to_standard
 from hansa.config.toml import respell_text, tables_of
 from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import collapsible, paragraph, table
 from hansa.presentation.metric_text import format_metric

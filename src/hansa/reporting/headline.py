@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from hansa.artifacts.gains import Gains
 from hansa.artifacts.strict_json import finite
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Better
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import paragraph, table

@@ -24,7 +24,7 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.presentation import svg_charts
 from hansa.presentation.figure import make_figure
 from hansa.presentation.html_blocks import paragraph

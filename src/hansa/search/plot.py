@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import Any, Final
 
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.presentation import svg_charts
 from hansa.presentation.svg_charts import Series
 from hansa.search.space import Range

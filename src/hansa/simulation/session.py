@@ -59,8 +59,8 @@ from hansa.errors import (
     RunError,
     nearest,
 )
-from hansa.learners.error_hints import remedy
 from hansa.learners.metrics import list_declared_directions
+from hansa.learners.training.error_hints import remedy
 from hansa.monitoring.run_folder import RunFolder
 from hansa.plan import Plan
 from hansa.privacy.lineage import Ancestor

@@ -51,7 +51,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.data_shape import shape_of, shape_of_reading
 from hansa.deployment.wire.worker_messages import Body, Described, Measured, Receiver, Result, Setup
-from hansa.deployment.worker.binding import REQUEST
+from hansa.deployment.worker.data.binding import REQUEST
 from hansa.deployment.worker.inline import InlineWorker, InlineWorkers
 from hansa.errors import ConfigError, RunError
 from hansa.plan import Plan

@@ -20,10 +20,10 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Dense, Tensor
 from hansa.core.update import Update
 from hansa.data import FederatedData
-from hansa.learners.logit_offsets import check_offsets
-from hansa.learners.minibatches import batches, minibatches, rates
 from hansa.learners.optimizers import SGD
-from hansa.learners.step_rules import STEP_FEATURES, RuleRunner, StepBatch
+from hansa.learners.training.logit_offsets import check_offsets
+from hansa.learners.training.minibatches import batches, minibatches, rates
+from hansa.learners.training.step_rules import STEP_FEATURES, RuleRunner, StepBatch
 
 Vector: TypeAlias = npt.NDArray[np.float64]
 """A float64 array, as used by test oracles."""

@@ -21,7 +21,7 @@ from hansa.analytics import (
 )
 from hansa.analytics.compound import batch
 from hansa.analytics.compound.parts import PartName
-from hansa.analytics.output_checks import PublicState
+from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.rounds.party import PartyRows
 from hansa.analytics.rounds.setup import DEFAULT_MAX_ABS_SUM, QuerySetup
 from hansa.core.table import StudyOutline

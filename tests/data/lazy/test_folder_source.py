@@ -7,7 +7,8 @@ from PIL import Image
 from torch import nn
 
 import hansa as hs
-from hansa.deployment.worker import binding, loading, measuring
+from hansa.deployment.worker.data import binding, loading
+from hansa.deployment.worker.review import measuring
 from hansa.errors import DataError
 
 

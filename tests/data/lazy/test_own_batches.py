@@ -8,7 +8,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 import hansa as hs
 from hansa.data.site.preparation import read_site
 from hansa.data.site.request import DataRequest
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
 from hansa.errors import DataError
 
 X = torch.sin(torch.arange(120.0)).reshape(30, 4)

@@ -10,8 +10,8 @@ from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.data.codebook import add_plan_codebook
 from hansa.data.site.request import DataRequest
-from hansa.deployment.worker import loading
-from hansa.deployment.worker.binding import Binding, read
+from hansa.deployment.worker.data import loading
+from hansa.deployment.worker.data.binding import Binding, read
 from hansa.errors import DataError
 from hansa.learners import DPSGDConfig, Softmax
 

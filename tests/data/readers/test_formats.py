@@ -13,12 +13,12 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from bench.postgresql import Unavailable, cluster
+from bench.deployment.postgresql import Unavailable, cluster
 from hansa.config.plan_files import resolve_source_paths
 from hansa.config.source_strings import TABLE_SCHEMES, redact
 from hansa.data.readers import inference_rows
 from hansa.data.readers.row_screening import screen_rows
-from hansa.deployment.worker import binding, loading
+from hansa.deployment.worker.data import binding, loading
 from hansa.errors import ConfigError, DataError
 from hansa.plan import parse
 

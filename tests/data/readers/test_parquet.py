@@ -13,7 +13,7 @@ from hansa.config.plan_files import resolve_source_paths
 from hansa.data.readers import inference_rows, parquet_streaming
 from hansa.data.readers.formats.parquet import ParquetTable
 from hansa.data.readers.row_screening import screen_rows
-from hansa.deployment.worker import binding
+from hansa.deployment.worker.data import binding
 from hansa.errors import DataError
 
 pd = pytest.importorskip("pandas")

@@ -8,9 +8,9 @@ import pytest
 
 from hansa.core.table import ColumnError
 from hansa.data.site.request import DataRequest
-from hansa.deployment.worker.binding import Binding, read
-from hansa.deployment.worker.loading import load
-from hansa.deployment.worker.table_schema import describe_schema
+from hansa.deployment.worker.data.binding import Binding, read
+from hansa.deployment.worker.data.loading import load
+from hansa.deployment.worker.review.table_schema import describe_schema
 from hansa.errors import DataError
 
 pd = pytest.importorskip("pandas")

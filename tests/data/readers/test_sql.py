@@ -14,13 +14,13 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from bench.postgresql import Unavailable, cluster
+from bench.deployment.postgresql import Unavailable, cluster
 from hansa.config.source_strings import has_password, redact
 from hansa.data.readers import inference_rows
 from hansa.data.readers.formats import sql, sql_alchemy, sql_postgresql
 from hansa.data.readers.row_screening import screen_rows
 from hansa.data.readers.table_options import TableOptions
-from hansa.deployment.worker import binding, loading
+from hansa.deployment.worker.data import binding, loading
 from hansa.errors import DataError
 from tests.data.readers.mariadb import run_mariadb
 

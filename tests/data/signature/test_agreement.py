@@ -16,11 +16,11 @@ from hansa.core.table.run_schema import RunSchema
 from hansa.data.signature.agreement import agree
 from hansa.data.signature.from_schema import build_signature, explain_undisclosed, list_limits
 from hansa.data.site.request import AS_BOUND, DataRequest
-from hansa.deployment.worker import schema_sharing
-from hansa.deployment.worker.binding import Binding
-from hansa.deployment.worker.loading import load
-from hansa.deployment.worker.measuring import measure
-from hansa.deployment.worker.output_checks import OUTPUT_CHECKER
+from hansa.deployment.worker.data import schema_sharing
+from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.loading import load
+from hansa.deployment.worker.data.output_checks import OUTPUT_CHECKER
+from hansa.deployment.worker.review.measuring import measure
 from hansa.errors import ConfigError
 from hansa.export import export
 

@@ -13,9 +13,9 @@ from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
 from hansa.deployment.wire.data_version import VersionCheck
 from hansa.deployment.wire.plan_summary import summary_of
-from hansa.deployment.worker.binding import ENCODING_ONLY, REQUEST
-from hansa.deployment.worker.bound_data import read_bound_data
-from hansa.deployment.worker.measuring import measure
+from hansa.deployment.worker.data.binding import ENCODING_ONLY, REQUEST
+from hansa.deployment.worker.data.bound_data import read_bound_data
+from hansa.deployment.worker.review.measuring import measure
 from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import DataError, PlanError
 from hansa.plan import DataSpec

@@ -16,12 +16,12 @@ from hansa.config.bundles.format import MAX_FILE_BYTES, Bundle
 from hansa.config.programs import Program
 from hansa.deployment.bundles.review import build_review, find_pending_bundle
 from hansa.deployment.bundles.settings import BundleSettings
-from hansa.deployment.machine import backup, restore
+from hansa.deployment.operations import backup, restore
 from hansa.deployment.store import BundleTable, Database
 from hansa.deployment.wire import api
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.deployment.worker.loading import load_serialized
 from hansa.errors import ConfigError
 from tests.cli.submission import load_submission
 from tests.config.test_bundles import write

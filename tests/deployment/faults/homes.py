@@ -24,9 +24,9 @@ from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.wire import api
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.deployment.worker.loading import load_serialized
 
 NAMES = ("ada", "bela", "cleo")
 UNUSED_ADDRESS = Address("127.0.0.1", 7)

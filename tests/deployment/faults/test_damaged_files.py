@@ -21,8 +21,8 @@ import pytest
 
 from hansa.deployment import daemon
 from hansa.deployment.identity.credentials import Credentials
-from hansa.deployment.machine import backup, restore
 from hansa.deployment.node import witness
+from hansa.deployment.operations import backup, restore
 from hansa.deployment.store import Database
 from hansa.errors import HansaError, StoreError
 from tests.ci.seed import choose

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from hansa.deployment.machine import backup, restore
+from hansa.deployment.operations import backup, restore
 from hansa.deployment.store.digests import Stored, compute_digest
 from hansa.deployment.store.inspection import Inspection
 from hansa.errors import HansaError, StoreError

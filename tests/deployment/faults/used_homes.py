@@ -18,16 +18,17 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
-from hansa.deployment import daemon, doctor
-from hansa.deployment.backup_record import mark_backup
+from hansa.deployment import daemon
 from hansa.deployment.client import ADDRESS, credentials_at
 from hansa.deployment.identity.files import write_private
 from hansa.deployment.machine import supervisor
 from hansa.deployment.machine.settings import HubSettings, NodeLimits
 from hansa.deployment.node import owner_socket, witness
+from hansa.deployment.operations import doctor
+from hansa.deployment.operations.backup_record import mark_backup
 from hansa.deployment.wire import api
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.deployment.worker.loading import load_serialized
 from hansa.errors import ConfigError, HansaError
 from hansa.remote.download import download
 from tests.cli.submission import load_submission
@@ -286,9 +287,9 @@ def diagnose(home: Path) -> list[doctor.Diagnostic]:
     """Return the findings of ``hansa doctor --deep``, without the checks that load datasets or use the network."""
     with contextlib.ExitStack() as stack:
         loaded = SimpleNamespace(failed=False, text="not loaded")
-        stack.enter_context(mock.patch("hansa.deployment.doctor.loading.try_load", return_value=loaded))
+        stack.enter_context(mock.patch("hansa.deployment.operations.doctor.loading.try_load", return_value=loaded))
         for check in ("check_port", "check_remote_hub", "check_clock_via_hub"):
-            stack.enter_context(mock.patch(f"hansa.deployment.doctor.home.{check}", _skip_check))
+            stack.enter_context(mock.patch(f"hansa.deployment.operations.doctor.home.{check}", _skip_check))
         return list(doctor.diagnose(home, deep=True))
 
 

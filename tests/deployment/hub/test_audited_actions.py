@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from hansa.core.message import Message
-from hansa.deployment import backup_record
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.node import owner_socket
+from hansa.deployment.operations import backup_record
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api
 from hansa.errors import HansaError, StoreError

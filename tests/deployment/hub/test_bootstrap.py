@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from bench.postgresql import Cluster
+from bench.deployment.postgresql import Cluster
 from hansa.deployment import daemon
 from hansa.deployment.hub import bootstrap
 from hansa.deployment.hub.bootstrap import create, lock_bootstrap

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.failover import HubPair, follow_to_end, inject_faults, start_hub_pair
-from bench.postgresql import Cluster
+from bench.deployment.failover import HubPair, follow_to_end, inject_faults, start_hub_pair
+from bench.deployment.postgresql import Cluster
 from hansa.deployment.transport.hub_client import calling
 from tests.deployment.s3 import bucket
 
@@ -35,7 +35,7 @@ def test_run_survives_leader_kill_leader_pause_and_database_restart(postgresql: 
         async with start_hub_pair(tmp_path, postgresql.fresh()) as pair:
             reference = await follow_to_end(pair, await pair.submit())
             (seconds,) = await inject_faults(pair, 1, reference, pair.kill)
-            assert seconds < 30  # on a busy machine; bench/failover.py measures it
+            assert seconds < 30  # on a busy machine; bench/deployment/failover.py measures it
             await pair.ready()
             rounds: asyncio.Queue[float] = asyncio.Queue()
             run = await pair.submit()

@@ -28,8 +28,8 @@ from hansa.deployment.node.owner_handlers import handle_owner_request
 from hansa.deployment.node.owner_messages import Approved
 from hansa.deployment.node.release.checks import require_holdable
 from hansa.deployment.node.release.owner_messages import AnswerRelease, ListReleases, PendingRelease, ReleaseList
+from hansa.deployment.outputs.preview import read_preview
 from hansa.deployment.process.logs import Log
-from hansa.deployment.result_preview import read_preview
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api

@@ -19,7 +19,7 @@ from hansa.deployment.machine.settings import load_node
 from hansa.deployment.node.review.sections import review_run
 from hansa.deployment.wire import api, events, translation
 from hansa.deployment.wire.catalogue import ListNodes, NodeList
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
 from hansa.plan import parse
 from hansa.remote.plan_check import check_plan
 from tests.data.signature.test_agreement import bind

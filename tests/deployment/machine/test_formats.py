@@ -11,9 +11,10 @@ from hansa.deployment.audit_log.witness_server import WitnessServer
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.identity import Credentials
-from hansa.deployment.machine import backup, staging
+from hansa.deployment.machine import staging
 from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.machine.upgrade import upgrade_home
+from hansa.deployment.operations import backup
 from hansa.deployment.store import Database
 from hansa.deployment.store.backends import migrations
 from hansa.errors import AuditError, StoreError

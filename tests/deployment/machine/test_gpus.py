@@ -2,9 +2,9 @@
 
 import pytest
 
-from hansa.deployment import doctor
 from hansa.deployment.machine import gpus
 from hansa.deployment.machine.settings import load_node
+from hansa.deployment.operations import doctor
 
 
 @pytest.mark.parametrize(

@@ -9,14 +9,14 @@ import pytest
 
 from hansa.config.spellings import renames_of
 from hansa.core.disclosure import DisclosureRules
-from hansa.deployment.doctor.policy import check_policy
 from hansa.deployment.identity.credentials import Credentials
-from hansa.deployment.machine.backup import take
 from hansa.deployment.machine.policy import Policy, PolicyRule, comparison
 from hansa.deployment.machine.policy.comparison import list_relaxed_settings, list_weaker_settings
 from hansa.deployment.machine.policy.defaults import SAFE_POLICY
-from hansa.deployment.machine.restore import restore
 from hansa.deployment.machine.settings import load_node
+from hansa.deployment.operations.backup import take
+from hansa.deployment.operations.doctor.policy import check_policy
+from hansa.deployment.operations.restore import restore
 from hansa.deployment.store import Database
 from hansa.errors import ConfigError, HansaError
 from tests.deployment.federation import _template

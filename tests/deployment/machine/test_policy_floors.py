@@ -11,7 +11,8 @@ import hansa as hs
 from hansa.deployment.machine.policy import Policy, RunRequest, check, check_lazy_batches, check_local_data
 from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.deployment.wire.plan_summary import PlanSummary, summary_of
-from hansa.deployment.worker import binding, measuring
+from hansa.deployment.worker.data import binding
+from hansa.deployment.worker.review import measuring
 from hansa.errors import ConfigError, PolicyRefused
 from hansa.horizontal import Poisson
 from hansa.learners import Sklearn, Softmax

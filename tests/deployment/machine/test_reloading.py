@@ -16,7 +16,7 @@ from hansa.deployment.machine.settings import load_hub, load_node
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
 from tests.deployment.federation import ANYTHING, DATA, PLAN, drive, federation
 
 MANUAL = replace(ANYTHING, approval="manual")

@@ -22,10 +22,10 @@ from hansa.deployment.identity.certificates import BACKDATE, Certificate, read
 from hansa.deployment.identity.csr import make_request, read_request
 from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.machine import supervisor
-from hansa.deployment.machine.backup import take
-from hansa.deployment.machine.restore import Restored, restore
 from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.node.node import Node
+from hansa.deployment.operations.backup import take
+from hansa.deployment.operations.restore import Restored, restore
 from hansa.deployment.process.address import Address
 from hansa.deployment.store import Parcel, Record
 from hansa.deployment.transport import hub_client

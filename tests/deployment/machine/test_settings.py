@@ -30,7 +30,7 @@ from hansa.deployment.machine.settings import (
     template_node,
 )
 from hansa.deployment.process.address import Address
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
 from hansa.errors import ConfigError
 
 PATH = Path("/srv/hansa/node.toml")

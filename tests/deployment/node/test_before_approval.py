@@ -14,7 +14,7 @@ from hansa.deployment.node import offers
 from hansa.deployment.node.egress import NodeEgress
 from hansa.deployment.node.review.sections import review_run
 from hansa.deployment.wire import api
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import ANYTHING, DATA, drive, federation
 from tests.deployment.node.test_slow_data import delay_loading

@@ -12,8 +12,8 @@ from hansa.cli import main
 from hansa.console.member import Member
 from hansa.deployment.machine.settings import HubSettings, NodeSettings
 from hansa.deployment.wire import api
-from hansa.deployment.worker import loading
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data import loading
+from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError
 from hansa.export.model_card import model_card

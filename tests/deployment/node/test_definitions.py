@@ -25,9 +25,9 @@ from hansa.deployment.machine.settings import HubSettings, NodeSettings
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.review.sections import review_run
 from hansa.deployment.wire import versions
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.deployment.worker.loading import load_serialized
 from hansa.deployment.worker.setup import describe
 from hansa.errors import ConfigError, PolicyRefused
 from hansa.learners import Softmax

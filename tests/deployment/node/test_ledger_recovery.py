@@ -12,11 +12,11 @@ from msgspec.structs import replace as replace_fields
 
 import hansa as hs
 from hansa.analytics import Analysis, Histogram, RecordLevelDP
-from hansa.deployment.machine import backup, restore
 from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.policy.query_checks import find_differencing, is_exact
 from hansa.deployment.node.budget_handlers import confirm_budget, list_budgets
 from hansa.deployment.node.ledger.owner_messages import ConfirmBudget
+from hansa.deployment.operations import backup, restore
 from hansa.deployment.store.tables.ledger_gaps import MissedRun
 from hansa.deployment.wire import api
 from hansa.deployment.wire.charges import Charge, describe_query

@@ -16,8 +16,8 @@ from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import LocalDPEvent, PoissonSampled, PureDPEvent
 from hansa.core.privacy.relation import Relation
 from hansa.deployment.audit_log.reader import records
-from hansa.deployment.doctor.budgets import check_budgets
 from hansa.deployment.machine.policy import Policy, check_privacy
+from hansa.deployment.operations.doctor.budgets import check_budgets
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, ExpenseTable, NodeRunTable
 from hansa.deployment.store.snapshot import reset_after_restore

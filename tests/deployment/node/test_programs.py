@@ -8,9 +8,9 @@ import pytest
 from hansa.config.programs import Program
 from hansa.deployment.machine.policy import HubPolicy
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.deployment.worker.loading import load_serialized
 from tests.deployment.federation import ANYTHING, DATA, drive, federation
 
 PLAN = f"""

@@ -25,7 +25,7 @@ from hansa.deployment.node.review.sections import compare_plans, list_plan_lines
 from hansa.deployment.node.run_facts import BudgetFacts, DataFacts, RoleFacts, RunFacts
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire.api import RolePlacement
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
 from hansa.privacy.statement import statement
 from tests.deployment.federation import ANYTHING, Federation, drive, federation, iris
 from tests.horizontal.engine.test_extra_tensors import EXTRAS, make_plan

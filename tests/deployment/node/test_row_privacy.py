@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hansa.data.site.request import DataRequest
-from hansa.deployment.worker import binding, loading
+from hansa.deployment.worker.data import binding, loading
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import DATA, drive, federation
 

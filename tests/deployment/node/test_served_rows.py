@@ -15,12 +15,12 @@ import hansa as hs
 from hansa.core.examples import Shard
 from hansa.core.message import decode, encode
 from hansa.deployment.audit_log.writer import AuditLog
-from hansa.deployment.machine import backup, restore
 from hansa.deployment.machine.policy import Policy, RunRequest, check
 from hansa.deployment.machine.supervisor import RunSpec
 from hansa.deployment.node.budget_handlers import confirm_budget
 from hansa.deployment.node.ledger.owner_messages import ConfirmBudget
 from hansa.deployment.node.privacy_ledger import DataBudgets
+from hansa.deployment.operations import backup, restore
 from hansa.deployment.store import Database
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import Offer, Start

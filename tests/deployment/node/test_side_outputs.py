@@ -12,8 +12,9 @@ from hansa.aggregation import Contribution
 from hansa.core.message import decode
 from hansa.core.protocol import Withdraw
 from hansa.deployment.node.egress import NodeEgress
-from hansa.deployment.worker import binding, loading, measuring
+from hansa.deployment.worker.data import binding, loading
 from hansa.deployment.worker.inline import InlineWorkers
+from hansa.deployment.worker.review import measuring
 from hansa.errors import DataError, RunError
 from hansa.horizontal.engine.evaluation import Scores
 from tests.deployment.federation import ANYTHING, DATA, drive, federation

@@ -9,7 +9,7 @@ import hansa as hs
 from hansa.core.disclosure import DisclosureRules, OutputChecker
 from hansa.core.examples import Examples
 from hansa.horizontal.gbdt.site_checks import SiteChecks
-from hansa.learners.metric_checks import check_metrics
+from hansa.learners.evaluation.metric_checks import check_metrics
 from tests.deployment.federation import ANYTHING, drive, federation, rename_parties
 
 CHECKER = OutputChecker(5, DisclosureRules())

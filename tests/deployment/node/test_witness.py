@@ -16,9 +16,9 @@ from hansa.crypto.transparency.signed_note import Checkpoint, read_checkpoint, s
 from hansa.deployment.audit_log.reader import records, verify_cosignatures
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity import Credentials
-from hansa.deployment.machine.backup import take
-from hansa.deployment.machine.restore import restore
 from hansa.deployment.node import node as node_module
+from hansa.deployment.operations.backup import take
+from hansa.deployment.operations.restore import restore
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import Cosignature, LogHead
 from hansa.errors import AuditError, TrustError

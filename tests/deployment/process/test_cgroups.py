@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hansa.deployment import doctor
+from hansa.deployment.operations import doctor
 from hansa.deployment.process import cgroups
 from hansa.deployment.process.cgroups import MemoryGroups
 from hansa.deployment.process.logs import Log, write_logs

@@ -11,7 +11,7 @@ from hansa.deployment.store import Database
 from hansa.deployment.store.backends.sqlite import SQLite
 
 if TYPE_CHECKING:
-    from bench.postgresql import Cluster
+    from bench.deployment.postgresql import Cluster
 
 
 class Pool:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.ingress import issue_certificate
+from bench.deployment.ingress import issue_certificate
 
 SOURCE = "127.0.0.7"
 """The address from which a proxy with ``source=SOURCE`` connects. Linux has it on loopback."""

@@ -12,11 +12,12 @@ from pathlib import Path
 import pytest
 
 import hansa
-from hansa.deployment import client, doctor
+from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.invitation import read_invitation
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
+from hansa.deployment.operations import doctor
 from hansa.deployment.process.address import Address, Route
 from hansa.deployment.process.proxies import find_proxy, is_exempt, parse_proxy
 from hansa.deployment.transport import hub_client, rpc
@@ -226,11 +227,11 @@ PERMITTED = {
     "simulation/workers/ray.py": {"HTTPConnection"},
     "monitoring/wandb.py": {"urlopen"},  # to the user's tracker, by the environment's proxy as its library does
     "data/public/download.py": {"urlopen"},  # streams a data set to disk; no hub or node calls it
-    "deployment/gateway/api.py": {"aiohttp"},  # serves devices
-    "deployment/gateway/cors.py": {"aiohttp"},  # serves devices
-    "deployment/gateway/server.py": {"aiohttp"},  # serves devices
-    "deployment/gateway/transfers.py": {"aiohttp"},  # serves devices
-    "deployment/gateway/uploads.py": {"aiohttp"},  # serves devices
+    "fleet/gateway/api.py": {"aiohttp"},  # serves devices
+    "fleet/gateway/cors.py": {"aiohttp"},  # serves devices
+    "fleet/gateway/server.py": {"aiohttp"},  # serves devices
+    "fleet/gateway/transfers.py": {"aiohttp"},  # serves devices
+    "fleet/gateway/uploads.py": {"aiohttp"},  # serves devices
 }
 
 

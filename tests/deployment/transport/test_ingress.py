@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from bench.ingress import NGINX, nginx
+from bench.deployment.ingress import NGINX, nginx
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.invitation import read_invitation
 from hansa.deployment.machine.settings import HubLimits, HubSettings

@@ -17,9 +17,9 @@ from hansa.core.rng import Key
 from hansa.data import IID, ByColumn, arrays, load
 from hansa.data.federated import FederatedData
 from hansa.deployment.wire.data_shape import DataShape, shape_of
-from hansa.deployment.worker.binding import Binding, read
-from hansa.deployment.worker.loading import load as load_bound
-from hansa.deployment.worker.measuring import measure
+from hansa.deployment.worker.data.binding import Binding, read
+from hansa.deployment.worker.data.loading import load as load_bound
+from hansa.deployment.worker.review.measuring import measure
 from hansa.errors import DataError
 from hansa.learners import MLP, Linear, Softmax
 from hansa.plan import DataSpec, Plan, parse

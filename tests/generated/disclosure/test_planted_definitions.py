@@ -17,7 +17,7 @@ import hansa as hs
 from hansa.analytics import Answer, GroupComparison, Regression, Statistics
 from hansa.deployment.wire.definitions import Comparison
 from hansa.deployment.wire.plan_summary import summary_of
-from hansa.deployment.worker.definition_review import review_definitions
+from hansa.deployment.worker.review.definition_review import review_definitions
 from tests.generated.disclosure.definition_attempts import PAIRS, QUESTIONS, SINGLES, Request, in_cohort, of_variable
 from tests.generated.disclosure.hospitals import MIN_ROWS, POLICY, ask, change_rules, make_plan, make_tables
 from tests.generated.disclosure.test_planted_patient import REFUSALS, WORLDS, find_leak, observe
@@ -81,7 +81,7 @@ def for_all_worlds(ask_in_world):
 
 
 def switch_off_study_rules(monkeypatch):
-    monkeypatch.setattr("hansa.analytics.output_checks.declare_study", lambda *_: [])
+    monkeypatch.setattr("hansa.analytics.disclosure.output_checks.declare_study", lambda *_: [])
 
 
 @pytest.mark.parametrize(("name", "layout", "aggregation"), sample(SINGLE_CASES, fast=2, slow=64))

@@ -12,9 +12,9 @@ from hansa.core.message import decode
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.review.sections import review_run
 from hansa.deployment.wire.worker_messages import Result
-from hansa.deployment.worker.binding import Binding
+from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.deployment.worker.loading import load_serialized
 from hansa.errors import HansaError
 from tests.ci.seed import choose
 from tests.deployment.federation import DATA, drive, federation, rename_parties

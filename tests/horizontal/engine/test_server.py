@@ -25,7 +25,7 @@ from hansa.horizontal.optimization.fedavg import FedAvg
 from hansa.horizontal.optimization.fednova import FedNova
 from hansa.horizontal.optimization.fedopt import FedAdam
 from hansa.horizontal.optimization.scaffold import Scaffold
-from hansa.learners.metric_distribution import distribution
+from hansa.learners.evaluation.metric_distribution import distribution
 from hansa.learners.optimizers import SGD
 from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan
 from hansa.testing import FakeParty, LeastSquares, SmallData, Timeline, regression

@@ -41,7 +41,7 @@ PROGRAMS = {
     "local": SIMULATE + "simulate('ray')",
     "cluster": SIMULATE
     + """
-from bench.ray_cluster import start_cluster
+from bench.simulation.ray_cluster import start_cluster
 
 with start_cluster() as cluster:
     simulate(f"ray:{cluster.address}")

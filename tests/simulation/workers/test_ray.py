@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import hansa as hs
-from bench.ray_cluster import start_cluster
+from bench.simulation.ray_cluster import start_cluster
 from hansa.errors import ConfigError, MissingExtra, WorkerLost
 from hansa.learners import MLP, Softmax
 from tests.simulation.cases import CASES, CallbackTracker, federation, get_model_bytes

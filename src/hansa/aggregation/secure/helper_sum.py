@@ -8,7 +8,7 @@ It has the arithmetic of :func:`~hansa.aggregation.two_server_sum`, but a device
     helper -> server    R = sum_i PRG(k_i) - noise, once per round
     server              sum_i y_i - R  =  sum_i x_i + noise
 
-Devices, gateways and the helper are roles of the fleet protocols in :mod:`hansa.horizontal.fleet`, which run these steps.
+Devices, gateways and the helper are roles of the fleet protocols in :mod:`hansa.fleet.protocols`, which run these steps.
 This stage selects them in a plan, and states their guarantee. A noise stage that follows it runs at the helper.
 
 Sources: Huba et al., "Papaya: Practical, Private, and Scalable Federated Learning", MLSys 2022; Geoghegan et al.,

@@ -17,7 +17,7 @@ import numpy as np
 
 from hansa.analytics.compound.parts import PartName, ResolvedPart, resolve_path
 from hansa.analytics.compound.views import make_view
-from hansa.analytics.output_checks import PublicState
+from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.rounds import party
 from hansa.analytics.rounds.party import PartyRows
 from hansa.analytics.rounds.setup import QuerySetup, RoundSetup, SumRange

@@ -10,9 +10,9 @@ from typing import Final, final
 import msgspec
 
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
+from hansa.analytics.descriptive.quantiles import Quantiles
 from hansa.analytics.formulas.splines import Spline
 from hansa.analytics.inference.design_matrix import RegressionQuery
-from hansa.analytics.quantiles import Quantiles
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.table import Table
 from hansa.errors import MessageRefused, RunError

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from hansa.analytics.compound import batch
 from hansa.analytics.compound.parts import PartName
 from hansa.analytics.compound.schedule import CompoundCheckpoint, PartRun, Schedule
-from hansa.analytics.output_checks import POSITION
+from hansa.analytics.disclosure.output_checks import POSITION
 from hansa.analytics.query import Answer
 from hansa.analytics.rounds.exchange import ask_and_sum, make_sum
 from hansa.analytics.rounds.messages import Question

@@ -17,7 +17,7 @@ from msgspec import UNSET, UnsetType
 from hansa.analytics.compound.batch import MAX_PARTS, REFUSALS_SUM, Phase, Request
 from hansa.analytics.compound.parts import PartName, ResolvedPart, resolve_part
 from hansa.analytics.compound.query import CompoundQuery, Outcomes
-from hansa.analytics.output_checks import PublicState
+from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.query import Answer, Sums
 from hansa.analytics.rounds import server
 from hansa.analytics.rounds.setup import QuerySetup

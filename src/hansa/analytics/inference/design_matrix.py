@@ -15,7 +15,7 @@ from typing import ClassVar, NamedTuple, Self
 
 import numpy as np
 
-from hansa.analytics.declarations import declare_products
+from hansa.analytics.disclosure.declarations import declare_products
 from hansa.analytics.fit import Fit
 from hansa.analytics.formulas import supports as formula_supports
 from hansa.analytics.formulas.arithmetic import Arithmetic

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hansa.analytics.declarations import read_variables
+from hansa.analytics.disclosure.declarations import read_variables
 from hansa.analytics.inference import risk_sets
 from hansa.analytics.inference.factors import Design
 from hansa.analytics.inference.follow_up import FollowUp, FollowUpColumns

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from hansa.analytics.compound.groups import Group, list_groups
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
-from hansa.analytics.declarations import declare_complete_rows, read_variables
+from hansa.analytics.disclosure.declarations import declare_complete_rows, read_variables
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.design_matrix import RegressionQuery
 from hansa.analytics.multilevel import linear, logistic

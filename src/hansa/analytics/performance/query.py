@@ -16,7 +16,7 @@ from typing import ClassVar, Final, Literal, NamedTuple, final
 
 import numpy as np
 
-from hansa.analytics.declarations import declare_products
+from hansa.analytics.disclosure.declarations import declare_products
 from hansa.analytics.inference import events, newton
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.inference.wide_sums import MOMENTS_SHAPE, choose_weight_unit, decode_moments, encode_moments

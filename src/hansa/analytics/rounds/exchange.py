@@ -9,7 +9,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.aggregation.statistics.exact_sum import ExactSum
-from hansa.analytics.output_checks import POSITION
+from hansa.analytics.disclosure.output_checks import POSITION
 from hansa.analytics.rounds.messages import Question
 from hansa.analytics.rounds.setup import SumRange
 from hansa.core.party import Party, broadcast

@@ -14,7 +14,7 @@ class Question(Message, frozen=True):
 
     Args:
         round: the number of the exchange, starting at 1.
-        state: the query's public state, and what :class:`~hansa.analytics.output_checks.PublicState` adds to it.
+        state: the query's public state, and what :class:`~hansa.analytics.disclosure.output_checks.PublicState` adds to it.
         seconds: the round timeout.
         quorum: the minimum number of answers.
         told: the settings that the aggregation's stages broadcast.

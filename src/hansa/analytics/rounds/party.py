@@ -9,7 +9,7 @@ from typing import final
 import numpy as np
 
 from hansa.analytics import spelling_rules
-from hansa.analytics.output_checks import FLAGS, PARTIAL, PublicState
+from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup, RoundSetup
 from hansa.analytics.table import SITE, Table
 from hansa.core.disclosure import Criteria, OutputChecker

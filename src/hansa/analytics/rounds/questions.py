@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any, NamedTuple, final
 
 from hansa.aggregation.statistics.exact_sum import ExactSum
-from hansa.analytics.output_checks import PublicState
+from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.rounds.exchange import make_sum
 from hansa.analytics.rounds.messages import Question
 from hansa.analytics.rounds.setup import QuerySetup, RoundSetup

@@ -10,13 +10,14 @@ import numpy as np
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from hansa.analytics import output_checks, spelling_rules
+from hansa.analytics import spelling_rules
 from hansa.analytics.accounting.absent_labels import describe_absent_labels
 from hansa.analytics.accounting.census import withhold_counts, withhold_totals
 from hansa.analytics.attrition import Attrition
+from hansa.analytics.disclosure import output_checks
+from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.inference.level_guesses import encode_labels
 from hansa.analytics.noise import Noise, describe_noise
-from hansa.analytics.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.query import CURRENT_PARTIES, MERGES_SPELLINGS, NOISY, PUBLIC_LABELS, Answer, State, Sums
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup
 from hansa.analytics.spelling_rules import SpellingRule

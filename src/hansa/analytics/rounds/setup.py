@@ -7,13 +7,14 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple, final
 
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
-from hansa.analytics import output_checks, spelling_rules
+from hansa.analytics import spelling_rules
 from hansa.analytics.accounting.absent_labels import PlanLabel, list_plan_labels
 from hansa.analytics.accounting.census import Census
 from hansa.analytics.accounting.row_counts import RowFlow
 from hansa.analytics.attrition import Attrition
-from hansa.analytics.declarations import list_indicators
-from hansa.analytics.output_checks import CHECKER_SHAPES, PublicState
+from hansa.analytics.disclosure import output_checks
+from hansa.analytics.disclosure.declarations import list_indicators
+from hansa.analytics.disclosure.output_checks import CHECKER_SHAPES, PublicState
 from hansa.analytics.query import Query
 from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.table import Table

@@ -22,7 +22,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.analytics.declarations import QuantileSpacing
+from hansa.analytics.disclosure.declarations import QuantileSpacing
 from hansa.analytics.inference.events import is_coded_as_text
 from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design, FactorQuery, describe_rare_values
 from hansa.analytics.inference.labels import (

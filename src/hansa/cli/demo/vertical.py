@@ -159,8 +159,8 @@ class _VerticalDemo:
     def _fetch_predictions(self, view: RunView) -> dict[str, float]:
         """Fetch the predictions from the clinic's node, as its owner would."""
         from hansa.deployment.client import credentials_at
-        from hansa.deployment.fetching import fetch
         from hansa.deployment.node import local_models
+        from hansa.deployment.outputs.fetching import fetch
 
         home = self.work_dir / "clinic"
         self.folder.parent.mkdir(parents=True, exist_ok=True)

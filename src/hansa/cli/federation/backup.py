@@ -13,8 +13,8 @@ from hansa.cli.output import Json, emit, show
 from hansa.core.plurals import format_count
 
 if TYPE_CHECKING:
-    from hansa.deployment.machine.backup import Manifest
-    from hansa.deployment.machine.restore import Restored
+    from hansa.deployment.operations.backup import Manifest
+    from hansa.deployment.operations.restore import Restored
 
 
 def backup(
@@ -27,9 +27,9 @@ def backup(
     The hub or node may keep running. The archive contains private keys.
     """
     home_dir = home_of(home, "hansa backup")
-    from hansa.deployment.backup_record import mark_backup, record_backup
     from hansa.deployment.identity.credentials import has_identity
-    from hansa.deployment.machine import backup as archive
+    from hansa.deployment.operations import backup as archive
+    from hansa.deployment.operations.backup_record import mark_backup, record_backup
 
     if has_identity(home_dir) and not file.exists():
         record_backup(home_dir)
@@ -64,7 +64,7 @@ def restore(
     The original home must never run again.
     """
     home_dir = home_of(home, "hansa restore")
-    from hansa.deployment.machine import restore as restoration
+    from hansa.deployment.operations import restore as restoration
 
     restored = restoration.restore(file, home_dir, time.time())
     if json:

@@ -45,7 +45,8 @@ def doctor(
 
     home_dir = home_of(home, "hansa doctor")
     from hansa.data.codebook import read_agreed
-    from hansa.deployment import client, doctor
+    from hansa.deployment import client
+    from hansa.deployment.operations import doctor
     from hansa.deployment.wire import api
 
     if notify:

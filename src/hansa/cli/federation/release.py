@@ -18,7 +18,7 @@ from hansa.errors import ConfigError, Unreachable
 
 if TYPE_CHECKING:
     from hansa.deployment.node.release.owner_messages import PendingRelease
-    from hansa.deployment.result_preview import Preview
+    from hansa.deployment.outputs.preview import Preview
 
 
 def release(
@@ -124,7 +124,7 @@ def _print_list(waiting: tuple[PendingRelease, ...], home: Path | None, json: bo
 
 def _show_result(home_dir: Path, pending: PendingRelease, home: Path | None, json: bool) -> None:
     from hansa.deployment import client
-    from hansa.deployment.result_preview import read_preview
+    from hansa.deployment.outputs.preview import read_preview
 
     run = pending.result.run
     preview = read_preview(client.credentials_at(home_dir), run)

@@ -225,8 +225,8 @@ def _find_answer(saved: SavedRun | None, fetched: Download) -> str:
 
 def show_next_steps(credentials: Credentials, run: str, home: Path | None) -> None:
     """Print the answer of a completed analysis, and tell a member what it can fetch of a run, and where the rest is."""
-    from hansa.deployment.joint_prediction import is_split_model
-    from hansa.deployment.results import describe_download, describe_remainder, locate_results
+    from hansa.deployment.outputs.joint_prediction import is_split_model
+    from hansa.deployment.outputs.locations import describe_download, describe_remainder, locate_results
 
     results = locate_results(credentials, run)
     if any(result.holds == "answer" and result.fetchable for result in results):
@@ -242,7 +242,7 @@ def show_next_steps(credentials: Credentials, run: str, home: Path | None) -> No
 
 def _print_answer(credentials: Credentials, run: str) -> None:
     from hansa.artifacts.result_table import get_answer
-    from hansa.deployment.fetching import read_without_model
+    from hansa.deployment.outputs.fetching import read_without_model
 
     try:
         saved = read_without_model(credentials, run)
@@ -263,7 +263,7 @@ def _explain_remainder(credentials: Credentials, view: RunView, node: str, label
         node: the node whose own results were read.
         labels: the kinds of result that were fetched, as ``_RESULT_FILES`` calls them.
     """
-    from hansa.deployment.results import describe_remainder, locate_results
+    from hansa.deployment.outputs.locations import describe_remainder, locate_results
     from hansa.deployment.wire.results import PERSONALIZED_MODEL
 
     if view.status != "completed":

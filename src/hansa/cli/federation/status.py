@@ -15,7 +15,7 @@ def status(home: Home = None, json: Json = False) -> None:
     import msgspec
 
     from hansa.deployment import client
-    from hansa.deployment.status import HEADS, read_status, to_row
+    from hansa.deployment.operations.status import HEADS, read_status, to_row
 
     nodes = read_status(client.credentials_at(home_dir))
     if json:

@@ -56,7 +56,7 @@ def print_token(
     """
     home_dir = home_of(home, "hansa fleet token", Need("gateway", ("joserfc",)))
     from hansa.cli.fleet.token_secret import read_gateway_secret
-    from hansa.deployment.gateway.tokens import issue_token
+    from hansa.fleet.gateway.tokens import issue_token
 
     validation.positive("--seconds", seconds)
     if not subject:
@@ -104,9 +104,9 @@ def simulate(
     require("hansa fleet simulate", [Need("gateway", ("joserfc", "grpc")), Need("device")])
     from hansa.cli.fleet import plan_devices, watch
     from hansa.cli.fleet.token_secret import read_secret_file
-    from hansa.deployment.virtual_devices.devices import VirtualApp
-    from hansa.deployment.virtual_devices.fleet import VirtualFleet
     from hansa.device.envelopes import Trust
+    from hansa.fleet.virtual_devices.devices import VirtualApp
+    from hansa.fleet.virtual_devices.fleet import VirtualFleet
 
     validation.not_negative("--idle", idle)
     if seconds is not None:

@@ -20,8 +20,8 @@ from hansa.device.policy import Policy
 from hansa.device.statistics import Measurements, Statistic
 from hansa.device.task import GraphInterface
 from hansa.errors import ConfigError, nearest
-from hansa.horizontal.fleet.settings import FleetProtocol
-from hansa.horizontal.fleet.simulated_devices import check_columns, measure_columns
+from hansa.fleet.protocols.settings import FleetProtocol
+from hansa.fleet.protocols.simulated_devices import check_columns, measure_columns
 from hansa.plan import Plan
 from hansa.simulation.plan_data import load_data, prepare_data
 from hansa.simulation.settings import TABLES

@@ -14,8 +14,8 @@ def read_gateway_secret(home: Path, token_seconds: float) -> bytes:
         ConfigError: it has none, or would reject a token that is valid for so long.
     """
     from hansa.deployment.daemon import NODE_FILE
-    from hansa.deployment.gateway.tokens import read_secrets
     from hansa.deployment.machine.settings import load_node
+    from hansa.fleet.gateway.tokens import read_secrets
 
     if not (home / NODE_FILE).exists():
         raise ConfigError(f"{home} has no {NODE_FILE}; name the home of a gateway that has started once, with --home")
@@ -36,8 +36,8 @@ def read_secret_file(file: Path) -> bytes:
     Raises:
         ConfigError: it holds none.
     """
-    from hansa.deployment.gateway.tokens import read_secrets
     from hansa.deployment.machine.gateway_settings import GatewaySettings
+    from hansa.fleet.gateway.tokens import read_secrets
 
     try:
         return read_secrets(Path(), GatewaySettings(token_secret_file=str(file)))[0]

@@ -14,7 +14,7 @@ from hansa.cli.home import hint, table
 from hansa.cli.output import emit, show
 
 if TYPE_CHECKING:
-    from hansa.deployment.virtual_devices.fleet import Count, VirtualFleet
+    from hansa.fleet.virtual_devices.fleet import Count, VirtualFleet
 
 _POLL_SECONDS: Final = 0.1
 _PROGRESS_SECONDS: Final = 10.0

@@ -120,7 +120,8 @@ def _predict_jointly(run: str, data: str, home: Path | None, json: bool) -> None
     """Submit a joint prediction with a run's model, and follow it until it ends."""
     home_dir = home_of(home, "hansa predict")
     from hansa.cli.federation.watch import follow
-    from hansa.deployment import client, joint_prediction
+    from hansa.deployment import client
+    from hansa.deployment.outputs import joint_prediction
 
     credentials = client.credentials_at(home_dir)
     request = joint_prediction.build_request(credentials, client.find_run(credentials, run), data)

@@ -16,7 +16,7 @@ from hansa.presentation.svg_charts import text
 
 if TYPE_CHECKING:
     from hansa.deployment.node.release.owner_messages import PendingRelease
-    from hansa.deployment.result_preview import Preview
+    from hansa.deployment.outputs.preview import Preview
 
 _OUTCOMES: Final = {"release": "You released the result.", "withhold": "You withheld the result."}
 
@@ -37,7 +37,7 @@ def _show_list(context: Context) -> str:
 
 
 def _show_result(context: Context) -> str:
-    from hansa.deployment.result_preview import read_preview
+    from hansa.deployment.outputs.preview import read_preview
 
     member = context.view.member
     run = context.path["run"]

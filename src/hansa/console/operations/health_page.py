@@ -15,7 +15,7 @@ _EXPLANATION: Final = (
 
 
 def _show_health(context: Context) -> str:
-    from hansa.deployment import status
+    from hansa.deployment.operations import status
 
     rows = [status.to_row(node) for node in status.read_status(context.view.member.credentials)]
     nodes = table(status.HEADS, rows, kind="words") or paragraph("There are no nodes yet.")

@@ -19,7 +19,7 @@ from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.summaries import MAX_RUNS, RunSummaries, RunSummary, SummarizeRuns
 from hansa.deployment.wire.waiting import describe_wait
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 
 _MARGIN: Final = 20
 """The number of new runs that a refresh can take in without listing all runs again."""

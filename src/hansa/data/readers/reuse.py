@@ -1,4 +1,4 @@
-"""The hook through which a node reuses the tables that it has parsed; see :mod:`hansa.deployment.worker.table_cache`."""
+"""The hook through which a node reuses the tables that it has parsed; see :mod:`hansa.deployment.worker.data.table_cache`."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from hansa.deployment.store import BundleTable
 from hansa.deployment.wire.packets import Offer, OfferWithBundle
 from hansa.deployment.wire.plan_summary import is_command_line
 from hansa.deployment.wire.worker_messages import Described
-from hansa.deployment.worker.binding import BUNDLE, PROGRAMS
+from hansa.deployment.worker.data.binding import BUNDLE, PROGRAMS
 from hansa.errors import MessageRefused, PolicyRefused
 
 

@@ -30,7 +30,7 @@ from hansa.deployment.store import Database, Mailbox
 from hansa.deployment.store.tables.catalogues import CatalogueTable, StoredCatalogue
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.catalogue import MAX_CATALOGUE_BYTES, MAX_SUBMITTERS, Catalogue, DatasetEntry, Publication
-from hansa.deployment.worker.binding import SCHEMA, stat_files
+from hansa.deployment.worker.data.binding import SCHEMA, stat_files
 from hansa.errors import HansaError
 
 CHECK_INTERVAL: Final = 10.0

@@ -49,7 +49,7 @@ from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.versions import Peer
 from hansa.deployment.wire.worker_messages import Body, Failed, Ready
-from hansa.deployment.worker import schema_sharing, server_alignment
+from hansa.deployment.worker.data import schema_sharing, server_alignment
 from hansa.errors import ConfigError, MessageError, MessageRefused, nearest
 
 LOST_AFTER: Final = 600.0

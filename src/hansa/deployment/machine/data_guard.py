@@ -2,7 +2,7 @@
 
 A node's data review fixes the version before the node accepts a run. The hub reviews nothing, so its test set is bound to
 the version that an attempt's first worker reads; so is the data of a run that a release before 0.4.0 accepted. Every later
-worker verifies that version before its program starts; see :mod:`hansa.deployment.worker.bound_data`.
+worker verifies that version before its program starts; see :mod:`hansa.deployment.worker.data.bound_data`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion, VersionCheck
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
-from hansa.deployment.worker.binding import VERSION_CHECK
+from hansa.deployment.worker.data.binding import VERSION_CHECK
 from hansa.errors import HansaError
 
 DATA_CHANGED: Final = "DataChanged"

@@ -21,7 +21,7 @@ from hansa.data.site.binding import Binding
 from hansa.deployment.machine.policy import ANY, PARTY, Policy
 from hansa.deployment.machine.policy.rules import is_listed
 from hansa.deployment.machine.settings import BINDING_NAME, NodeSettings, parse, template_node
-from hansa.deployment.worker.binding import missing_files, resolve_paths
+from hansa.deployment.worker.data.binding import missing_files, resolve_paths
 from hansa.errors import ConfigError
 
 

@@ -46,7 +46,7 @@ from hansa.deployment.process.address import Address, Route, TunnelUrl
 from hansa.deployment.process.proxies import parse_proxy
 from hansa.deployment.transport.settings import HubAddress, OptionalHubAddress, Tunnel, resolve_ca_file
 from hansa.deployment.wire.catalogue import MAX_DATASETS
-from hansa.deployment.worker.binding import resolve_paths
+from hansa.deployment.worker.data.binding import resolve_paths
 from hansa.errors import ConfigError
 from hansa.monitoring.spans import traces_address
 

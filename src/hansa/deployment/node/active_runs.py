@@ -46,8 +46,8 @@ from hansa.deployment.wire.packets import Absences, End, Offer, Start, StartWith
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
-from hansa.deployment.worker import output_checks, schema_sharing, server_alignment, signatures
-from hansa.deployment.worker.binding import ENCODING_ONLY, SPLIT_SECRET
+from hansa.deployment.worker.data import output_checks, schema_sharing, server_alignment, signatures
+from hansa.deployment.worker.data.binding import ENCODING_ONLY, SPLIT_SECRET
 from hansa.errors import HansaError, PolicyRefused, StoreError, VersionMismatch
 
 

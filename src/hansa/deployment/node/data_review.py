@@ -34,9 +34,9 @@ from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.definitions import Comparison
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.worker_messages import Described, Measured
-from hansa.deployment.worker import output_checks, signatures
-from hansa.deployment.worker.binding import COMPARISON, DECLARED_ONLY, ENCODING_ONLY, PLAN
-from hansa.deployment.worker.schema_sharing import DECLARED_LEVELS_ONLY
+from hansa.deployment.worker.data import output_checks, signatures
+from hansa.deployment.worker.data.binding import COMPARISON, DECLARED_ONLY, ENCODING_ONLY, PLAN
+from hansa.deployment.worker.data.schema_sharing import DECLARED_LEVELS_ONLY
 from hansa.errors import DataError, HansaError
 
 

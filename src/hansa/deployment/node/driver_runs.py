@@ -17,7 +17,7 @@ from hansa.deployment.identity.names import HUB
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.worker_messages import Described
-from hansa.deployment.worker.binding import DRIVER_FOLDER
+from hansa.deployment.worker.data.binding import DRIVER_FOLDER
 from hansa.errors import MessageRefused
 
 OUTPUT_FOLDER: Final = "outputs"

@@ -31,7 +31,7 @@ from hansa.deployment.process.spool import Spool
 from hansa.deployment.store.digests import Kind, Stored, require_intact
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.worker_messages import Result
-from hansa.deployment.worker import loading, signatures
+from hansa.deployment.worker.data import loading, signatures
 from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import ConfigError
 from hansa.plan import Plan

@@ -20,8 +20,8 @@ from hansa.core.message import Message
 from hansa.core.threads import limit_threads
 from hansa.data.site.request import DataRequest
 from hansa.deployment.process.malloc_tuning import release
-from hansa.deployment.worker.binding import REQUEST
-from hansa.deployment.worker.loading import load_serialized
+from hansa.deployment.worker.data.binding import REQUEST
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.setup import describe
 from hansa.errors import HansaError
 

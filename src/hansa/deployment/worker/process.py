@@ -42,9 +42,9 @@ from hansa.deployment.wire.worker_messages import (
     Unusable,
 )
 from hansa.deployment.worker import pipe, reuse
-from hansa.deployment.worker.binding import PLAN
-from hansa.deployment.worker.cache_folder import CacheFolder
-from hansa.deployment.worker.connections import add_connections, list_sources
+from hansa.deployment.worker.data.binding import PLAN
+from hansa.deployment.worker.data.cache_folder import CacheFolder
+from hansa.deployment.worker.data.connections import add_connections, list_sources
 from hansa.deployment.worker.fork_client import ForkClient, ForkedProcess
 from hansa.deployment.worker.packages import digest_packages
 from hansa.errors import ConfigError, DataError, MessageError, StoreError
@@ -234,7 +234,7 @@ class Workers:
         return reply
 
     async def measure(self, data: Mapping[str, Any]) -> Measured:
-        """Return the properties of the data of a binding; see :mod:`hansa.deployment.worker.binding`.
+        """Return the properties of the data of a binding; see :mod:`hansa.deployment.worker.data.binding`.
 
         It has no timeout; cancelling it kills the process.
 

@@ -20,7 +20,7 @@ from typing import Any, Final, final
 
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
 from hansa.deployment.wire.worker_messages import Described
-from hansa.deployment.worker.connections import list_sources
+from hansa.deployment.worker.data.connections import list_sources
 
 MAX_RUNS: Final = 100
 """The number of runs after which a process is replaced, which bounds the growth of its heap."""

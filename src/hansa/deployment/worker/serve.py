@@ -38,11 +38,11 @@ from hansa.deployment.process.malloc_tuning import release
 from hansa.deployment.process.signals import die_with
 from hansa.deployment.wire.worker_messages import Delivery, Describe, Measure, Pause, Setup, Signed
 from hansa.deployment.worker import fork_server, pipe
-from hansa.deployment.worker.connections import CONNECTIONS
+from hansa.deployment.worker.data.connections import CONNECTIONS
+from hansa.deployment.worker.data.table_cache import caching_tables
 from hansa.deployment.worker.party import DeployedParty, Runtime
 from hansa.deployment.worker.preloading import preload
 from hansa.deployment.worker.setup import EMPTY, Load, describe, measure_binding, prepare, unusable
-from hansa.deployment.worker.table_cache import caching_tables
 from hansa.errors import ConfigError, MessageError
 
 _EXIT_FAILED = 1
@@ -58,7 +58,7 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
     Args:
         arguments: the socket's descriptor, then the modules to import ahead. After :data:`fork_server.OPTION`, the socket is
             that of a fork server, and each process that it forks serves a socket of its own.
-        load: returns the data of a binding; :mod:`hansa.deployment.worker.loading` by default.
+        load: returns the data of a binding; :mod:`hansa.deployment.worker.data.loading` by default.
     """
     is_fork_server = bool(arguments) and arguments[0] == fork_server.OPTION
     if is_fork_server:
@@ -201,7 +201,7 @@ def _exit_on_failure(task: asyncio.Task[None]) -> None:
 
 
 def _load_binding(plain: Mapping[str, Any], many: bool) -> Shard:
-    from hansa.deployment.worker import loading
+    from hansa.deployment.worker.data import loading
 
     return loading.load_serialized(plain, many) if plain else EMPTY
 

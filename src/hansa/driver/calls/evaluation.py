@@ -20,7 +20,7 @@ from hansa.driver.messages import EvaluateCall, PartyMetrics
 from hansa.driver.metric_sums import bind_to_call, collect_metrics
 from hansa.driver.replies import describe_failures, list_failures, require_quorum
 from hansa.errors import ConfigError, QuorumNotReached
-from hansa.learners.metric_distribution import distribution
+from hansa.learners.evaluation.metric_distribution import distribution
 from hansa.learners.metrics import WITHHELD, own_metrics, values
 
 

@@ -76,8 +76,8 @@ from hansa.horizontal.engine.party_state import (
 from hansa.horizontal.engine.roster_change import discard_coupled_state, has_coupled_state
 from hansa.horizontal.engine.scoring import NO_SCORES
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
-from hansa.learners.metric_checks import check_metrics
-from hansa.learners.metric_distribution import add_total_weight
+from hansa.learners.evaluation.metric_checks import check_metrics
+from hansa.learners.evaluation.metric_distribution import add_total_weight
 from hansa.learners.metrics import split_count
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from hansa.config.settings import coerce_fields
 from hansa.core.params import Params
 from hansa.errors import ConfigError, nearest
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Metric, direction
 
 _USUAL_METRICS: Final = ("test_loss", "party_loss", "party_accuracy", "received_accuracy", "received_loss")

@@ -27,10 +27,10 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.algorithm import Algorithm, Slots
 from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits
-from hansa.learners.logit_offsets import MAX_OFFSET, check_offsets
-from hansa.learners.minibatches import batches, minibatches, rates
 from hansa.learners.numpy import optimizer_step
-from hansa.learners.step_rules import RuleRunner, StepBatch
+from hansa.learners.training.logit_offsets import MAX_OFFSET, check_offsets
+from hansa.learners.training.minibatches import batches, minibatches, rates
+from hansa.learners.training.step_rules import RuleRunner, StepBatch
 
 _DEFAULT_BATCH_SIZE: Final = 32
 """The batch size of a step rule's loop, if the learner declares none."""

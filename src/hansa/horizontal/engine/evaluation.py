@@ -35,10 +35,10 @@ from hansa.horizontal.engine.sampling import Uniform
 from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE, collect_scores, is_unweighted, request_scores
 from hansa.horizontal.engine.scoring import EvaluateTask as EvaluateTask  # noqa: PLC0414 - also imported from here
 from hansa.horizontal.engine.scoring import Scores as Scores  # noqa: PLC0414 - also imported from here
-from hansa.learners.metric_checks import check_metrics, note_withheld
-from hansa.learners.metric_distribution import distribution, pool_sums, select_measured
+from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
+from hansa.learners.evaluation.metric_distribution import distribution, pool_sums, select_measured
+from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
 from hansa.learners.metrics import Metric, own_metrics, split_count, values
-from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 MAX_FEATURE_SCALE: Final = 20.0
 """The mean absolute feature value above which a run warns. Standardized features have about 1, pixels at most 16."""

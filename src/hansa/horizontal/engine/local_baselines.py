@@ -29,9 +29,9 @@ from hansa.errors import ConfigError
 from hansa.horizontal.engine.knn_per import evaluate_knn_per
 from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits, to_output_offsets
 from hansa.horizontal.engine.scoring import EvaluateTask
-from hansa.learners.local_models import train_alone
-from hansa.learners.metric_checks import check_metrics
+from hansa.learners.evaluation.metric_checks import check_metrics
 from hansa.learners.metrics import WITHHELD, Metric, direction, split_count, values
+from hansa.learners.training.local_models import train_alone
 
 Baseline = Literal["common", "tuned", "prior", "local", "neighbours"]
 StandardBaseline = Literal["global", "finetuned", "prior", "local", "knn_per"]

@@ -32,7 +32,7 @@ from hansa.horizontal.engine.emulation import select_fit
 from hansa.horizontal.engine.extra_tensors import prepare_extras
 from hansa.horizontal.engine.personal_layers import PERSONAL_KEY, insert_personal, make_personal_mask, split_personal
 from hansa.horizontal.engine.tuning import select_tuning_fit
-from hansa.learners.metric_checks import check_training_metrics
+from hansa.learners.evaluation.metric_checks import check_training_metrics
 
 STATISTICS_STEPS: Final = 50
 """Steps to estimate running statistics. At the usual momentum of 0.1, 0.5% of their initial values remains."""

@@ -13,7 +13,7 @@ from hansa.core.patterns.phase import OFFLINE
 from hansa.core.protocol import GONE, Withdraw
 from hansa.core.tensor import Tensor
 from hansa.errors import DeadlineExpired, MessageError
-from hansa.learners.metric_distribution import TOTAL_WEIGHT
+from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT
 from hansa.learners.metrics import WITHHELD, values
 
 NO_SCORES: Final = "the plan allows no scores"

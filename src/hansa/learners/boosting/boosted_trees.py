@@ -29,7 +29,7 @@ from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quan
 from hansa.learners.boosting.losses import LOSS_NAMES, LOSSES, LossName, check_numeric_targets, get_max_step
 from hansa.learners.boosting.packed_trees import PackedTrees, ScoreCache
 from hansa.learners.boosting.weighted_metrics import measure_weighted, require_weighted
-from hansa.learners.loss_checks import are_regression_targets, infer_class_count
+from hansa.learners.training.loss_checks import are_regression_targets, infer_class_count
 
 _SCORES: Final = ScoreCache()
 

@@ -11,7 +11,7 @@ import numpy as np
 from hansa.core.tensor import Array
 from hansa.learners.jax.training import TrainConfig, bucket_size, pad_and_stack
 from hansa.learners.jax.workload import trace_workload
-from hansa.learners.minibatches import choose_evaluation_batch_size
+from hansa.learners.training.minibatches import choose_evaluation_batch_size
 
 
 def choose_block_size(config: TrainConfig, batch_size: int, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:

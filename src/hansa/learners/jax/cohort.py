@@ -23,8 +23,8 @@ from hansa.learners.jax.model import features, to_key_data
 from hansa.learners.jax.optimizer_state import pack_optimizer_states
 from hansa.learners.jax.step import Minibatch, Party
 from hansa.learners.jax.training import Traced, TrainConfig, bucket_size
-from hansa.learners.logit_offsets import stack_offsets
-from hansa.learners.minibatches import Minibatches, concatenate_batches, rates
+from hansa.learners.training.logit_offsets import stack_offsets
+from hansa.learners.training.minibatches import Minibatches, concatenate_batches, rates
 
 _MIN_POOL_BYTES: Final = 2**21
 """All cohorts with fewer examples than fill this size have pools of one shape, so that they share their compiled loop."""

@@ -16,7 +16,7 @@ from hansa.learners.jax import looped, stepwise
 from hansa.learners.jax.cohort import Cohort, Trained
 from hansa.learners.jax.training import TrainConfig
 from hansa.learners.jax.workload import Workload, trace_workload
-from hansa.learners.step_rules import RuleRunner
+from hansa.learners.training.step_rules import RuleRunner
 
 _EXPENSIVE_STEP: Final = 1_000_000
 """The cost of a step, in the units of :attr:`Workload.cost`, that is about 25 times that of calling it from Python."""

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from hansa.errors import ConfigError
-from hansa.learners.global_rng import forked
+from hansa.learners.training.global_rng import forked
 
 if TYPE_CHECKING:
     from hansa.learners.keras.variables import Entry

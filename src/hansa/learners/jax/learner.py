@@ -44,13 +44,13 @@ from hansa.learners.jax.model import (
 from hansa.learners.jax.optimizer_state import unpack_optimizer_states
 from hansa.learners.jax.step import Minibatch
 from hansa.learners.jax.training import TrainConfig, bucket_size, pad_and_stack
-from hansa.learners.loss_checks import double_activation_error
-from hansa.learners.minibatches import Minibatches, minibatches
 from hansa.learners.numpy.batches import Pool
 from hansa.learners.numpy.inputs import check_finite
-from hansa.learners.optimizer_state import fit_with_kept_state, is_state_loaded
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
-from hansa.learners.step_rules import STEP_FEATURES, RuleRunner
+from hansa.learners.training.loss_checks import double_activation_error
+from hansa.learners.training.minibatches import Minibatches, minibatches
+from hansa.learners.training.optimizer_state import fit_with_kept_state, is_state_loaded
+from hansa.learners.training.step_rules import STEP_FEATURES, RuleRunner
 
 # The limits on the parties that train in one call; see Jax.clients_per_batch.
 _REUSED_BYTES = 30 * 2**20

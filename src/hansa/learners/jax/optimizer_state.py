@@ -9,7 +9,7 @@ import numpy as np
 from hansa.core.learner import LocalWork
 from hansa.core.params import Layout
 from hansa.core.tensor import Array
-from hansa.learners.optimizer_state import get_optimizer_state
+from hansa.learners.training.optimizer_state import get_optimizer_state
 
 
 def pack_optimizer_states(works: Sequence[LocalWork], layout: Layout) -> tuple[Array, Array] | tuple[None, None]:

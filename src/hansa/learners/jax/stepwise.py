@@ -20,7 +20,7 @@ from hansa.learners.jax import looped, step
 from hansa.learners.jax.cohort import Cohort, Pool, Steps, Trained, choose_width
 from hansa.learners.jax.step import Gradient, Minibatch, Party, State
 from hansa.learners.jax.training import Traced, TrainConfig
-from hansa.learners.step_rules import RuleRunner, StepBatch
+from hansa.learners.training.step_rules import RuleRunner, StepBatch
 
 _make_state = jax.jit(step.make_state, static_argnums=0)
 

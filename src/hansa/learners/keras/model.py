@@ -28,7 +28,6 @@ from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
-from hansa.learners.global_rng import forked
 from hansa.learners.keras.variables import (
     Entry,
     find_variables,
@@ -37,6 +36,7 @@ from hansa.learners.keras.variables import (
     list_variables,
     read_value,
 )
+from hansa.learners.training.global_rng import forked
 
 _IMPORTING_PROCESS: Final = os.getpid()
 

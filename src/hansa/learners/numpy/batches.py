@@ -2,7 +2,7 @@
 
 With a small model, locating a step's batches takes as many NumPy calls as computing its gradient. They are therefore
 located for a *window* of many steps at once, in a table with a row for each step and each party that takes it. A step then
-only slices that table. The batches are those of :func:`hansa.learners.minibatches.batches`.
+only slices that table. The batches are those of :func:`hansa.learners.training.minibatches.batches`.
 """
 
 from __future__ import annotations

@@ -37,9 +37,9 @@ from hansa.learners.numpy.initializers import init_params
 from hansa.learners.numpy.network import Network
 from hansa.learners.numpy.rules import make_runners
 from hansa.learners.numpy.training import TrainConfig, gradients, train
-from hansa.learners.optimizer_state import fit_with_kept_state, is_state_loaded
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
-from hansa.learners.step_rules import STEP_FEATURES
+from hansa.learners.training.optimizer_state import fit_with_kept_state, is_state_loaded
+from hansa.learners.training.step_rules import STEP_FEATURES
 from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, refuse_private, require_noise
 
 Engine: TypeAlias = Literal["batched", "book"]

@@ -15,13 +15,13 @@ from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
-from hansa.learners.loss_checks import infer_class_count
 from hansa.learners.metrics import MetricSpec
 from hansa.learners.numpy import inputs
 from hansa.learners.numpy.evaluation import backpropagate_features, outputs
 from hansa.learners.numpy.learner import Engine, NetworkLearner, Precision
 from hansa.learners.numpy.network import Activation, ClassWeights, Loss, Network
 from hansa.learners.optimizers import SGD, Optimizer
+from hansa.learners.training.loss_checks import infer_class_count
 from hansa.privacy.dp_sgd import DPSGDConfig, refuse_private
 
 

@@ -12,8 +12,8 @@ import numpy as np
 
 from hansa.core.learner import LocalWork
 from hansa.core.tensor import Array
-from hansa.learners.optimizer_state import get_optimizer_state, is_state_loaded
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
+from hansa.learners.training.optimizer_state import get_optimizer_state, is_state_loaded
 
 State: TypeAlias = tuple[Array, ...]
 """The optimizer's state, as matrices of the weights' shape: SGD's momentum buffer, if any, or Adam's two moments."""

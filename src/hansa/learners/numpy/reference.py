@@ -11,12 +11,12 @@ from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
-from hansa.learners.logit_offsets import check_offsets
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.numpy.network import Network
 from hansa.learners.numpy.training import TrainConfig
 from hansa.learners.optimizers import learning_rate
-from hansa.learners.step_rules import RuleRunner
+from hansa.learners.training.logit_offsets import check_offsets
+from hansa.learners.training.step_rules import RuleRunner
 
 
 def train(

@@ -13,11 +13,11 @@ from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
-from hansa.learners.logit_offsets import check_offsets
 from hansa.learners.numpy.batches import Pool
 from hansa.learners.numpy.network import Network, backward_from_features, forward, gradient
 from hansa.learners.numpy.training import TrainConfig
-from hansa.learners.step_rules import RuleRunner, StepBatch
+from hansa.learners.training.logit_offsets import check_offsets
+from hansa.learners.training.step_rules import RuleRunner, StepBatch
 
 
 def make_runners(

@@ -19,13 +19,13 @@ from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.core.local_step import VectorizedRule
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
-from hansa.learners.logit_offsets import stack_offsets
-from hansa.learners.minibatches import Minibatches, minibatches
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.numpy.batches import Ints, LockstepBatches, Pool
 from hansa.learners.numpy.network import Layer, Network, gradient
 from hansa.learners.optimizers import Optimizer, learning_rate
-from hansa.learners.step_rules import RuleRunner, apply_vectorized_rule
+from hansa.learners.training.logit_offsets import stack_offsets
+from hansa.learners.training.minibatches import Minibatches, minibatches
+from hansa.learners.training.step_rules import RuleRunner, apply_vectorized_rule
 
 _MAX_ACTIVATIONS = 2**22
 """The target number of activations of the widest layer per pass."""

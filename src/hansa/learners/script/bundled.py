@@ -51,9 +51,9 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.learners.layer_rates import declare_frozen_tensors
 from hansa.learners.script.bundle_code import find_launcher, importing
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
+from hansa.learners.training.layer_rates import declare_frozen_tensors
 
 _HEADER_KEYS: Final = {"lr_scale": "learning_rate"}
 """The fields of ``LocalWork`` that a task's header still calls by their former names, which every release accepts."""

@@ -40,7 +40,6 @@ from hansa.core.site import Site
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.learners.round_spec import add_dp_sgd, make_round_spec
 from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
 from hansa.learners.script.dp_sgd import verify_private_update
 from hansa.learners.script.model import (
@@ -56,6 +55,7 @@ from hansa.learners.script.model import (
 from hansa.learners.script.placeholders import list_undefined
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 from hansa.learners.script.requests import SCRIPT_FEATURES, complete_delta, read_receipt
+from hansa.learners.training.round_spec import add_dp_sgd, make_round_spec
 from hansa.privacy.opacus_config import OpacusConfig, TrainsWithOpacus
 
 _UNVERIFIED_FROZEN: Final = (

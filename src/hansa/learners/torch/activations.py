@@ -10,10 +10,10 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
-from hansa.learners.minibatches import choose_evaluation_batch_size
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.model.module import CachedModule
+from hansa.learners.training.minibatches import choose_evaluation_batch_size
 
 _MAX_CONV_ROWS: Final = 64
 """The limit for convolutional models on the CPU, whose activations should stay in its cache."""

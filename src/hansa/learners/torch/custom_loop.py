@@ -31,7 +31,6 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
-from hansa.learners.round_spec import add_dp_sgd
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.lazy.evaluation import evaluate_batches, predict_batches
 from hansa.learners.torch.lazy.forward import ModelCaller
@@ -62,6 +61,7 @@ from hansa.learners.torch.model.exchange import compute_delta, read_params
 from hansa.learners.torch.model.loading import ModelSpec, with_roles
 from hansa.learners.torch.model.lora import LoRA
 from hansa.learners.torch.model.module import LRUCache, get_frozen_seed
+from hansa.learners.training.round_spec import add_dp_sgd
 from hansa.privacy.dp_sgd import require_noise
 from hansa.privacy.opacus_config import OpacusConfig, TrainsWithOpacus
 

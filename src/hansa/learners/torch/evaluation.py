@@ -19,7 +19,6 @@ from hansa.core.examples import Examples
 from hansa.core.learner import Metrics
 from hansa.core.tensor import Array
 from hansa.errors import DataError
-from hansa.learners.global_rng import Seeding
 from hansa.learners.torch.activations import choose_batch_size
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.equivalence_check import mixes_rows
@@ -28,6 +27,7 @@ from hansa.learners.torch.losses.named import Loss, count_terms, labelled_fracti
 from hansa.learners.torch.metrics import Metric, compute_dataset_metrics
 from hansa.learners.torch.model.module import CachedModule, array_of
 from hansa.learners.torch.running_metrics import RunningMetrics
+from hansa.learners.training.global_rng import Seeding
 
 _MAX_HELD_ELEMENTS: Final = 2**26
 """The most output elements that are held in order to call a loss once on a party's entire dataset."""

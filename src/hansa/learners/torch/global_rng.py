@@ -9,8 +9,8 @@ from typing import final
 import torch
 
 from hansa.core.rng import Key
-from hansa.learners import global_rng
-from hansa.learners.global_rng import Seeding
+from hansa.learners.training import global_rng
+from hansa.learners.training.global_rng import Seeding
 
 SEED_BYTES = 7
 

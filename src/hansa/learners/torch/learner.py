@@ -41,9 +41,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError, nearest
-from hansa.learners.layer_rates import apply_unfreezing, check_layers, declare_frozen_tensors, reject_layer_settings
 from hansa.learners.metrics import MetricSpec
-from hansa.learners.optimizer_state import fit_with_kept_state
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.dispatch import Dispatcher
@@ -89,6 +87,13 @@ from hansa.learners.torch.model.module import (
 from hansa.learners.torch.model.padding import pad_gradient
 from hansa.learners.torch.model.roles import check_lora_roles, list_module_tensors
 from hansa.learners.torch.training import LocalTraining, has_lazy_data
+from hansa.learners.training.layer_rates import (
+    apply_unfreezing,
+    check_layers,
+    declare_frozen_tensors,
+    reject_layer_settings,
+)
+from hansa.learners.training.optimizer_state import fit_with_kept_state
 from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, PrivateSteps, refuse_private, require_noise
 
 _FEATURES = (

@@ -14,7 +14,6 @@ from hansa.core.learner import LocalWork, fit_sequentially, get_initial_values, 
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.update import Update
-from hansa.learners.minibatches import Minibatches, minibatches
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.dispatch import Dispatcher
 from hansa.learners.torch.engines.dp_sgd import fit_private
@@ -25,6 +24,7 @@ from hansa.learners.torch.losses.named import mask_unlabelled
 from hansa.learners.torch.losses.sample_weights import aggregation_weight
 from hansa.learners.torch.model.module import CachedModule, tensor_of
 from hansa.learners.torch.model.padding import make_zero_update, pad_updates
+from hansa.learners.training.minibatches import Minibatches, minibatches
 from hansa.privacy.dp_sgd import DPSGDConfig
 
 

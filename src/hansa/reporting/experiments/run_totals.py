@@ -11,7 +11,7 @@ from hansa.artifacts.credit import total_credits
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.errors import ConfigError, nearest
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.reporting import facts
 
 

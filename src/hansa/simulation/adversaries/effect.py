@@ -22,7 +22,7 @@ from hansa.attacks.poisoning.harm import is_backdoored, is_degraded
 from hansa.core.learner import SupportsPredict, uses_dp_sgd
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, HansaError
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.learners.metrics import list_declared_directions
 from hansa.plan import Plan
 from hansa.plan.defaults import make_plain_mean

@@ -23,7 +23,8 @@ from hansa.data import FederatedData
 from hansa.data.federated import Origin
 from hansa.data.lazy.parties import LocalParties
 from hansa.errors import HansaError
-from hansa.learners.local_models import (
+from hansa.learners.metrics import split_count, values
+from hansa.learners.training.local_models import (
     MAX_ROUNDS_FACTOR,
     SoloTrainer,
     TrainsAlone,
@@ -31,7 +32,6 @@ from hansa.learners.local_models import (
     select_round,
     split_validation,
 )
-from hansa.learners.metrics import split_count, values
 from hansa.plan import Plan
 from hansa.simulation.removed_parties import split_off_removed
 from hansa.simulation.run import Run

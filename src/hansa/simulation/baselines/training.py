@@ -2,7 +2,7 @@
 
 Every model is scored in two ways. The scores on each party's own test rows show whether that party gains, and become
 ``Run.gains``. The scores on the central test set, which usually pools all parties' test rows, become ``Run.baselines``.
-:mod:`hansa.learners.local_models` explains how a local model is trained.
+:mod:`hansa.learners.training.local_models` explains how a local model is trained.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from hansa.core.site import uses_site
 from hansa.data import FederatedData
 from hansa.data.lazy.parties import LocalParties, pool_local
 from hansa.errors import ConfigError
-from hansa.learners.local_models import (
+from hansa.learners.metrics import list_declared_directions
+from hansa.learners.training.local_models import (
     MIN_ROWS_TO_VALIDATE,
     VALIDATION_FRACTION,
     TrainsAlone,
     remove_dp_sgd,
 )
-from hansa.learners.metrics import list_declared_directions
 from hansa.plan import Plan
 from hansa.simulation.baselines.federated_scores import score_federation
 from hansa.simulation.baselines.trainers import (

@@ -12,7 +12,7 @@ from hansa.core.examples import Examples
 from hansa.core.party import Party
 from hansa.core.tensor import Array
 from hansa.learners.boosting.concordance import compute_c_index
-from hansa.learners.metric_checks import check_metrics
+from hansa.learners.evaluation.metric_checks import check_metrics
 from hansa.learners.metrics import measure, values
 
 Targets: TypeAlias = Literal["classes", "numbers", "counts", "medians", "times"]

@@ -41,7 +41,7 @@ from hansa.core.protocol import (
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import UNCOUNTED, Terms
 from hansa.errors import ConfigError, DataError, MessageError
-from hansa.learners.metric_checks import note_withheld
+from hansa.learners.evaluation.metric_checks import note_withheld
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.aligned_labels import randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned

@@ -22,7 +22,7 @@ from hansa.core.party import Party, broadcast
 from hansa.core.protocol import Progress, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageError
-from hansa.learners.metric_checks import note_withheld
+from hansa.learners.evaluation.metric_checks import note_withheld
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.masked_scores import aggregate_scores
 from hansa.vertical.engine.metrics import check_guest_metrics, compute_metrics

@@ -48,7 +48,7 @@ from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role,
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DeadlineExpired, MessageError, MissingExtra, QuorumNotReached
-from hansa.learners.metric_checks import note_withheld
+from hansa.learners.evaluation.metric_checks import note_withheld
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import SGD, Adam, Optimizer, learning_rate
 from hansa.vertical.engine import checkpoint, masked_scores

@@ -20,7 +20,7 @@ from hansa.errors import DataError, MessageError
 from hansa.learners.boosting.gradient_boosting import Training
 from hansa.learners.boosting.grower import Growth, Split, build_histograms
 from hansa.learners.boosting.losses import LOSSES
-from hansa.learners.metric_checks import note_withheld
+from hansa.learners.evaluation.metric_checks import note_withheld
 from hansa.vertical.engine.aligned_labels import decode_integer_targets, randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint

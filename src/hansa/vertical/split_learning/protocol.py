@@ -44,7 +44,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, MessageError
 from hansa.learners import MLP
-from hansa.learners.metric_checks import note_withheld
+from hansa.learners.evaluation.metric_checks import note_withheld
 from hansa.learners.metrics import probabilities, values
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate

@@ -41,7 +41,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DataError, MessageError, NonFinite
-from hansa.learners.metric_checks import note_withheld
+from hansa.learners.evaluation.metric_checks import note_withheld
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
 from hansa.vertical.engine import checkpoint

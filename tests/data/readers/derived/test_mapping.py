@@ -6,10 +6,10 @@ import pytest
 
 import hansa as hs
 from hansa.data.readers.row_screening import screen_rows
-from hansa.deployment.doctor.loading import check_data
-from hansa.deployment.worker import binding
-from hansa.deployment.worker.binding import Binding
-from hansa.deployment.worker.mapping_check import check_mapping
+from hansa.deployment.operations.doctor.loading import check_data
+from hansa.deployment.worker.data import binding
+from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.review.mapping_check import check_mapping
 from hansa.errors import DataError
 
 EXPORT = """\

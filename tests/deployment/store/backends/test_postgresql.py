@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.postgresql import Cluster, cluster
+from bench.deployment.postgresql import Cluster, cluster
 from hansa.errors import ConfigError, StoreError, Unavailable
 
 psycopg = pytest.importorskip("psycopg", reason="the extra 'postgresql' is not installed")

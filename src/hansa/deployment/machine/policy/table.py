@@ -44,7 +44,7 @@ HUB: Final = "hub"
 _WITHOUT_LEARNER: Final = (
     "hansa.analytics",
     "hansa.driver.protocol",
-    "hansa.horizontal.fleet.analytics",
+    "hansa.fleet.protocols.analytics",
     "hansa.vertical",
 )
 """The modules whose protocols can run without a learner."""

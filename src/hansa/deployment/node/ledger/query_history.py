@@ -6,7 +6,7 @@ or left, nobody can, so the node asks its owner. Only the hub knows which is the
 but never have a query answered.
 
 Two cohorts or variables that differ in a few people allow differencing too. The history only stores the definitions, and
-the data review compares them on the current rows; see :mod:`hansa.deployment.worker.definition_review`.
+the data review compares them on the current rows; see :mod:`hansa.deployment.worker.review.definition_review`.
 """
 
 from __future__ import annotations

@@ -26,7 +26,6 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Rows, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.learners.minibatches import Minibatches
 from hansa.learners.optimizers import SGD
 from hansa.learners.torch.engines.batched.costs import PassLimits
 from hansa.learners.torch.engines.batched.training import fit_batched
@@ -52,6 +51,7 @@ from hansa.learners.torch.engines.vectorized import (
     stack_logit_offsets,
 )
 from hansa.learners.torch.model.module import CachedModule
+from hansa.learners.training.minibatches import Minibatches
 
 # The memory that one group may work on, by engine.
 _FACTOR_BYTES = 12 * 2**20

@@ -12,7 +12,6 @@ from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.update import Update
-from hansa.learners.minibatches import Minibatches
 from hansa.learners.torch.engines.client_batch import ClientBatch
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.equivalence_check import analyze_model, explain_fallback, find_mismatch, probe_model
@@ -25,6 +24,7 @@ from hansa.learners.torch.engines.selection import (
     select_engine,
 )
 from hansa.learners.torch.model.module import CachedModule
+from hansa.learners.training.minibatches import Minibatches
 
 _DIFFERENT_MODELS = "parties have different models"
 

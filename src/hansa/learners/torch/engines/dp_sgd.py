@@ -19,13 +19,13 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense, Tensor
 from hansa.core.update import Update
 from hansa.errors import DataError
-from hansa.learners.minibatches import Minibatches, rates
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.dp_trials import check_model, select_method
 from hansa.learners.torch.engines.per_sample_gradients import Method, Objective, clip_batch
 from hansa.learners.torch.engines.step.optimizer import make_optimizer_step
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.model.module import CachedModule, array_of, tensor_of
+from hansa.learners.training.minibatches import Minibatches, rates
 from hansa.privacy.dp_sgd import DPSGDConfig, PrivateSteps, log_invalid_examples, training_key
 
 _log = logging.getLogger(__name__)

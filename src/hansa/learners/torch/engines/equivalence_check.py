@@ -29,7 +29,6 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
-from hansa.learners.minibatches import minibatches
 from hansa.learners.optimizers import SGD
 from hansa.learners.torch.engines.batched.probe import ModelProbe
 from hansa.learners.torch.engines.client_batch import ClientBatch
@@ -50,6 +49,7 @@ from hansa.learners.torch.model.device import disable_tf32
 from hansa.learners.torch.model.fx_graph import find_batch_mixing, trace
 from hansa.learners.torch.model.loading import build, find_hook
 from hansa.learners.torch.model.module import CachedModule, LRUCache
+from hansa.learners.training.minibatches import minibatches
 
 _ANALYSES = LRUCache(16)
 _TRIAL_SIZES = (10, 7, 4)

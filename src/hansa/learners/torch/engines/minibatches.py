@@ -15,10 +15,10 @@ from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import DataError
-from hansa.learners.minibatches import Minibatches, factors, padded_batches, rate_table
 from hansa.learners.optimizers import Optimizer
 from hansa.learners.torch.losses.named import Loss
 from hansa.learners.torch.model.module import CachedModule
+from hansa.learners.training.minibatches import Minibatches, factors, padded_batches, rate_table
 
 
 @final

@@ -36,7 +36,6 @@ from torch import nn
 from torch.func import functional_call, grad, vmap
 from torch.nn.grad import conv1d_weight, conv2d_weight, conv3d_weight
 
-from hansa.learners import global_rng
 from hansa.learners.torch.losses.named import Loss
 from hansa.learners.torch.losses.per_example import make_example_loss
 from hansa.learners.torch.losses.probing import Function
@@ -44,6 +43,7 @@ from hansa.learners.torch.model.device import allow_rnn_backward, move_for_float
 from hansa.learners.torch.model.fx_graph import trace
 from hansa.learners.torch.model.loading import find_hook
 from hansa.learners.torch.model.module import CachedModule
+from hansa.learners.training import global_rng
 
 _CONV_WEIGHT_GRADS: Final[dict[int, Callable[..., torch.Tensor]]] = {
     3: conv1d_weight,

@@ -50,12 +50,12 @@ from typing import Literal, TypeAlias, get_args
 from hansa.core.capabilities import Feature, list_features
 from hansa.core.learner import LocalWork
 from hansa.errors import ConfigError
-from hansa.learners.minibatches import Minibatches
-from hansa.learners.optimizer_state import get_optimizer_state
 from hansa.learners.torch.engines.batched.costs import PassCosts
 from hansa.learners.torch.engines.batched.probe import ModelProbe
 from hansa.learners.torch.engines.dense_chain import Chain
 from hansa.learners.torch.engines.layerwise.graph import Graph
+from hansa.learners.training.minibatches import Minibatches
+from hansa.learners.training.optimizer_state import get_optimizer_state
 
 EngineName: TypeAlias = Literal["sequential", "low_rank", "vectorized", "compiled", "layerwise", "batched"]
 ENGINES: tuple[str, ...] = get_args(EngineName)

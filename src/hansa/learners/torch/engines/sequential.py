@@ -21,7 +21,6 @@ from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Dense, rounded
-from hansa.learners.minibatches import Minibatches, draw_batch, list_orders, rates
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.step.autograd import differentiate_loss
 from hansa.learners.torch.engines.step.batch import ArrayCaller, Batch
@@ -31,6 +30,7 @@ from hansa.learners.torch.engines.step.rule import DrawBatches, StepGradients
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.module import CachedModule
+from hansa.learners.training.minibatches import Minibatches, draw_batch, list_orders, rates
 
 _BLOCK_ELEMENTS = 2**20
 """The size of the tensors that are prepared ahead of their parties' training."""

@@ -23,8 +23,8 @@ from hansa.core.learner import LocalWork
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
-from hansa.learners.round_spec import make_round_spec
 from hansa.learners.torch.model.module import array_of, has_embedding_layer, tensor_of, to_batch
+from hansa.learners.training.round_spec import make_round_spec
 
 HOOKED_FEATURES: Final = PARTIAL_TRAINING | {
     Feature.PROXIMAL_TERM,

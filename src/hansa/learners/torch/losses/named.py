@@ -18,7 +18,6 @@ from torch import nn
 from hansa.core.examples import Examples
 from hansa.core.learner import Scale
 from hansa.errors import ConfigError, DataError
-from hansa.learners.loss_checks import double_activation_error
 from hansa.learners.torch.losses.probing import (
     Function,
     Outputs,
@@ -27,6 +26,7 @@ from hansa.learners.torch.losses.probing import (
     needs_shape_of_output,
 )
 from hansa.learners.torch.losses.serialization import Unnamed, build_loss, to_tensor_settings
+from hansa.learners.training.loss_checks import double_activation_error
 
 LossSpec: TypeAlias = str | Mapping[str, Any] | Callable[[Any, Any], Any]
 """A loss in a learner's settings: a name, a table of a name and settings, or a callable ``(output, target) -> scalar``."""

@@ -25,7 +25,6 @@ from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense
-from hansa.learners.minibatches import Minibatches, list_orders, rates
 from hansa.learners.torch.engines.batched.costs import PassLimits
 from hansa.learners.torch.engines.batched.dropout import Dropout, MaskStream
 from hansa.learners.torch.engines.batched.probe import ModelProbe, Trace
@@ -37,6 +36,7 @@ from hansa.learners.torch.engines.step.optimizer import FlatOptimizerStep, is_pl
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.losses.sample_weights import require_per_example, weighted
 from hansa.learners.torch.model.module import CachedModule
+from hansa.learners.training.minibatches import Minibatches, list_orders, rates
 
 _PASS_COST = 2**16
 """The overhead of a pass, as the elements of the largest activation whose arithmetic takes as long."""

@@ -12,11 +12,11 @@ import numpy as np
 import torch
 
 from hansa.core.learner import LocalWork, make_frozen_mask
-from hansa.learners.layer_rates import resolve_per_tensor
-from hansa.learners.optimizer_state import OptimizerState, get_optimizer_state
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.model.module import CachedModule, tensor_of
+from hansa.learners.training.layer_rates import resolve_per_tensor
+from hansa.learners.training.optimizer_state import OptimizerState, get_optimizer_state
 
 _CLIP_EPSILON = 1e-6
 """Added to the gradient's norm before dividing by it, as in ``torch.nn.utils.clip_grad_norm_``."""

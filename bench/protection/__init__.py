@@ -1,0 +1,1 @@
+"""Benchmarks of aggregation, DP and cryptography."""

@@ -1,0 +1,1 @@
+"""Clustering queries: k-means and Gaussian mixtures."""

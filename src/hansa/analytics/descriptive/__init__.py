@@ -1,0 +1,1 @@
+"""Descriptive queries: counts, moments, quantiles and data quality."""

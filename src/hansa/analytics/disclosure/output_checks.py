@@ -1,0 +1,201 @@
+"""How the output checker takes part in a query: what travels with a question, and what the server hides from the query.
+
+:mod:`hansa.core.disclosure.checker` describes the checks, and :mod:`hansa.analytics.analysis` the exchanges of a round.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, final
+
+import numpy as np
+
+from hansa.analytics.disclosure.declarations import declare_indicators, list_indicators
+from hansa.analytics.disclosure.study_checks import declare_study
+from hansa.analytics.query import (
+    CHECKS_COMPLEMENTS,
+    CHECKS_INFERENCE,
+    HIDES_EMPTY_CELLS,
+    MIN_ROWS,
+    SUPPRESSED,
+    Query,
+    State,
+    Sums,
+)
+from hansa.analytics.spelling_rules import SpellingRule
+from hansa.analytics.table import SITE, Table
+from hansa.analytics.vectors import Shapes
+from hansa.core.disclosure import Cells, Criteria, Findings, Support
+from hansa.core.disclosure.rules import FLAG_COUNT
+from hansa.core.disclosure.suppression import Margins, add_complementary_cells, find_small_cells
+from hansa.core.examples import Examples, Shard
+from hansa.core.table import Column, StudyOutline
+from hansa.core.table import Table as TypedTable
+from hansa.core.tensor import Array, Tensor
+
+FLAGS: Final = "@flags"
+"""The sum, in a tally and beside a query's own sums, of the criteria that the parties ask for."""
+PARTIAL: Final = "@partial"
+"""The sum that counts the parties which withheld something because of their own rows."""
+CHECKER_SHAPES: Final[Shapes] = {FLAGS: (FLAG_COUNT,), PARTIAL: ()}
+"""The sums that accompany those of a checked query."""
+
+_FINDING: Final = "@finding/"
+_REQUEST: Final = "@tally/"
+_SPELLING_RULES: Final = "@spelling rules"
+_COUNTS_ROWS: Final = "@counts rows"
+POSITION: Final = "@position"
+"""The entry of a question's state that gives its recipient's index among the parties. It is no part of the public state."""
+
+
+@final
+@dataclass(frozen=True)
+class PublicState:
+    """The content of a question's or a checkpoint's ``state``: the query's own, and the protocol's under names with ``@``.
+
+    Args:
+        query: the query's public state.
+        findings: the findings for the pooled tallies, by support.
+        requested: the supports that the parties are asked to tally. If there are none, they send the query's sums.
+        partial_parties: the largest number of parties that withheld something in a round so far.
+        spelling_rules: the rule for each of the query's hashed columns. It is None if the parties compare exact spellings
+            and count no rows, as they do under noise, and as those of 0.3.0 always do.
+        counts_rows: whether the sums of the answer's accounting accompany the query's in this round.
+    """
+
+    query: State
+    findings: Findings = field(default_factory=dict)
+    requested: tuple[str, ...] = ()
+    partial_parties: int = 0
+    spelling_rules: tuple[SpellingRule, ...] | None = None
+    counts_rows: bool = False
+
+    @property
+    def are_peers_current(self) -> bool:
+        """Whether no party has a release before 0.4.0. Only then does the server send rules for spellings."""
+        return self.spelling_rules is not None
+
+    @property
+    def asks_for_spellings(self) -> bool:
+        """Whether the parties have yet to agree on which spellings are one category."""
+        return SpellingRule.UNDECIDED in (self.spelling_rules or ())
+
+    def to_tensors(self) -> dict[str, Tensor]:
+        """Return the state as a message holds it."""
+        arrays = dict(self.query)
+        arrays.update({_FINDING + name: finding for name, finding in self.findings.items()})
+        arrays.update({_REQUEST + name: np.array(True) for name in self.requested})
+        if self.partial_parties:
+            arrays[PARTIAL] = np.array(self.partial_parties)
+        if self.spelling_rules is not None:
+            arrays[_SPELLING_RULES] = np.array(self.spelling_rules, np.int64)
+        if self.counts_rows:
+            arrays[_COUNTS_ROWS] = np.array(True)
+        return {name: Tensor(np.asarray(value)) for name, value in arrays.items()}
+
+    @staticmethod
+    def from_tensors(tensors: Mapping[str, Tensor]) -> PublicState:
+        """Return the state that :meth:`to_tensors` wrote."""
+        query = {}
+        findings = {}
+        requested = []
+        partial_parties = 0
+        spelling_rules = None
+        for name, tensor in tensors.items():
+            if name.startswith(_FINDING):
+                findings[name.removeprefix(_FINDING)] = tensor.array
+            elif name.startswith(_REQUEST):
+                requested.append(name.removeprefix(_REQUEST))
+            elif name == PARTIAL:
+                partial_parties = int(tensor.array)
+            elif name == _SPELLING_RULES:
+                spelling_rules = tuple(map(SpellingRule, tensor.array.tolist()))
+            elif name not in (_COUNTS_ROWS, POSITION):
+                query[name] = tensor.array
+
+        return PublicState(
+            query,
+            findings,
+            tuple(requested),
+            partial_parties,
+            spelling_rules=spelling_rules,
+            counts_rows=_COUNTS_ROWS in tensors,
+        )
+
+
+def list_supports(query: Query, study: StudyOutline, state: State, indicators: Sequence[str]) -> list[Support[Table]]:
+    """Return the supports of a round: the query's own, and unless it declares none, those of its study and indicators."""
+    declared = query.supports(state)
+    if not declared:
+        return []
+
+    for_study = declare_study(query, study, declared) if study.has_expressions else []
+    return [*for_study, *declare_indicators(indicators), *declared]
+
+
+def select_read_columns(query: Query, names: Sequence[str]) -> tuple[str, ...]:
+    """Return those of ``names`` that a query reads as columns.
+
+    A string setting of another package's query may mean anything. So the query is tried on an empty table that has a
+    numeric column of each name, and the table records which ones it reads.
+    """
+    no_values = Column("real", np.zeros(0), np.zeros(0, bool))
+    no_examples = Examples(np.zeros((0, 0), np.float32), np.zeros(0, np.int64))
+    table = Table(Shard(no_examples, no_examples, table=TypedTable(dict.fromkeys(set(names) - {SITE}, no_values), 0)))
+
+    # The query may need strings or dates. A column that it did not reach is checked against the node's own table.
+    with contextlib.suppress(Exception):
+        query.check(table)
+    return tuple(sorted(table.reading.columns))
+
+
+def list_tally_shapes(supports: Sequence[Support[Table]]) -> Shapes:
+    """Return the shapes of the sums in an exchange of tallies."""
+    return {FLAGS: (FLAG_COUNT,), **{support.name: support.tally_shape for support in supports}}
+
+
+def suppress(
+    query: Query, study: StudyOutline, state: PublicState, total: Sums, criteria: Criteria, is_noisy: bool
+) -> dict[str, Array]:
+    """Return the totals as the query gets them: with NaN for suppressed counts, and with the masks of the findings."""
+    supports = {support.name: support for support in list_supports(query, study, state.query, list_indicators(query))}
+    sums = dict(total)
+
+    for name in query.cells & total.keys():
+        support = supports.get(name)
+        if isinstance(support, Cells) and name in state.findings:
+            is_suppressed = state.findings[name]
+        else:
+            is_suppressed = _judge_counts(query, name, support, np.rint(total[name]), criteria, is_noisy)
+        sums[name] = np.where(is_suppressed, np.nan, total[name])
+
+    for name, finding in state.findings.items():
+        if finding.dtype == bool:
+            sums[SUPPRESSED + name] = finding
+
+    requests = (
+        (CHECKS_INFERENCE, criteria.check_inference),
+        (HIDES_EMPTY_CELLS, criteria.hide_empty_cells),
+        (CHECKS_COMPLEMENTS, criteria.check_complements),
+    )
+    sums.update({name: np.ones(()) for name, is_requested in requests if is_requested})
+    sums[MIN_ROWS] = np.array(float(criteria.min_rows))
+    return sums
+
+
+def _judge_counts(
+    query: Query, name: str, support: Support[Table] | None, counts: Array, criteria: Criteria, is_noisy: bool
+) -> Array:
+    """Return the mask of the counts to suppress in a sum for which there was no tally, so that it stands for one."""
+    margins: Margins = "rows" if name in query.divided else "none"
+    if isinstance(support, Cells):
+        margins = support.margins
+        if not is_noisy:
+            without_weights = np.zeros_like(counts)
+            return support.assess(np.array([counts, without_weights, without_weights]), criteria)
+
+    # Noise can make a count zero or negative. Such a cell hides nothing, so it is never chosen as a complement.
+    is_small = find_small_cells(counts, criteria.min_rows)
+    return add_complementary_cells(np.where(counts > 0, counts, np.inf), is_small, margins, criteria.min_rows)

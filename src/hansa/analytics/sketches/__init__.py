@@ -1,0 +1,1 @@
+"""Queries that sum sketches: quantiles, distinct values and heavy hitters."""

@@ -1,0 +1,94 @@
+"""Checks of certificates and of single sign-on."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from hansa.deployment.identity.authority import Authority
+from hansa.deployment.identity.certificates import date
+from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.node.ledger.copies import MARKER_FILE
+from hansa.deployment.node.witness import SEEN
+from hansa.deployment.oidc.settings import CALLBACK_PATH, OidcSettings
+from hansa.deployment.operations.doctor.diagnostic import Diagnostic
+from hansa.deployment.process.address import DEFAULT_ROUTE, Route
+from hansa.errors import HansaError
+
+
+def check_certificate(credentials: Credentials) -> Diagnostic:
+    """Report until when a member's certificate is valid, and warn once its renewal is due."""
+    identity = credentials.identity
+    until = credentials.certificate.not_after
+    if credentials.renew_due(time.time()):
+        renewal_hints = {
+            "node": "it is renewed while the node runs",
+            "operator": "the next command renews it; the hub also renews its founding operator's",
+        }
+        hint = renewal_hints.get(
+            identity.kind, "ask the operator for a new invitation once it has expired, and join with the same home"
+        )
+        return Diagnostic("warning", "certificate", f"{identity}, until {date(until)}: {hint}")
+
+    return Diagnostic("ok", "certificate", f"{identity}, until {date(until)}")
+
+
+def check_hub_certificate(credentials: Credentials) -> Diagnostic:
+    """Report until when the hub's own certificate is valid."""
+    certificate = credentials.certificate
+    if not certificate.not_before <= time.time() <= certificate.not_after:
+        text = f"not valid at {date(time.time())}; if the clock is right, the hub reissues it at startup"
+        return Diagnostic("warning", "hub certificate", text)
+
+    return Diagnostic("ok", "hub certificate", f"until {date(certificate.not_after)}; the hub renews it automatically")
+
+
+def check_pins(credentials: Credentials) -> Iterator[Diagnostic]:
+    """Yield a problem if a member's pinned keys are damaged, and a warning if a node has lost them."""
+    try:
+        credentials.pins()
+    except HansaError as error:
+        yield Diagnostic("problem", "pinned keys", str(error))
+
+    # A node pins the hub's keys before it cosigns a checkpoint or starts a run.
+    has_pinned = any((credentials.home / name).exists() for name in (SEEN, MARKER_FILE))
+    if has_pinned and not credentials.pins_file.exists():
+        text = (
+            f"{credentials.pins_file} is missing, so this node would not notice if the keys of the hub or of another "
+            "node had been replaced; restore the file from a backup, or else the node pins the keys that it sees next"
+        )
+        yield Diagnostic("warning", "pinned keys", text)
+
+
+def check_authority(home: Path) -> Iterator[Diagnostic]:
+    """Yield a problem if the hub cannot open its certificate authority."""
+    try:
+        Authority.open(home / "authority")
+    except HansaError as error:
+        yield Diagnostic("problem", "certificate authority", str(error))
+
+
+def check_oidc(
+    settings: OidcSettings, home: Path, route: Route = DEFAULT_ROUTE, console: str = ""
+) -> Iterator[Diagnostic]:
+    """Check the provider's metadata and keys, and the client's credentials. ``console`` is its URL, if known."""
+    if not settings.issuer:
+        return
+
+    redirect_uri = (console.rstrip("/") or "http://127.0.0.1:8080") + CALLBACK_PATH
+    try:
+        settings.require_usable(home)
+        from hansa.deployment.oidc.provider import Provider
+
+        provider = Provider(settings, home, route)
+        provider.fetch_keys()
+        provider.check_client(redirect_uri)
+    except HansaError as error:
+        yield Diagnostic("problem", "single sign-on", str(error))
+        return
+
+    target = redirect_uri if console else f"{CALLBACK_PATH} at the console's address"
+    yield Diagnostic(
+        "ok", "single sign-on", f"{settings.issuer} answers; the redirect URI to register there is {target}"
+    )

@@ -1,0 +1,108 @@
+"""Checks of the machine: the software, the home's permissions, the disk, the memory limit and the GPUs."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import sys
+from collections.abc import Iterator, Sequence
+from importlib.metadata import version
+from pathlib import Path
+from typing import Final
+
+from hansa.deployment.machine.gpus import find_missing_gpus, list_installed_gpus, select_gpus
+from hansa.deployment.operations.doctor.diagnostic import Diagnostic
+from hansa.deployment.process import cgroups
+from hansa.deployment.wire import packets
+
+MIN_FREE_BYTES: Final = 100 * 10**6
+"""Minimum free disk space for any run, in bytes."""
+RECOMMENDED_FREE_BYTES: Final = 2 * 2**30
+"""Free disk space that suffices for small runs, in bytes. Used if the owner has set no spool limit."""
+
+
+def check_software() -> Iterator[Diagnostic]:
+    """Report the versions of Hansa, Python and the libraries that connections depend on."""
+    libraries = ", ".join(f"{name} {version(name)}" for name in ("grpcio", "cryptography"))
+    python = ".".join(str(part) for part in sys.version_info[:3])
+    yield Diagnostic(
+        "ok", "software", f"Hansa {version('hansa')}, protocol {packets.PROTOCOL}, Python {python}, {libraries}"
+    )
+
+
+def check_home(home: Path) -> Iterator[Diagnostic]:
+    """Check that the home is a directory that only its owner can access."""
+    try:
+        info = home.stat()
+    except OSError as error:
+        yield Diagnostic("problem", "home", f"{home}: {error.strerror}; join with: hansa join - --home {home}")
+        return
+    if not stat.S_ISDIR(info.st_mode):
+        yield Diagnostic("problem", "home", f"{home} is not a directory; check --home")
+    elif info.st_uid != os.geteuid():
+        yield Diagnostic("problem", "home", f"{home} belongs to user {info.st_uid}; run this as that user")
+    elif info.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        yield Diagnostic("problem", "home", f"others can write to {home}; run: chmod 700 {home}")
+    elif info.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+        yield Diagnostic("warning", "home", f"others can read {home}; run: chmod 700 {home}")
+    else:
+        yield Diagnostic("ok", "home", f"{home} is accessible only to its owner")
+
+
+def check_disk(home: Path, min_bytes: int) -> Diagnostic:
+    """Check that the home's disk has at least ``min_bytes`` free."""
+    free = shutil.disk_usage(home).free
+    if free < min_bytes:
+        return Diagnostic(
+            "problem", "disk", f"{free / 1e6:,.0f} MB are free at {home}; free up disk space before starting"
+        )
+
+    return Diagnostic("ok", "disk", f"{free / 1e9:,.1f} GB are free")
+
+
+def check_spool(home: Path, limit: int, default: int) -> Iterator[Diagnostic]:
+    """Yield a warning if free disk space is below the configured spool limit, or by default too low for small runs."""
+    free = shutil.disk_usage(home).free
+    customized = limit != default
+    required = limit if customized else min(limit, RECOMMENDED_FREE_BYTES)
+    if free >= required:
+        return
+
+    figures = f"{free / 1e9:,.1f} GB are free at {home}"
+    if customized:
+        text = f"{figures}, and [limits] spool is {limit / 1e9:,.1f} GB; lower it or free up disk space"
+    else:
+        text = f"{figures}, and in-flight messages need {required / 1e9:,.1f} GB; free up disk space"
+
+    yield Diagnostic("warning", "disk", text)
+
+
+def check_memory_limit(home: Path, memory: int) -> Iterator[Diagnostic]:
+    """Report how the workers' memory limit was enforced at the last start: by cgroups, or by the ``RLIMIT_AS`` fallback."""
+    if not memory or sys.platform != "linux":
+        return
+
+    limit = f"{memory / 1e9:,.3g} GB per worker"
+    reason = cgroups.read_fallback_reason(home)
+    if reason is None:  # no start has been recorded
+        yield Diagnostic("ok", "memory", f"{limit}; the next start shows whether cgroups enforce it")
+    elif reason:
+        text = f"{limit} limited address space (RLIMIT_AS) at the last start, because {reason}. {cgroups.REMEDY}"
+        yield Diagnostic("warning", "memory", text)
+    else:  # the last start needed no fallback
+        yield Diagnostic("ok", "memory", f"{limit}, by cgroups at the last start")
+
+
+def check_gpus(gpus: Sequence[int | str]) -> Diagnostic:
+    """Compare the ``[limits] gpus`` setting with the GPUs that are installed."""
+    selection = select_gpus(gpus)
+    installed = list_installed_gpus()
+    text = f"workers use {selection}; nvidia-smi lists {'; '.join(installed) or 'none'}"
+    missing = find_missing_gpus(selection, installed)
+    if missing:
+        return Diagnostic("warning", "GPUs", f"{text}, so {', '.join(missing)} is unknown; check [limits] gpus")
+    if selection.warning:
+        return Diagnostic("warning", "GPUs", f"{text}; {selection.warning}")
+
+    return Diagnostic("ok", "GPUs", text)

@@ -1,0 +1,75 @@
+"""Checks of a node's policy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hansa.config import registry
+from hansa.deployment.machine.policy import ANY, Policy, describe_unbound, find_empty_allowlists
+from hansa.deployment.machine.policy.comparison import WeakerSetting, list_weaker_settings
+from hansa.deployment.machine.policy.table import STABLE
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.operations.doctor.diagnostic import Diagnostic
+from hansa.errors import MissingExtra
+
+
+def check_policy(settings: NodeSettings) -> Iterator[Diagnostic]:
+    """Report who may submit runs under the node's policy, what in it cannot work, and what is weaker than the defaults."""
+    policy = settings.policy
+    yield from (Diagnostic("warning", "policy", text) for text in describe_unbound(policy, settings.data))
+    yield from _check_weaker_settings(policy)
+
+    empty = find_empty_allowlists(policy)
+    if empty:
+        yield Diagnostic("warning", "policy", f"allows no run: [policy] {', '.join(empty)} in node.toml lists nothing")
+        return
+
+    for variant in policy.variants:
+        datasets = f" {', '.join(variant.protocols)} on {', '.join(variant.data)}" if policy.rules else ""
+        text = f"{', '.join(variant.submitters)} may submit{datasets}; {_describe_approval(variant)}"
+        yield Diagnostic("ok", "policy", text)
+
+    yield from _check_learners_installed(policy)
+
+
+def _check_weaker_settings(policy: Policy) -> Iterator[Diagnostic]:
+    """Yield a warning for each setting of the policy or of a rule that is weaker than a new node's default."""
+    reported: set[WeakerSetting] = set()
+    is_old_default = False
+    for variant in (policy, *policy.variants):
+        for setting in list_weaker_settings(variant):
+            if setting in reported:
+                continue
+            reported.add(setting)
+
+            # A rule replaces the whole disclosure table, so that table's line stands for its settings.
+            key, _, _ = setting.name.partition(".")
+            if f"policy.{key}" in variant.lines.numbers:
+                location = variant.lines.place(f"policy.{key}")
+            else:
+                location = "default of 0.3"
+                is_old_default = True
+            yield Diagnostic("warning", "policy", f"{location}: {setting}")
+
+    if is_old_default:
+        yield Diagnostic("warning", "policy", 'for the safe defaults, write defaults = "0.4" in [policy] of node.toml')
+
+
+def _describe_approval(policy: Policy) -> str:
+    if policy.approvers:
+        return f"each run waits for {' and '.join(policy.approvers)}: hansa approve"
+    if policy.approval == "manual":
+        return "each run waits for hansa approve"
+    return "allowed runs start without approval"
+
+
+def _check_learners_installed(policy: Policy) -> Iterator[Diagnostic]:
+    """Yield a warning for each learner that the policy allows, but whose library is not installed."""
+    learners = dict.fromkeys(
+        name for variant in policy.variants for name in variant.learners if name not in (ANY, STABLE)
+    )
+    for name in learners:
+        try:
+            registry.find("learners", name)
+        except MissingExtra as error:
+            yield Diagnostic("warning", "policy", f"learners allows {name}, which cannot run here: {error}")

@@ -1,0 +1,226 @@
+"""The checks of ``hansa doctor`` that load a dataset or import a user's code.
+
+Either may hang, crash or exhaust the memory, so each runs in a subprocess: this module, run as a script. It reads one
+JSON request from its standard input, and prints a :class:`LoadResult` as its last line.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from hansa.config import registry
+from hansa.config.source_strings import TABLE_SCHEMES
+from hansa.core.examples import LocalData, Shard
+from hansa.core.plurals import format_count
+from hansa.data.site.binding import Binding
+from hansa.data.site.request import DataRequest
+from hansa.deployment.worker.data import binding, loading
+from hansa.deployment.worker.review.mapping_check import Finding, check_mapping
+from hansa.errors import HansaError, nearest
+
+IMPORT_TIMEOUT: Final = 120.0
+"""Timeout for importing one object, in seconds."""
+
+
+class LoadResult(NamedTuple):
+    """Whether a check failed, and a description of what it found, or else its findings, each with a verdict."""
+
+    failed: bool
+    text: str
+    findings: Sequence[Finding] = ()
+
+
+def _failure(text: str) -> LoadResult:
+    return LoadResult(failed=True, text=text)
+
+
+def _success(text: str) -> LoadResult:
+    return LoadResult(failed=False, text=text)
+
+
+def try_import(reference: str, folder: Path | None) -> LoadResult:
+    """Check that a ``"package.module:Name"`` reference can be imported, also from ``folder``."""
+    search_path = None if folder is None else str(folder.resolve())
+    return _run_in_subprocess({"code": reference, "folder": search_path}, IMPORT_TIMEOUT)
+
+
+def try_load(table: Mapping[str, Any], is_node: bool, timeout: float | None) -> LoadResult:
+    """Check that a data binding of a node, or else of the hub, can be loaded."""
+    return _run_in_subprocess({"binding": table, "is_node": is_node}, timeout)
+
+
+def try_publish(table: Mapping[str, Any], timeout: float | None) -> LoadResult:
+    """Check that the catalogue gets the column names that a data binding means to publish."""
+    return _run_in_subprocess({"published": table}, timeout)
+
+
+def try_mapping(table: Mapping[str, Any], codebook: Mapping[str, Any], timeout: float | None) -> LoadResult:
+    """Check a data binding's column mapping against its files, and against a codebook or else the binding's own."""
+    return _run_in_subprocess({"mapped": table, "codebook": codebook}, timeout)
+
+
+def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None) -> LoadResult:
+    """Run one check in a subprocess. A timeout or a crash is a failed result, not an exception."""
+    try:
+        process = subprocess.run(
+            [sys.executable, "-m", "hansa.deployment.operations.load_checks"],
+            input=json.dumps(request),
+            capture_output=True,
+            text=True,
+            timeout=timeout,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        return _failure(f"loading timed out after {timeout:g} s; a run would stall on it too")
+
+    # The user's code may print too, so only the last line is the result.
+    lines = process.stdout.strip().splitlines()
+    if lines:
+        return LoadResult(**json.loads(lines[-1]))
+
+    error_lines = process.stderr.strip().splitlines()
+    reason = error_lines[-1] if error_lines else f"status {process.returncode}"
+    return _failure(f"the loader process exited: {reason[:300]}")
+
+
+# The subprocess.
+
+
+def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
+    """Load a data binding, and count its examples."""
+    try:
+        bound = binding.read(table)
+        if is_node and _leaves_target_to_plans(bound):
+            return _describe_table(loading.load(bound, is_node, DataRequest(form="table")))
+
+        shard = loading.load(bound, is_node, DataRequest(lazy="unless in memory"))
+        if isinstance(shard.train, LocalData):
+            return _describe_lazy(shard)
+    except HansaError as error:
+        return _failure(_to_one_line(error))
+
+    train = shard.train
+    test = shard.test
+    examples = train if len(train) else test
+    if not len(examples):
+        return _failure("no examples; check the file and the test fraction")
+
+    shape = "x".join(str(size) for size in examples.x.shape[1:]) or "1"
+    features = "1 feature" if shape == "1" else f"{shape} features"
+    return _success(f"{len(train):,} training and {format_count(len(test), 'test example')} of {features}")
+
+
+def _leaves_target_to_plans(bound: Binding) -> bool:
+    """Return whether a binding is a horizontal table without a target, which a plan must then name to train."""
+    scheme, _, _ = bound.source.partition(":")
+    has_builtin_target = scheme == "libsvm"
+    has_role = bound.target or bound.source_options.get("ids")
+    return scheme in TABLE_SCHEMES and not has_builtin_target and not has_role
+
+
+def _describe_table(shard: Shard) -> LoadResult:
+    table = shard.table
+    assert table is not None
+    return _success(
+        f"{format_count(len(table), 'row')} of {format_count(len(table.names), 'column')}; it names no target, so it serves queries, and plans that"
+        " set their own target"
+    )
+
+
+def _check_mapping(table: Mapping[str, Any], codebook: Mapping[str, Any]) -> LoadResult:
+    try:
+        findings = check_mapping(binding.read(table), codebook)
+    except HansaError as error:
+        return _failure(_to_one_line(error))
+
+    has_problem = any(verdict == "problem" for verdict, _ in findings)
+    return LoadResult(failed=has_problem, text="", findings=findings)
+
+
+def _check_published_names(table: Mapping[str, Any]) -> LoadResult:
+    from hansa.deployment.worker.review.table_schema import explain_unconfirmed
+
+    try:
+        explanation = explain_unconfirmed(binding.read(table))
+    except HansaError as error:
+        return _failure(f"it is published without columns: {_to_one_line(error)}")
+    return LoadResult(failed=bool(explanation), text=explanation)
+
+
+def _describe_lazy(shard: Shard) -> LoadResult:
+    """Count lazy data, and read the first item of each split."""
+    counts = []
+    for split, data in (("training", shard.train), ("test", shard.test)):
+        if not isinstance(data, LocalData):
+            continue
+
+        if not data.has_loader:
+            path = data.options.get("path", "")
+            if os.path.isabs(path) and not os.path.exists(path):
+                return _failure(f"{path} does not exist")
+            return _success("options for your own program, which reads the data itself")
+
+        try:
+            next(iter(data.open()), None)
+        except Exception as error:  # the user's loader may raise anything
+            return _failure(f"reading {split} data raised {type(error).__name__}: {error}")
+
+        counts.append(f"{len(data):,} {split}" if data.has_size else f"a stream of {split}")
+
+    is_empty = len(shard.train) + len(shard.test) == 0
+    classes = f" of {len(shard.classes)} classes" if shard.classes else ""
+    return LoadResult(failed=is_empty, text=f"{' and '.join(counts)} examples{classes}, read lazily")
+
+
+def _import(reference: str, folder: str | None) -> LoadResult:
+    """Import an object and report its source file, or locate a pretrained model."""
+    if reference.startswith(registry.PRETRAINED):
+        try:
+            from hansa.learners import LoRA
+
+            return _success(f"found, a model of kind {LoRA(base=reference).kind()}")
+        except HansaError as error:
+            return _failure(_to_one_line(error))
+
+    if folder is not None:
+        sys.path.append(folder)
+
+    module_name, _, name = reference.partition(":")
+    try:
+        module = importlib.import_module(module_name)
+    except Exception as error:
+        reason = f"{type(error).__name__}: {_to_one_line(error)}"
+        return _failure(f"its module cannot be imported: {reason}; install it, or correct the name")
+
+    if name not in vars(module):
+        return _failure(f"{module_name} has no such name; {nearest(name, vars(module))}")
+    return _success(f"imported from {module.__file__ or 'Python itself'}")
+
+
+def _to_one_line(error: Exception) -> str:
+    return " ".join(str(error).split())
+
+
+def _main() -> None:
+    """Answer the request of one of the ``try_`` functions on the standard input."""
+    request = json.load(sys.stdin)
+    if "code" in request:
+        result = _import(request["code"], request["folder"])
+    elif "published" in request:
+        result = _check_published_names(request["published"])
+    elif "mapped" in request:
+        result = _check_mapping(request["mapped"], request["codebook"])
+    else:
+        result = _load(request["binding"], request["is_node"])
+    print(json.dumps(result._asdict()))  # noqa: T201
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,171 @@
+"""The one way in for data: every program, data review and local prediction gets its rows from :func:`read_bound_data`.
+
+It is :func:`~hansa.data.site.preparation.prepare_site` with what only a machine needs: it puts the columns in the run's
+order, fingerprints what it has read, and verifies that against the approval before the rows are divided.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, final
+
+from hansa.config.source_strings import TABLE_SCHEMES, redact
+from hansa.data import Dataset
+from hansa.data.forms import add_plan_study
+from hansa.data.lazy.parties import LocalDataset
+from hansa.data.raw import allow_unlabelled
+from hansa.data.readers.table_digest import digest_tables, sort_columns
+from hansa.data.site.binding import Binding
+from hansa.data.site.preparation import PreparedSite, prepare_site, read_site
+from hansa.data.site.request import AS_BOUND, DataRequest
+from hansa.data.skipped_rows import count_skipped_rows
+from hansa.data.sources import load_one
+from hansa.deployment.wire.data_version import DataVersion, Scope, VersionCheck
+from hansa.deployment.worker.data import fingerprints, source_cache
+from hansa.errors import DataError, HansaError
+
+
+@final
+@dataclass(frozen=True)
+class BoundData:
+    """The data of a binding.
+
+    Args:
+        site: its own source, prepared for the plan.
+        extras: its ``train`` and ``public`` sources, by the name of the setting.
+        version: the version of all these; None if no version check was asked for.
+        source_rows: the number of rows of its source, including those that were skipped; None for lazy data.
+    """
+
+    site: PreparedSite
+    extras: Mapping[str, Dataset]
+    version: DataVersion | None
+    source_rows: int | None
+
+
+@final
+@dataclass(frozen=True)
+class _Sources:
+    """A binding's sources as they were read, with the digests of their content and the order of the table's columns."""
+
+    own: Dataset | LocalDataset
+    extras: Mapping[str, Dataset]
+    digests: Sequence[str]
+    scope: Scope
+    columns: tuple[str, ...]
+    rows: int | None
+
+
+def read_bound_data(
+    binding: Binding,
+    check: VersionCheck | None = None,
+    request: DataRequest = AS_BOUND,
+    *,
+    secret: bytes = b"",
+    keep: bool = False,
+) -> BoundData:
+    """Read, verify and prepare the data of a binding.
+
+    Args:
+        binding, request, secret: as for :func:`~hansa.data.site.preparation.prepare_site`.
+        check: how to compute the version, and which one the run is bound to.
+        keep: whether to cache the sources for the next call, as in :func:`source_cache.load`.
+
+    Raises:
+        DataChangedError: the run is bound to another version, and may not continue on this one.
+        DataError: the data cannot be used; the message is one line.
+    """
+    if check is not None and check.predates_0_5:
+        request = request.as_before_0_5()
+
+    read = partial(_read_sources, binding.for_request(request), request, () if check is None else check.columns)
+    cache_key = repr((binding.source, binding.options, binding.classes, binding.train, binding.public, request))
+
+    with _naming_source(binding):
+        sources = source_cache.load(cache_key, read, keep, is_usable=partial(_is_as_approved, binding, check))
+
+        version = None
+        if check is not None:
+            version = _make_version(binding, check, sources)
+            fingerprints.require_approved(check, version, may_change=_may_change(binding, sources, request))
+
+        site = prepare_site(binding, request, secret=secret, read=lambda *_: sources.own)
+        return BoundData(site, sources.extras, version, sources.rows)
+
+
+def _read_sources(binding: Binding, request: DataRequest, order: Sequence[str]) -> _Sources:
+    """Read all sources of a binding, also those that this party's role does not use, so that all roles agree on the version."""
+    with digest_tables(order) as tables, count_skipped_rows() as skipped:
+        own = read_site(binding, request)
+    rows = None if isinstance(own, LocalDataset) else len(own) + skipped.count
+
+    scope: Scope
+    if isinstance(own, LocalDataset):
+        digests, scope = fingerprints.digest_lazy(binding.source, own)
+    else:
+        digests = fingerprints.digest_dataset(binding.source, own, tables.digests)
+        scope = "rows"
+    digests += fingerprints.digest_codebooks(binding)
+
+    extras = {}
+    for setting, (source, options) in _list_extras(binding).items():
+        with digest_tables(tables.columns) as extra_tables, allow_unlabelled(setting == "public"):
+            extras[setting] = load_one(source, **options)
+        digests += fingerprints.digest_dataset(source, extras[setting], extra_tables.digests)
+
+    return _Sources(own, extras, digests, scope, tables.columns, rows)
+
+
+def _list_extras(binding: Binding) -> dict[str, tuple[str, Mapping[str, Any]]]:
+    """Return the binding's further sources with their options, by the name of the setting."""
+    extras: dict[str, tuple[str, Mapping[str, Any]]] = {}
+    if binding.train:
+        extras["train"] = (binding.train, add_plan_study(binding.train, {}, binding.study))
+
+    if binding.public:
+        scheme, _, _ = binding.source.partition(":")
+        public_scheme, _, _ = binding.public.partition(":")
+        is_same_table_format = public_scheme == scheme and scheme in TABLE_SCHEMES
+        options = binding.options if is_same_table_format else {}
+        extras["public"] = (binding.public, {key: value for key, value in options.items() if key != "person"})
+
+    return extras
+
+
+def _make_version(binding: Binding, check: VersionCheck, sources: _Sources) -> DataVersion:
+    return fingerprints.make_version(check, binding.version, sources.digests, sources.scope, sources.columns)
+
+
+def _is_as_approved(binding: Binding, check: VersionCheck | None, cached: _Sources) -> bool:
+    """Return whether cached sources suit this run. The review of another run may have read them, before or after a change."""
+    if check is None:
+        return True
+
+    has_run_order = list(cached.columns) == sort_columns(cached.columns, check.columns)
+    return has_run_order and fingerprints.is_approved(check, _make_version(binding, check, cached))
+
+
+def _may_change(binding: Binding, sources: _Sources, request: DataRequest) -> bool:
+    """Return whether a started run may continue on other rows."""
+    # The parties of a vertical training have agreed on their common rows once, and cannot do so again in mid-run.
+    has_ids = isinstance(sources.own, Dataset) and sources.own.ids is not None
+    trains_vertically = has_ids and not request.is_horizontal and request.form in ("features", "float64")
+    return binding.on_change == "continue" and not trains_vertically
+
+
+@contextmanager
+def _naming_source(binding: Binding) -> Iterator[None]:
+    """Turn the exceptions of third-party sources and partitioners, which may raise anything, into a ``DataError``."""
+    try:
+        yield
+    except HansaError:
+        raise
+    except Exception as error:
+        cause = type(error).__name__
+        lines = str(error).splitlines()
+        if lines and lines[0]:
+            cause += f": {lines[0]}"
+        raise DataError(f"{redact(binding.source)} cannot be used: {cause}") from error

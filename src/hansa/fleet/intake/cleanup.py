@@ -1,0 +1,138 @@
+"""Closing rounds, and deleting what the intake no longer needs, so that its size depends on neither time nor population."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from hansa.fleet.intake import counters
+from hansa.fleet.intake.folder import DATABASE, FOLDER, IntakeFolder, find_damage
+
+KEPT_ROUNDS: Final = 200
+"""The number of closed rounds whose tasks are remembered, so that a straggler hears "late" rather than "unknown task"."""
+KEPT_MODELS: Final = 3
+"""The number of a population's models whose blobs are served, since a download may outlast its round."""
+_ROUNDS_WITH_RESULTS: Final = 2
+"""The number of a run's closed rounds that keep their sum and verdicts, for a recovering program and a retrying device."""
+_ABANDONED_SECONDS: Final = 3600.0
+"""How long after its deadline a silent program may still recover. Then its round is closed and its results are deleted."""
+
+
+def close_rounds(folder: IntakeFolder, round_ids: list[int], now: float) -> None:
+    """Close those of the rounds that are open, and make their undecided reports late. Call it within a transaction."""
+    for round_id in round_ids:
+        for row in folder.execute("SELECT population, opened FROM rounds WHERE id = ? AND closed IS NULL", round_id):
+            late = folder.execute(
+                "UPDATE reports SET verdict = 'late', file = NULL WHERE round_id = ? AND verdict IS NULL RETURNING 1",
+                round_id,
+            )
+            increments = {
+                counters.REPORT + "late": len(late),
+                counters.ROUNDS: 1,
+                counters.ROUND_SECONDS: max(now - row["opened"], 0.0),
+            }
+            folder.add_to_counters(row["population"], increments)
+
+            totals = msgspec.json.encode(folder.read_counters(row["population"]))
+            folder.execute("UPDATE rounds SET closed = ?, counters_after = ? WHERE id = ?", now, totals, round_id)
+
+
+def delete_old_rounds(folder: IntakeFolder, now: float) -> None:
+    """Close abandoned rounds, and delete the reports, sums and rows of old ones."""
+    with folder.transaction():
+        abandoned = folder.execute("SELECT id FROM rounds WHERE last_call + seconds < ?", now - _ABANDONED_SECONDS)
+        abandoned_ids = [row["id"] for row in abandoned]
+        close_rounds(folder, abandoned_ids, now)
+
+        ranked = folder.execute(
+            "SELECT id, row_number() OVER (PARTITION BY run ORDER BY id DESC) AS age FROM rounds"
+            " WHERE closed IS NOT NULL ORDER BY id DESC"
+        )
+        for row in ranked[KEPT_ROUNDS:]:
+            folder.execute("DELETE FROM rounds WHERE id = ?", row["id"])
+
+        needed = {row["id"] for row in ranked[:KEPT_ROUNDS] if row["age"] <= _ROUNDS_WITH_RESULTS}
+        needed -= set(abandoned_ids)
+        needed |= {row["id"] for row in folder.execute("SELECT id FROM rounds WHERE closed IS NULL")}
+
+        # A round's folder is deleted last, so the folders list every round that may still have results.
+        obsolete = [path for path in folder.rounds.iterdir() if path.name.isdecimal() and int(path.name) not in needed]
+        for path in obsolete:
+            _forget_results(folder, int(path.name))
+
+    for path in obsolete:
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def _forget_results(folder: IntakeFolder, round_id: int) -> None:
+    folder.execute("DELETE FROM reports WHERE round_id = ?", round_id)
+    folder.execute("UPDATE rounds SET envelope = x'', sum_file = NULL, sum_count = 0 WHERE id = ?", round_id)
+
+
+def delete_old_models(folder: IntakeFolder) -> None:
+    """Delete all but each population's newest models and those of open rounds, and the blobs that no model refers to."""
+    # A publisher inserts its row before it writes its blobs. Under the lock, a blob without a row is therefore unused.
+    with folder.transaction():
+        folder.execute(
+            """
+            DELETE FROM models WHERE id IN (
+                SELECT id FROM (
+                    SELECT id, run,
+                        row_number() OVER (PARTITION BY population ORDER BY id DESC) AS age,
+                        row_number() OVER (PARTITION BY run ORDER BY id DESC) AS age_in_run
+                    FROM models
+                )
+                WHERE age > ? AND NOT (age_in_run <= 2 AND run IN (SELECT run FROM rounds WHERE closed IS NULL))
+            )
+            """,
+            KEPT_MODELS,
+        )
+
+        needed = {digest for row in folder.execute("SELECT blobs FROM models") for digest in row["blobs"].split()}
+        for path in folder.blobs.iterdir():
+            digest, _, _ = path.name.removeprefix(".").partition(".")  # a blob that is being written is .DIGEST.RANDOM
+            if digest not in needed:
+                path.unlink(missing_ok=True)
+
+
+def recover(home: Path, boot: str, now: float) -> str:
+    """Make the intake usable when the gateway starts, before any other process opens it.
+
+    Everything in the folder is either in flight or is published again in the next round, so a damaged database is replaced.
+    After a reboot, an unsynced vector may hold other bytes than were received, and would turn its round's sum into noise.
+    The spooled rounds are therefore given up, and the server does without this gateway's share of them.
+
+    Args:
+        home: the node's home.
+        boot: the operating system's boot ID; empty if it has none, which counts as a reboot.
+        now: the time, in POSIX seconds.
+
+    Returns:
+        What was lost, for the log; empty if nothing was.
+    """
+    loss = ""
+    if find_damage(home):
+        shutil.rmtree(home / FOLDER, ignore_errors=True)
+        loss = f"{home / FOLDER / DATABASE} was damaged, and is replaced; the next round publishes a model again"
+
+    with contextlib.closing(IntakeFolder(home)) as folder:
+        with folder.transaction():
+            is_same_boot = bool(boot and folder.execute("SELECT 1 FROM boot WHERE id = ?", boot))
+            if not is_same_boot:
+                open_ids = [row["id"] for row in folder.execute("SELECT id FROM rounds WHERE closed IS NULL")]
+                if open_ids:
+                    loss = "the machine has restarted, so the reports of its open rounds are discarded"
+
+                close_rounds(folder, open_ids, now)
+                for row in folder.execute("SELECT id FROM rounds"):
+                    _forget_results(folder, row["id"])
+                folder.execute("DELETE FROM boot")
+                folder.execute("INSERT INTO boot VALUES (?)", boot)
+
+        delete_old_rounds(folder, now)
+        delete_old_models(folder)
+    return loss

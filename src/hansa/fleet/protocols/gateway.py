@@ -1,0 +1,175 @@
+"""A gateway's program: it publishes a round, lets the helper decide on each report, and sends the server their sum."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Final, Protocol, final
+
+import msgspec
+
+from hansa.core.party import Party
+from hansa.core.party.intake import DeviceIntake, OpenRound, ReportVerdict
+from hansa.core.tensor import Tensor
+from hansa.core.terms import share_of
+from hansa.device.task import HELPER, SERVER, Task
+from hansa.errors import DeadlineExpired
+from hansa.fleet.protocols.messages import (
+    GATEWAY,
+    RECOVERY_SECONDS,
+    Arrivals,
+    Closing,
+    MaskedSum,
+    Publication,
+    Published,
+    Verdicts,
+)
+from hansa.fleet.protocols.rounds import serialize_parameters
+from hansa.fleet.protocols.settings import FleetProtocol
+from hansa.fleet.protocols.simulated_devices import SimulatedDevices
+
+_MAX_ARRIVALS: Final = 256
+"""The most reports in one message to the helper. The message is then small enough to be journalled before it is sent."""
+_MIN_WAIT_SECONDS: Final = 0.05
+_MAX_WAIT_SECONDS: Final = 5.0
+"""The range of an idle gateway's wait for reports, after which it looks for the end of the round."""
+_REFILLS_PER_ROUND: Final = 20
+
+
+class Devices(Protocol):
+    """A gateway's devices, simulated or real. The methods correspond to those of :class:`DeviceIntake`."""
+
+    async def publish_model(self, publication: Publication) -> None:
+        """Serve the publication's model."""
+        ...
+
+    async def open_round(self, publication: Publication, opened: OpenRound) -> None:
+        """Hand out the publication's task."""
+        ...
+
+    async def wait_for_reports(self, round: int, seconds: float, limit: int) -> Arrivals:
+        """Return reports that have no verdict yet."""
+        ...
+
+    async def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:
+        """Store the helper's verdicts."""
+        ...
+
+    async def close_round(self, round: int) -> MaskedSum:
+        """End the round, and return the sum of the accepted reports."""
+        ...
+
+
+async def run_gateway(protocol: FleetProtocol, me: Party) -> None:
+    """Serve a publication of the server, and any that arrives before its round has ended."""
+    devices: Devices
+    if me.device_intake is None:
+        devices = SimulatedDevices(protocol, me)
+    else:
+        devices = _RealDevices(protocol.population, me, me.device_intake)
+
+    publication: Publication | None
+    _, publication = await me.recv(Publication, within=None)
+    while publication is not None:
+        if publication.model:
+            await devices.publish_model(publication)
+
+        if not publication.task:
+            await me.send(SERVER, Published(publication.round))
+            return
+
+        opened = _describe_round(protocol, publication, n_gateways=len(me.roster[GATEWAY]))
+        await devices.open_round(publication, opened)
+        next_publication = await _relay_reports(me, devices, opened)
+
+        await me.send(SERVER, await devices.close_round(opened.round))
+        publication = next_publication
+
+
+def _describe_round(protocol: FleetProtocol, publication: Publication, n_gateways: int) -> OpenRound:
+    """Return the round of a publication, with this gateway's share of the invitations."""
+    task = msgspec.json.decode(publication.task, type=Task)
+    n_invited = share_of(protocol.cohort, protocol.over_selection)
+    return OpenRound(
+        population=protocol.population,
+        round=publication.round,
+        task=publication.task,
+        signatures=publication.signatures,
+        size=task.work.size,
+        seconds=protocol.deadline,
+        slots=math.ceil(n_invited / n_gateways),
+        refill_seconds=protocol.deadline / _REFILLS_PER_ROUND,
+        max_pending=n_invited,
+    )
+
+
+async def _relay_reports(me: Party, devices: Devices, opened: OpenRound) -> Publication | None:
+    """Have the helper decide on the reports until the round ends. Return the next publication if that is what ends it."""
+    round = opened.round
+    start = me.now()
+    deadline = start + opened.seconds + RECOVERY_SECONDS
+    awaits_verdicts = False
+
+    while me.now() < deadline:
+        if not awaits_verdicts:
+            # Every wait is a step in the journal, so the waits grow with the round's duration.
+            wait = min(max((me.now() - start) / 10, _MIN_WAIT_SECONDS), _MAX_WAIT_SECONDS)
+            arrivals = await devices.wait_for_reports(round, wait, _MAX_ARRIVALS)
+            if arrivals.reports:
+                await me.send(HELPER, arrivals)
+                awaits_verdicts = True
+
+        try:
+            patience = deadline - me.now() if awaits_verdicts else 0.0
+            _, message = await me.recv((Verdicts, Closing, Publication), within=patience)
+        except DeadlineExpired:
+            continue
+
+        if isinstance(message, Publication) and message.round > round:
+            return message
+        if isinstance(message, Closing) and message.round == round:
+            await devices.record_verdicts(round, dict.fromkeys(message.accepted, "accepted"))
+            return None
+        if isinstance(message, Verdicts) and message.round == round:
+            await devices.record_verdicts(round, dict(zip(message.report_ids, message.verdicts, strict=True)))
+            awaits_verdicts = False
+
+    return None
+
+
+@final
+class _RealDevices:
+    """The devices behind this machine's HTTP server.
+
+    The intake blocks, so it runs in ``compute``. Its results are messages, which a recovering program takes from its journal.
+    """
+
+    def __init__(self, population: str, me: Party, intake: DeviceIntake) -> None:
+        self._population = population
+        self._me = me
+        self._intake = intake
+
+    async def publish_model(self, publication: Publication) -> None:
+        blobs = [serialize_parameters(publication.params), *(graph.array.tobytes() for graph in publication.graphs)]
+        await self._me.compute(
+            self._intake.publish_model, self._population, publication.model, publication.model_signature, blobs
+        )
+
+    async def open_round(self, publication: Publication, opened: OpenRound) -> None:
+        await self._me.compute(self._intake.open_round, opened)
+
+    async def wait_for_reports(self, round: int, seconds: float, limit: int) -> Arrivals:
+        def wait() -> Arrivals:
+            return Arrivals(round, self._intake.wait_for_reports(round, seconds, limit))
+
+        return await self._me.compute(wait)
+
+    async def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:
+        await self._me.compute(self._intake.record_verdicts, round, verdicts)
+
+    async def close_round(self, round: int) -> MaskedSum:
+        def close() -> MaskedSum:
+            total = self._intake.close_round(round)
+            return MaskedSum(round, total.count, Tensor(total.masked_sum), dict(total.counters))
+
+        return await self._me.compute(close)

@@ -1,0 +1,226 @@
+"""The server's side of a fleet's round: have the task signed, publish it, and unmask the sum of the reports."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+import numpy as np
+
+from hansa.core.params import Params
+from hansa.core.party import Party, broadcast
+from hansa.core.patterns.phase import gather
+from hansa.core.protocol import Numbered
+from hansa.core.tensor import Array, Tensor
+from hansa.device.graph_files import GraphFiles
+from hansa.device.report import decode_sum
+from hansa.device.task import HELPER, MODEL_LABEL, SERVER, TASK_LABEL, Model, Task, Work
+from hansa.errors import RunError
+from hansa.fleet.protocols.messages import (
+    GATEWAY,
+    RECOVERY_SECONDS,
+    MaskedSum,
+    MaskRelease,
+    Publication,
+    Published,
+    ReleaseRequest,
+    Selection,
+    SignedTask,
+    Tally,
+    TaskRequest,
+)
+from hansa.fleet.protocols.settings import FleetTerms
+
+M = TypeVar("M", bound=Numbered)
+
+_MIN_GATEWAY_PATIENCE: Final = 60.0
+"""The least number of seconds for which the server waits for a gateway's sum, before it does without those reports."""
+
+
+class ServedModel(NamedTuple):
+    """A model for devices, with the contents to which it refers. A simulation has no graphs."""
+
+    model: Model
+    params: Params
+    graphs: GraphFiles | None
+
+
+class RoundSum(msgspec.Struct, frozen=True):
+    """The outcome of a round.
+
+    Args:
+        total: the noised sum of the devices' vectors; None if the batch was too small to be released.
+        count: the number of reports in the batch.
+        metrics: the gateways' counters, and the round's duration.
+        notes: what the run's owner should know, by topic.
+    """
+
+    total: Array | None
+    count: int
+    metrics: dict[str, float]
+    notes: dict[str, str]
+
+
+def serialize_parameters(params: Params) -> bytes:
+    """Return a model's trainable parameters as a device downloads them."""
+    return params.flat[: params.layout.trained].astype("<f4").tobytes()
+
+
+async def run_round(
+    terms: FleetTerms, me: Party, round: int, previous_round: int, work: Work, served: ServedModel | None
+) -> RoundSum:
+    """Run a round, and return the sum of its reports.
+
+    Args:
+        terms, me, round: the plan's terms, the server, and the round.
+        previous_round: the last round that the helper has finished; 0 for none.
+        work, served: what the devices compute, and its model.
+
+    Raises:
+        RunError: the helper has refused the round, or does not answer.
+    """
+    start = me.now()
+    await me.send(HELPER, TaskRequest(round, msgspec.json.encode(work), previous_round))
+    signed = await _receive_from_helper(me, SignedTask, round, RECOVERY_SECONDS)
+    _check_task(terms, me, signed, work)
+
+    signatures = {HELPER: signed.signature, SERVER: await me.sign(TASK_LABEL, signed.task)}
+    await _publish(me, round, served, signed.task, signatures)
+
+    tally = await _receive_from_helper(me, Tally, round, terms.protocol.deadline + RECOVERY_SECONDS)
+    patience = min(max(terms.protocol.deadline, _MIN_GATEWAY_PATIENCE), RECOVERY_SECONDS)
+    sums = await _add_gateways(me, tally, work.size, until=me.now() + patience)
+
+    await me.send(HELPER, Selection(round, list(sums.gateways)))
+    await me.send(HELPER, ReleaseRequest(round))
+    release = await _receive_from_helper(me, MaskRelease, round, RECOVERY_SECONDS)
+
+    count = sum(tally.counts.get(gateway, 0) for gateway in sums.gateways)
+    metrics = {name: float(value) for name, value in sorted(sums.counters.items())}
+    metrics |= {"reports_accepted": float(count), "round_seconds": me.now() - start}
+    if count < terms.protocol.min_reports:
+        return RoundSum(None, count, metrics, sums.notes)
+
+    masks = release.masks.array
+    if release.count != count or not _is_sum(masks, work.size):
+        raise RunError(f"the helper's release does not fit the round's {count} reports", party=HELPER, round=round)
+    return RoundSum(decode_sum(sums.total - masks, terms.summands), count, metrics, sums.notes)
+
+
+async def publish_final_model(me: Party, served: ServedModel) -> None:
+    """Give the gateways the run's final model, and wait for those that are online, since the run ends with the server."""
+    round = served.model.round + 1
+    await _publish(me, round, served, task=b"", signatures={})
+    await gather(
+        me,
+        Published,
+        me.roster[GATEWAY],
+        round=round,
+        until=me.now() + _MIN_GATEWAY_PATIENCE,
+        take=lambda _gateway, _confirmation: None,
+        has_quorum=bool,
+    )
+
+
+async def _publish(
+    me: Party, round: int, served: ServedModel | None, task: bytes, signatures: dict[str, bytes]
+) -> None:
+    """Sign the model, and send it to the gateways with the task."""
+    model = b""
+    model_signature = b""
+    params = Params.of({})
+    graphs: list[Tensor] = []
+    if served is not None:
+        model = msgspec.json.encode(served.model)
+        model_signature = await me.sign(MODEL_LABEL, model)
+        params = served.params
+        if served.graphs is not None:
+            contents = (served.graphs.training, served.graphs.inference)
+            graphs = [Tensor(np.frombuffer(content, np.uint8)) for content in contents]
+
+    publication = Publication(round, task, signatures, model, model_signature, graphs, params)
+    await broadcast(me, me.roster[GATEWAY], publication)
+
+
+def _check_task(terms: FleetTerms, me: Party, signed: SignedTask, work: Work) -> None:
+    """Check that the helper's task is the one that the server has asked for, before the server signs it too."""
+    me.verify(HELPER, TASK_LABEL, signed.task, signed.signature)
+    try:
+        task = msgspec.json.decode(signed.task, type=Task)
+    except msgspec.DecodeError as error:
+        raise RunError(f"the helper's task is invalid: {error}", party=HELPER, round=signed.round) from None
+
+    expected = (terms.protocol.population, signed.round, terms.summands, work)
+    if (task.population, task.round, task.summands, task.work) != expected:
+        raise RunError("the helper's task differs from the plan's", party=HELPER, round=signed.round)
+
+
+async def _receive_from_helper(me: Party, kind: type[M], round: int, seconds: float) -> M:
+    """Return the helper's next message of a round.
+
+    Raises:
+        RunError: the helper has withdrawn, or does not answer.
+    """
+    received: list[M] = []
+    arrived = await gather(
+        me, kind, [HELPER], round=round, until=me.now() + seconds, take=lambda _, message: received.append(message)
+    )
+    if received:
+        return received[0]
+
+    if HELPER in arrived.refused:
+        raise RunError(f"the helper refuses: {arrived.refused[HELPER]}", party=HELPER, round=round)
+    raise RunError(
+        f"the helper has not answered for {seconds:g} seconds",
+        party=HELPER,
+        round=round,
+        remedy="start its node, and continue with: hansa resume",
+    )
+
+
+class _GatewaySums(NamedTuple):
+    """The gateways that have sent a valid sum, the total of their sums and counters, and a note on each missing one."""
+
+    gateways: Sequence[str]
+    total: Array
+    counters: Counter[str]
+    notes: dict[str, str]
+
+
+async def _add_gateways(me: Party, tally: Tally, size: int, until: float) -> _GatewaySums:
+    """Add the gateways' masked sums. A gateway without accepted reports is not waited for."""
+    total = np.zeros(size, np.uint32)
+    counters = Counter[str]()
+    missing = {gateway for gateway in me.roster[GATEWAY] if tally.counts.get(gateway, 0) > 0}
+    is_round_empty = not missing
+
+    def add(gateway: str, masked: MaskedSum) -> str | None:
+        missing.discard(gateway)
+        if masked.count != tally.counts.get(gateway, 0) or not _is_sum(masked.total.array, size):
+            return f"its sum of {masked.count} reports does not fit those that the helper has accepted"
+
+        np.add(total, masked.total.array, out=total)
+        counters.update(masked.counters)
+        return None
+
+    # The counters of an empty round say why it is empty, so then any one gateway's are awaited.
+    arrived = await gather(
+        me,
+        MaskedSum,
+        me.roster[GATEWAY],
+        round=tally.round,
+        until=until,
+        take=add,
+        enough=1 if is_round_empty else lambda: not missing,
+    )
+
+    notes = dict(arrived.refused)
+    for gateway in sorted(missing):
+        notes[gateway] = f"its sum did not arrive, so the round lacks its {tally.counts[gateway]} reports"
+    return _GatewaySums(arrived.parties, total, counters, notes)
+
+
+def _is_sum(array: Array, size: int) -> bool:
+    return array.dtype == np.uint32 and array.shape == (size,)

@@ -1,0 +1,353 @@
+"""Cross-device training on a fleet: DP-FedAvg or DP-FTRL with a server optimizer, behind one-shot secure aggregation.
+
+In round t, each of n devices trains the model w and reports its clipped update. With the helper's noise e_t, the server takes
+
+    w <- ServerOptimizer(w, (sum_i clip(delta_i, C) + C e_t / sqrt(1 - q)) / n)
+
+where q is the share of a report's squared norm that holds the loss and the accuracy.
+
+Sources: Bonawitz et al., "Towards Federated Learning at Scale: System Design", MLSys 2019 (check-in, pace steering and
+over-selection); Xu et al., "Federated Learning of Gboard Language Models with Differential Privacy", ACL 2023 (DP-FTRL with a
+minimum separation that each device keeps).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, Literal, final
+
+import numpy as np
+from msgspec.structs import replace
+
+from hansa.config import validation
+from hansa.core.capabilities import ClientWeights, Requirements, list_run_notes
+from hansa.core.frozen_tensors import FrozenTensors
+from hansa.core.learner import Learner, get_full_model
+from hansa.core.params import Params
+from hansa.core.party import Party, get_initial_model
+from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.protocol import Aggregation, Collected, Role
+from hansa.core.tensor import Array, Tensor
+from hansa.core.update import Mean
+from hansa.device import statistics
+from hansa.device.report import get_update_weight
+from hansa.device.task import HELPER, Blob, Model, Work
+from hansa.errors import ConfigError, QuorumNotReached
+from hansa.fleet.protocols.estimates import estimate_statistics
+from hansa.fleet.protocols.exported import ServerModel, inspect_model, prepare_model
+from hansa.fleet.protocols.local_training import check_learner, describe_training
+from hansa.fleet.protocols.messages import DEVICE
+from hansa.fleet.protocols.roles import make_roles
+from hansa.fleet.protocols.rounds import RoundSum, ServedModel, publish_final_model, run_round, serialize_parameters
+from hansa.fleet.protocols.settings import FleetProtocol, FleetTerms
+from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
+from hansa.horizontal.engine.evaluation import Evaluation, make_best_model_getter, report
+from hansa.horizontal.engine.round import RoundState, apply_step
+from hansa.horizontal.optimization.fedopt import stepping
+from hansa.learners.server_optimizers import ServerAdagrad, ServerAdam, ServerSGD, ServerYogi
+from hansa.privacy.budget import spent
+
+THREAT_MODEL: Final = ThreatModel(
+    "Every device that the app admits can download each model, and a CDN may cache it, so **the models are public**. A"
+    " device runs the server's ONNX graph on its examples, but clips and encrypts the result itself, and sends nothing else."
+    " A gateway sees each request's address, token and timing, and which recent runs the device has joined. **ε does not"
+    " cover timing**: the time that training takes shows how many examples a device has, and a graph written for that purpose"
+    " can make it depend on their values. Whoever serves an app's code can replace its SDK, which no protocol prevents."
+)
+
+# Other protocols keep each party's last round in ``RoundState.counted``. A fleet has no such parties, and keeps these two.
+_LAST_HELPER_ROUND: Final = HELPER
+"""The last round that the helper has finished."""
+_LAST_RELEASE: Final = "last release"
+"""The last round that had enough reports."""
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class Fleet(FleetProtocol):
+    """Train or evaluate a model on anonymous devices, with secure aggregation and DP by default.
+
+    A simulation takes each party of its data as one device. In a deployment, devices run an SDK and reach the federation
+    through its gateways.
+
+    *Differences from the paper*: as in DP-FedAvg, devices have equal weights. The sum is divided by the number of reports,
+    which the gateways know anyway, and not by the expected one. Devices choose when to check in, so the accounting assumes no
+    amplification by sampling.
+
+    >>> import hansa as hs
+    >>> plan = hs.Plan(Fleet(population="keyboards", rounds=24, cohort=500, min_separation=12), hs.learners.Softmax())
+    >>> [type(stage).__name__ for stage in hs.aggregation.stages(plan.aggregation)], plan.privacy.epsilon
+    (['Clip', 'HelperSum', 'DPFTRL'], 8.0)
+
+    Args:
+        rounds: the number of rounds.
+        min_separation: a device takes part at most once in this many rounds. A larger value needs less noise, and at least
+            ``cohort * over_selection * min_separation`` devices.
+        server_optimizer: applies the mean update; by default that of FedAvg.
+        train: with False, the devices only evaluate the initial model, such as that of ``[inputs] model``.
+        metrics_share: the share of each report's squared norm that holds the loss and the accuracy of the model that the
+            device has received. The noise on the update grows by 1 / sqrt(1 - ``metrics_share``). With 0, devices measure
+            nothing.
+        max_loss: a device's loss is clamped to at most this. The noise on the reported loss grows with it.
+        missed_quorum: whether a round with too few reports is skipped, or stops the run. A skipped round still counts
+            against ``rounds`` and the budget.
+        evaluate_every: the interval, in rounds, at which the server evaluates the model on its own test set; 0 for never.
+
+    The other arguments are those of :class:`~hansa.fleet.protocols.settings.FleetProtocol`.
+    """
+
+    rounds: int
+    min_separation: int = 1
+    server_optimizer: ServerSGD | ServerAdam | ServerYogi | ServerAdagrad = field(default_factory=ServerSGD)
+    train: bool = True
+    metrics_share: float = 0.1
+    max_loss: float = 10.0
+    missed_quorum: Literal["skip", "stop"] = "skip"
+    evaluate_every: int = 1
+
+    def __post_init__(self) -> None:
+        FleetProtocol.__post_init__(self)
+        validation.count("Fleet.rounds", self.rounds)
+        validation.count("Fleet.min_separation", self.min_separation)
+        validation.in_unit("Fleet.metrics_share", self.metrics_share, one=False)
+        validation.positive("Fleet.max_loss", self.max_loss)
+        validation.not_negative("Fleet.evaluate_every", self.evaluate_every)
+        validation.choice("Fleet.missed_quorum", self.missed_quorum, ("skip", "stop"))
+        if not self.train and (self.server_optimizer != ServerSGD() or self.metrics_share != Fleet.metrics_share):
+            raise ConfigError(
+                "Fleet: with train = false, reports hold only metrics; remove server_optimizer and metrics_share"
+            )
+
+    @property
+    def skips_rounds(self) -> bool:
+        """Whether the run goes on after a round with too few reports."""
+        return self.missed_quorum == "skip"
+
+    @property
+    def planned_rounds(self) -> int:
+        return self.rounds
+
+    @property
+    def separation(self) -> int:
+        return self.min_separation
+
+    @property
+    def evaluation(self) -> Evaluation:
+        """The server's evaluation. Devices report their metrics only inside their noised reports."""
+        return Evaluation(every=self.evaluate_every, parties=0)
+
+    @property
+    def stop(self) -> EarlyStopping:
+        """The rule that selects the best model. It never ends the run."""
+        return EarlyStopping()
+
+    def allows_work(self, work: Work, clip_norm: float) -> bool:
+        if work.model is None:
+            return False
+        return work in [_describe_work(self, clip_norm, work.model, is_classifier) for is_classifier in (False, True)]
+
+    def requirements(self) -> Requirements:
+        return Requirements(
+            data_options=("split_by", "test", "inputs.model", "inputs.layers"),
+            weights=ClientWeights("uniform"),
+        )
+
+    def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        check_learner(learner)
+        terms = FleetTerms.of(self, aggregation)
+        server = Role(
+            partial(_serve, self, terms, learner),
+            receives={},
+            starts=True,
+            saves=RoundState,
+            result=Params,
+            best=make_best_model_getter(self, learner),
+        )
+        return make_roles(terms, learner, server)
+
+
+async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: Party) -> Params:
+    """Run the server's program, and return the final model."""
+    if DEVICE in me.roster:
+        protocol.forecast(len(me.roster[DEVICE]))
+    model = prepare_model(me, plan_learner)
+    learner = model.learner
+
+    state = me.saved if isinstance(me.saved, RoundState) else _init_state(protocol, learner, me)
+    is_classifier = inspect_model(me, model, state.params)
+
+    if me.saved is None:
+        terms.check_size(state.params.layout.trained if protocol.train else 1)
+        state = await _finish_round(protocol, learner, me, state, {}, list_run_notes(protocol, plan_learner, ()))
+    elif state.agreement != me.agreement:
+        state = await _skip_interrupted_round(protocol, terms, learner, me, state)
+
+    while state.round < protocol.most_rounds:
+        round = state.round + 1
+        served = _describe_model(protocol, model, state)
+        work = _describe_work(protocol, terms.clip.clip_norm, served.model, is_classifier)
+        outcome = await run_round(terms, me, round, state.counted.get(_LAST_HELPER_ROUND, 0), work, served)
+
+        state = replace(state, best=protocol.evaluation.holding(state.best, state.params))
+        state = _advance(protocol, learner, me, state, work, outcome)
+        metrics = await _collect_metrics(terms, me, round, work, outcome)
+        state = await _finish_round(protocol, learner, me, state, metrics, _collect_notes(protocol, round, outcome))
+
+    if _LAST_RELEASE not in state.counted:
+        raise _make_quorum_error(protocol, me, state.round, "no round had")
+
+    await publish_final_model(me, _describe_model(protocol, model, state))
+    return get_full_model(learner, state.params, me.data.test)
+
+
+def _init_state(protocol: Fleet, learner: Learner, me: Party) -> RoundState:
+    """Return the state before the first round."""
+    params = get_initial_model(me, learner, me.rng("init"), me.data.test)
+    slots = protocol.server_optimizer.init(params.size, params.flat.dtype.name)
+    return RoundState(0, params, {name: Tensor(slot) for name, slot in slots.items()}, Best(), agreement=me.agreement)
+
+
+async def _skip_interrupted_round(
+    protocol: Fleet, terms: FleetTerms, learner: Learner, me: Party, state: RoundState
+) -> RoundState:
+    """Return the state with which a new attempt begins.
+
+    The interrupted attempt may have opened the next round, which the helper and the devices will not repeat. That round is
+    therefore recorded as skipped.
+    """
+    state = replace(state, agreement=me.agreement)
+    if state.round == protocol.most_rounds:
+        await me.save(state)
+        return state
+
+    state = replace(state, round=state.round + 1, best=protocol.evaluation.holding(state.best, state.params))
+    metrics = await _account(terms, me, state.round)
+    notes = {"resume": "the run was interrupted in this round, which devices cannot repeat; the model stays"}
+    return await _finish_round(protocol, learner, me, state, metrics, notes)
+
+
+def _describe_model(protocol: Fleet, model: ServerModel, state: RoundState) -> ServedModel:
+    """Return the current model as devices get it."""
+    described = Model(
+        population=protocol.population,
+        round=state.round,
+        parameters=Blob.of(serialize_parameters(state.params)),
+        graphs=None if model.graphs is None else model.graphs.describe(),
+        training=describe_training(model.learner, state.params.layout, state.round + 1),
+    )
+    return ServedModel(described, state.params, model.graphs)
+
+
+def _describe_work(protocol: Fleet, clip_norm: float, model: Model, is_classifier: bool) -> Work:
+    """Return what the devices compute with the model."""
+    metrics = [statistics.Mean("loss", 0.0, protocol.max_loss, source="model")]
+    if is_classifier:
+        metrics.append(statistics.Mean("accuracy", 0.0, 1.0, source="model"))
+
+    if not protocol.train:
+        return Work(model, clip_norm=None, statistics=tuple(metrics), statistics_share=1.0)
+    if protocol.metrics_share == 0:
+        metrics = []
+    return Work(model, clip_norm, tuple(metrics), protocol.metrics_share)
+
+
+def _advance(
+    protocol: Fleet, learner: Learner, me: Party, state: RoundState, work: Work, outcome: RoundSum
+) -> RoundState:
+    """Return the state after a round. The model stays if the round had too few reports, or only evaluates.
+
+    Raises:
+        QuorumNotReached: it had too few, and the plan does not skip such a round.
+    """
+    round = state.round + 1
+    counted = {**state.counted, _LAST_HELPER_ROUND: round}
+    if outcome.total is None:
+        if protocol.missed_quorum == "stop":
+            raise _make_quorum_error(protocol, me, round, f"the round had {outcome.count} of")
+        return replace(state, round=round, counted=counted)
+
+    state = replace(state, counted={**counted, _LAST_RELEASE: round})
+    if not protocol.train:
+        return replace(state, round=round)
+
+    delta = _extract_mean_update(state.params, work, outcome.total, outcome.count)
+    mean: Mean[Any] = Mean(delta, weight=outcome.count, count=outcome.count, scalars={})
+    return apply_step(
+        stepping(protocol.server_optimizer),
+        confirmed=False,
+        state=state,
+        collected=Collected(mean, contributors=()),
+        round=round,
+        population=outcome.count,
+        server=me.name,
+        frozen=FrozenTensors.of(learner),
+    )
+
+
+def _extract_mean_update(params: Params, work: Work, total: Array, count: int) -> Array:
+    """Return the mean update in the sum of ``count`` reports, with zeros for the model's constant buffers."""
+    delta = np.zeros(params.size, params.flat.dtype)
+    delta[: work.update_size] = total[: work.update_size] / (get_update_weight(work) * count)
+    return delta
+
+
+def _make_quorum_error(protocol: Fleet, me: Party, round: int, subject: str) -> QuorumNotReached:
+    return QuorumNotReached(
+        f"{subject} the {protocol.min_reports} reports that the helper needs",
+        party=me.name,
+        round=round,
+        remedy=(
+            f"check that devices of the population {protocol.population!r} reach a gateway and that their app's policy allows"
+            " the plan; or lower cohort or min_separation, or raise deadline"
+        ),
+    )
+
+
+async def _collect_metrics(terms: FleetTerms, me: Party, round: int, work: Work, outcome: RoundSum) -> dict[str, float]:
+    """Return a round's counters, the devices' metrics, and the epsilon so far."""
+    metrics = dict(outcome.metrics)
+    if outcome.total is not None:
+        metrics["contributors"] = outcome.count
+        for estimate in estimate_statistics(work, outcome.total, terms.noise_multiplier):
+            if estimate.value is not None:
+                metrics[f"device_{estimate.name}"] = estimate.value
+
+    return metrics | await _account(terms, me, round)
+
+
+async def _account(terms: FleetTerms, me: Party, round: int) -> dict[str, float]:
+    """Return the epsilon after a round and its limit, as metrics; none without DP."""
+    if terms.allowance is None:
+        return {}
+    return {"epsilon": await me.compute(spent, terms.allowance, round), "epsilon_limit": terms.allowance.epsilon}
+
+
+def _collect_notes(protocol: Fleet, round: int, outcome: RoundSum) -> dict[str, str]:
+    """Return what the run's owner should know about a round, by topic."""
+    notes = dict(outcome.notes)
+    if outcome.total is None:
+        notes["quorum"] = (
+            f"{outcome.count} reports arrived, and the helper needs {protocol.min_reports}; the model stays"
+        )
+    if round == protocol.most_rounds < protocol.rounds:
+        notes["privacy"] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
+    return notes
+
+
+async def _finish_round(
+    protocol: Fleet,
+    learner: Learner,
+    me: Party,
+    state: RoundState,
+    metrics: Mapping[str, float],
+    notes: Mapping[str, str],
+) -> RoundState:
+    """Evaluate the model on the server's test set, report the round, and save the checkpoint."""
+    is_last = state.round == protocol.most_rounds
+    best = await report(protocol, learner, me, state.round, state.params, state.best, metrics, notes, is_last)
+
+    state = replace(state, best=best)
+    await me.save(state)
+    return state

@@ -1,0 +1,1 @@
+"""Evaluation across parties: calibration, pooled ROC curves and distributions of metrics."""

@@ -1,0 +1,1 @@
+"""The parts of local training that the learners of all frameworks share."""

@@ -1,0 +1,264 @@
+"""The protocol fleet in simulation: its model, its noise, its defaults, and the laws of every protocol."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.aggregation import helper_sum, stages
+from hansa.errors import ConfigError, QuorumNotReached
+from hansa.fleet.protocols import messages
+from hansa.horizontal import Fleet, RoundRobin
+from hansa.learners import SGD, Linear, ServerAdam, ServerSGD, Softmax
+from hansa.plan import parse
+from hansa.privacy import BLT, PrivacyBudget
+from hansa.privacy.statement import statement
+from hansa.testing import laws
+from hansa.testing.interception import attempted_anew, tampered
+
+LEARNER = Softmax(optimizer=SGD(0.5, momentum=0.5), batch_size=4, epochs=2)
+
+
+def make_devices(count, features=5):
+    rng = np.random.default_rng(0)
+    weights = rng.normal(size=(features, 3))
+    parties = {}
+    for index in range(count):
+        x = rng.normal(size=(10 + index % 7, features)).astype(np.float32)
+        parties[f"phone-{index}"] = x, (x @ weights).argmax(axis=1)
+    return hs.data.from_parties(parties, test=0.2)
+
+
+def make_fleet(**settings):
+    defaults = {"population": "phones", "rounds": 3, "cohort": 4, "over_selection": 1, "deadline": 10.0}
+    return Fleet(**{**defaults, **settings})
+
+
+def simulate(plan, data, **settings):
+    run = hs.simulate(plan, data, **settings)
+    run.raise_if_failed()
+    return run
+
+
+@pytest.mark.parametrize(
+    ("server_optimizer", "algorithm", "settings"),
+    [
+        (ServerSGD(), hs.FedAvg, {}),
+        (ServerSGD(0.5, momentum=0.9), hs.horizontal.FedAvgM, {"server_learning_rate": 0.5}),
+        (ServerAdam(0.1), hs.horizontal.FedAdam, {"server_learning_rate": 0.1}),
+    ],
+)
+def test_without_noise_it_equals_fedopt_on_the_same_cohorts(server_optimizer, algorithm, settings):
+    data = make_devices(12)
+    aggregation = hs.clip(0.7) | hs.mean("uniform")
+    reference = hs.Plan(algorithm(rounds=5, cohort=4, sampling=RoundRobin(), **settings), LEARNER, aggregation)
+    fleet = make_fleet(rounds=5, min_separation=3, server_optimizer=server_optimizer, differential_privacy=False)
+
+    expected = simulate(reference, data).params.flat
+    laws.equals_oracle(hs.Plan(fleet, LEARNER, aggregation), data, expected, atol=1e-5)
+
+
+def test_evaluation_gives_the_mean_of_the_devices_metrics_and_keeps_the_model():
+    data = make_devices(8)
+    trained = simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=8), LEARNER), data)
+    fleet = make_fleet(rounds=1, cohort=8, train=False, differential_privacy=False)
+
+    run = simulate(hs.Plan(fleet, LEARNER, inputs={"model": "run:first"}), data, inputs={"model": trained})
+
+    scores = [LEARNER.evaluate(trained.params, data.shard(index).test) for index in range(8)]
+    assert run.metrics["device_loss"] == pytest.approx(np.mean([score["loss"] for score in scores]), abs=1e-5)
+    assert run.metrics["device_accuracy"] == pytest.approx(np.mean([score["accuracy"] for score in scores]), abs=1e-5)
+    assert run.params.equals(trained.params)
+
+
+def test_a_regression_reports_no_accuracy():
+    rng = np.random.default_rng(0)
+    data = hs.data.from_parties({f"d{i}": (rng.normal(size=(9, 2)), rng.normal(size=9)) for i in range(4)})
+    run = simulate(hs.Plan(make_fleet(differential_privacy=False), Linear()), data)
+    assert "device_loss" in run.metrics and "device_accuracy" not in run.metrics
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("share", [0.0, 0.5])
+def test_the_noise_on_the_model_is_that_of_the_multiplier(share):
+    data = make_devices(4, features=2000)
+    fleet = make_fleet(rounds=1, metrics_share=share)
+    noised = simulate(hs.Plan(fleet, LEARNER, hs.clip(0.3) | helper_sum() | hs.gaussian(2.0)), data)
+    exact = simulate(hs.Plan(replace(fleet, differential_privacy=False), LEARNER, hs.clip(0.3) | helper_sum()), data)
+
+    noise = noised.params.flat - exact.params.flat
+    assert noise.std() == pytest.approx(2.0 * 0.3 / 4 / np.sqrt(1 - share), rel=0.05)
+
+
+@pytest.mark.slow
+def test_correlated_noise_cancels_over_the_rounds_as_its_matrix_says():
+    rounds = 8
+    data = make_devices(16, features=2000)
+    still = replace(LEARNER, optimizer=SGD(1e-12))
+    fleet = make_fleet(rounds=rounds, cohort=2, quorum=1.0, min_separation=rounds, metrics_share=0)
+    run = simulate(hs.Plan(fleet, still, hs.clip(1.0) | helper_sum() | hs.dp_ftrl(2.0, BLT(rounds))), data)
+
+    column = BLT(rounds).weights(rounds)
+    strategy = sum(np.diag(np.full(rounds - lag, weight), -lag) for lag, weight in enumerate(column))
+    prefix_sum_std = np.linalg.norm(np.linalg.inv(strategy).sum(axis=0))
+    assert prefix_sum_std < 0.6 * np.sqrt(rounds)
+    assert run.params.flat.std() == pytest.approx(2.0 * prefix_sum_std / 2, rel=0.05)
+
+
+@pytest.mark.slow
+def test_a_plan_has_secure_aggregation_and_dp_by_default_and_keeps_them_in_its_text():
+    plan = hs.Plan(make_fleet(rounds=6, min_separation=3), LEARNER)
+    assert [type(stage).__name__ for stage in stages(plan.aggregation)] == ["Clip", "HelperSum", "DPFTRL"]
+    assert parse(plan.to_toml(), {})[0] == plan
+
+    (claim,) = statement(plan).dp
+    run = simulate(plan, make_devices(12))
+    assert 7.9 < claim.epsilon <= 8
+    assert run.metrics["epsilon"] == claim.epsilon
+    assert any("Fabricated devices" in threat for threat in statement(plan).threats)
+    assert "the server adds" not in str(statement(plan)) and "trusts the server" not in str(statement(plan))
+
+
+@pytest.mark.slow
+def test_epsilon_follows_the_devices_separation_and_not_the_size_of_the_population():
+    def make_plan(population):
+        return hs.Plan(make_fleet(rounds=6, min_separation=2), LEARNER, privacy=PrivacyBudget(3, population=population))
+
+    round_robin = hs.FedAvg(rounds=6, cohort=4, sampling=RoundRobin())
+    aggregation = hs.clip(1.0) | hs.mean("uniform")
+    reference = hs.Plan(round_robin, LEARNER, aggregation, privacy=PrivacyBudget(3, population=8))
+
+    noise = stages(reference.aggregation)[-1]
+    assert stages(make_plan(None).aggregation)[-1] == noise
+    assert stages(make_plan(10**6).aggregation)[-1] == noise
+
+
+@pytest.mark.parametrize(
+    ("build", "match"),
+    [
+        (lambda: hs.Plan(make_fleet(), LEARNER, hs.clip(1.0) | hs.secure_sum()), "helper_sum"),
+        (lambda: hs.Plan(make_fleet(), LEARNER, hs.aggregation.robust.Median()), "helper_sum"),
+        (lambda: hs.Plan(hs.FedAvg(rounds=1, cohort=4), LEARNER, hs.clip(1.0) | helper_sum()), "fleet"),
+        (lambda: hs.Plan(make_fleet(differential_privacy=False), LEARNER, privacy=PrivacyBudget(1)), "contradicts"),
+        (lambda: hs.Plan(make_fleet(differential_privacy=False), replace(LEARNER, keep_optimizer=True)), "keep_opt"),
+        (
+            lambda: hs.Plan(make_fleet(differential_privacy=False), hs.learners.Softmax(class_weights="balanced")),
+            "class_weights",
+        ),
+        (lambda: make_fleet(population="My Phones"), "population"),
+        (lambda: make_fleet(cohort=2, quorum=0.5), "one report"),
+        (lambda: make_fleet(train=False, server_optimizer=ServerAdam(0.1)), "server_optimizer"),
+    ],
+)
+def test_what_devices_cannot_do_is_rejected_with_the_plan(build, match):
+    with pytest.raises(ConfigError, match=match):
+        build()
+
+
+def test_a_simulation_with_too_few_devices_for_the_separation_is_rejected():
+    plan = hs.Plan(make_fleet(min_separation=3, differential_privacy=False), LEARNER)
+    with pytest.raises(ConfigError, match="min_separation"):
+        simulate(plan, make_devices(11))
+
+
+def test_over_selection_ends_the_round_at_the_cohort():
+    run = simulate(hs.Plan(make_fleet(over_selection=1.5, differential_privacy=False), LEARNER), make_devices(12))
+    assert (run.metrics["tasks"], run.metrics["reports_accepted"], run.metrics["reports_late"]) == (6, 4, 2)
+
+
+def lose_reports(rounds, devices):
+    def rewrite(sender, to, message):
+        is_lost = isinstance(message, messages.DeviceReport) and message.round in rounds and sender in devices
+        return None if is_lost else message
+
+    return rewrite
+
+
+def test_a_round_below_the_minimum_batch_is_skipped_or_stops_the_run():
+    data = make_devices(4)
+    fleet = make_fleet(rounds=2, quorum=0.75, differential_privacy=False)
+    first_round = simulate(hs.Plan(replace(fleet, rounds=1), LEARNER), data)
+
+    one_lost = simulate(hs.Plan(tampered(fleet, lose_reports({2}, {"phone-0"})), LEARNER), data)
+    assert one_lost.metrics["contributors"] == 3
+
+    two_lost = lose_reports({2}, {"phone-0", "phone-1"})
+    skipped = simulate(hs.Plan(tampered(fleet, two_lost), LEARNER), data)
+    assert skipped.params.equals(first_round.params)
+    assert "quorum" in skipped.history[-1].note
+
+    stopped = hs.simulate(hs.Plan(tampered(replace(fleet, missed_quorum="stop"), two_lost), LEARNER), data)
+    assert isinstance(stopped.error, QuorumNotReached)
+
+
+def test_a_run_that_no_round_fills_does_not_complete():
+    protocol = tampered(make_fleet(differential_privacy=False), lose_reports({1, 2, 3}, {"phone-0"}))
+    assert isinstance(hs.simulate(hs.Plan(protocol, LEARNER), make_devices(4)).error, QuorumNotReached)
+
+
+def test_an_undecryptable_report_is_left_out_and_counted():
+    def damage(sender, to, message):
+        if isinstance(message, messages.DeviceReport) and sender == "phone-0":
+            return messages.DeviceReport(message.round, message.report_id, bytes(80), message.masked)
+        return message
+
+    data = make_devices(4)
+    fleet = make_fleet(quorum=0.75, differential_privacy=False)
+    damaged = simulate(hs.Plan(tampered(fleet, damage), LEARNER), data)
+    absent = simulate(hs.Plan(tampered(fleet, lose_reports({1, 2, 3}, {"phone-0"})), LEARNER), data)
+
+    assert damaged.metrics["reports_rejected_undecryptable"] == 1
+    np.testing.assert_allclose(damaged.params.flat, absent.params.flat, atol=1e-6)
+
+
+def test_a_new_attempt_skips_the_round_that_may_have_been_opened():
+    data = make_devices(4)
+    states = simulate(hs.Plan(make_fleet(rounds=1, differential_privacy=False), LEARNER), data).states
+    longer = make_fleet(rounds=4, differential_privacy=False)
+
+    resumed = simulate(hs.Plan(attempted_anew(longer, states), LEARNER), data)
+    assert [record.round for record in resumed.history] == [2, 3, 4]
+    assert "interrupted" in resumed.history[0].note and "contributors" not in resumed.history[0].metrics
+
+    without_helper = {party: state for party, state in states.items() if party != "helper"}
+    refused = hs.simulate(hs.Plan(attempted_anew(longer, without_helper), LEARNER), data)
+    assert "lost its state" in str(refused.error)
+
+
+@pytest.mark.slow
+def test_nobody_sees_an_update():
+    received = {
+        "server": {messages.SignedTask, messages.Tally, messages.MaskedSum, messages.MaskRelease, messages.Published},
+        "gateway": {messages.Publication, messages.DeviceReport, messages.Verdicts, messages.Closing},
+        "helper": {messages.TaskRequest, messages.Arrivals, messages.Selection, messages.ReleaseRequest},
+        "device": {messages.DeviceTask},
+    }
+    laws.discloses_only(hs.Plan(make_fleet(differential_privacy=False), LEARNER), make_devices(4), received)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("law", [laws.resumes_identically, laws.survives_state_loss, laws.survives_replay])
+def test_it_recovers(law):
+    law(hs.Plan(make_fleet(rounds=4, min_separation=2, over_selection=1.25), LEARNER), make_devices(10))
+
+
+@pytest.mark.slow
+def test_no_schedule_deadlocks_it_or_breaks_the_masks():
+    def check_bounded(run):
+        assert np.linalg.norm(run.params.flat) <= 3 * 1.001  # each round moves the model by at most the clip norm
+
+    plan = hs.Plan(make_fleet(quorum=0.5, over_selection=1.5, differential_privacy=False), LEARNER)
+    laws.never_deadlocks(plan, make_devices(6), errors=(hs.errors.RunError,), right=check_bounded, examples=25)
+
+
+@pytest.mark.parametrize(
+    ("separation", "message"),
+    [
+        (1, "a round needs 4 reports, which takes 4 devices; the data has 3. Lower cohort$"),
+        (2, "once in 2 rounds, which takes 8 devices; the data has 3. Lower cohort or min_separation$"),
+    ],
+)
+def test_error_for_too_few_devices_names_only_settings_that_help(separation, message):
+    with pytest.raises(ConfigError, match=message):
+        make_fleet(min_separation=separation).forecast(3)
