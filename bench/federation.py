@@ -38,9 +38,9 @@ from bench.memory import children, read_cpu_time, require_proc
 from bench.noop_learner import write_package
 from hansa.core.examples import Examples, Shard
 from hansa.deployment.daemon import run_hub
+from hansa.deployment.guard.policy import HubPolicy, Policy
 from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.identity import Credentials, read_invitation
-from hansa.deployment.machine.policy import HubPolicy, Policy
 from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeSettings, Store
 from hansa.deployment.node.node import Node
 from hansa.deployment.node.owner_socket import listening

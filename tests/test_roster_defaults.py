@@ -3,7 +3,7 @@
 import pytest
 
 import hansa as hs
-from hansa.deployment.machine.policy import RunRequest, list_obstacles
+from hansa.deployment.guard.policy import RunRequest, list_obstacles
 from hansa.deployment.machine.settings import load_new_node_policy
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.plan_summary import summary_of

@@ -15,11 +15,11 @@ pytest.importorskip("grpc")
 from hansa.cli import main
 from hansa.deployment import daemon
 from hansa.deployment.client import credentials_at
+from hansa.deployment.guard.ledger.owner_messages import BudgetList, DatasetBudget
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.hub.bootstrap import create
-from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, template_hub, template_node
 from hansa.deployment.node import owner_socket
-from hansa.deployment.node.ledger.owner_messages import BudgetList, DatasetBudget
 from hansa.deployment.operations import doctor
 from hansa.deployment.process.address import Route
 from hansa.errors import ConfigError, MissingExtra, Unreachable

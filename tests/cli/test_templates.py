@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from hansa.cli.local.init import init, list_templates
-from hansa.deployment.machine.policy import RunRequest, list_obstacles
+from hansa.deployment.guard.policy import RunRequest, list_obstacles
 from hansa.deployment.machine.settings import load_new_node_policy
 from hansa.errors import ConfigError
 from hansa.plan import Plan

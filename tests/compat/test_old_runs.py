@@ -16,7 +16,7 @@ from hansa.cli.app import main
 from hansa.core.message import decode, encode, tag_in
 from hansa.core.params import Params
 from hansa.core.tensor import Tensor
-from hansa.deployment.machine.policy import Policy, RunRequest, check
+from hansa.deployment.guard.policy import Policy, RunRequest, check
 from hansa.errors import ConfigError, MalformedMessage, PolicyRefused, ResumeError
 from hansa.horizontal import TrainTask
 from hansa.simulation import FaultPlan, Simulation

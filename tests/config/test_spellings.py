@@ -28,7 +28,7 @@ from hansa.data import codebook
 from hansa.data.readers.encoding.columns import identify_encoding
 from hansa.data.readers.table_options import TableOptions
 from hansa.deployment import HubSettings, NodeSettings, Policy
-from hansa.deployment.machine import policy as policies
+from hansa.deployment.guard import policy as policies
 from hansa.deployment.machine import settings as machine
 from hansa.deployment.placement import Deployment
 from hansa.errors import ConfigError, DataError, PlanError, PolicyRefused

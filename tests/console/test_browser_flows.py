@@ -21,11 +21,11 @@ from hansa.console.hub_runs import HubRuns
 from hansa.console.member import Member
 from hansa.console.member_logins import MemberLogins
 from hansa.deployment import client
+from hansa.deployment.guard.release.owner_messages import ListReleases, ReleaseList
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.invitation import read_invitation
 from hansa.deployment.identity.login_tokens import create_login_token
 from hansa.deployment.node import owner_socket
-from hansa.deployment.node.release.owner_messages import ListReleases, ReleaseList
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api

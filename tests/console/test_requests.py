@@ -17,9 +17,9 @@ from hansa.console.approval.page import render_requests
 from hansa.console.folders import Folders
 from hansa.console.member import Member
 from hansa.console.sessions import Sessions
+from hansa.deployment.guard.run_facts import DataFacts
 from hansa.deployment.node import owner_messages
 from hansa.deployment.node.owner_messages import PendingList, PendingRun
-from hansa.deployment.node.run_facts import DataFacts
 from tests.console.test_app import HOST, Browser
 from tests.deployment.node.test_owner_socket import running
 from tests.deployment.node.test_review import make_facts

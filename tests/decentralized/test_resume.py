@@ -5,7 +5,7 @@ import pytest
 
 import hansa as hs
 from hansa.decentralized import D2, Choco, ExactDiffusion, Exponential, GoSGD, GradientTracking, PushSum, Ring
-from hansa.deployment.node.egress import NodeEgress
+from hansa.deployment.guard.egress import NodeEgress
 from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import round_of
 from tests.decentralized.helpers import DATA, LEARNER

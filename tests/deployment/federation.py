@@ -43,6 +43,7 @@ from hansa.core.params import Params
 from hansa.data import Dirichlet, split_for_unit
 from hansa.data.federated import FederatedData
 from hansa.data.site.request import AS_BOUND
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.service import serving
@@ -52,7 +53,6 @@ from hansa.deployment.identity.certificates import read
 from hansa.deployment.identity.csr import make_request, read_request
 from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.identity.names import MemberKind
-from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.settings import HubSettings, NodeLimits, NodeSettings
 from hansa.deployment.machine.supervisor import Workers as AnyWorkers
 from hansa.deployment.node.node import Node

@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 
 import hansa as hs
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.identity import Credentials
-from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.data.loading import load_serialized

@@ -10,7 +10,7 @@ import pytest
 
 from hansa.core.message import encode
 from hansa.deployment.catalogue import directory
-from hansa.deployment.machine.policy import PolicyRule
+from hansa.deployment.guard.policy import PolicyRule
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
 from hansa.deployment.operations.doctor.loading import check_data

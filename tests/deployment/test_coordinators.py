@@ -14,13 +14,13 @@ from msgspec import structs
 import hansa as hs
 from hansa.config.programs import Program
 from hansa.deployment.bundles.settings import BundleSettings
+from hansa.deployment.guard.driver_runs import require_valid_coordinator
 from hansa.deployment.identity.coordinator_names import is_coordinator_of, make_coordinator_name
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.keys import SealingKeys, make_tls_key
 from hansa.deployment.identity.names import party_name
 from hansa.deployment.machine.settings import HubLimits, NodeSettings, load_node
-from hansa.deployment.node.driver_runs import require_valid_coordinator
 from hansa.deployment.node.owner_handlers import handle_owner_request
 from hansa.deployment.node.owner_messages import ListAsked
 from hansa.deployment.node.review.sections import review_run

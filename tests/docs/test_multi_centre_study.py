@@ -12,7 +12,7 @@ import pytest
 import hansa as hs
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import File, read_steps
-from hansa.deployment.machine.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.review.sections import review_run
 from hansa.deployment.worker.data import binding

@@ -119,8 +119,8 @@ def test_every_policy_setting_and_member_kind_is_documented() -> None:
     from typing import get_args
 
     from hansa.config.settings import settings
+    from hansa.deployment.guard.policy import Policy
     from hansa.deployment.identity.names import MemberKind
-    from hansa.deployment.machine.policy import Policy
 
     policy = (HOW_TO.parent / "reference" / "node-policy.md").read_text(encoding="utf-8")
     for name in (setting.name for setting in settings(Policy)):

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from hansa.config.settings import settings
-from hansa.deployment.machine.policy import Policy
+from hansa.deployment.guard.policy import Policy
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 TEXT = (ROOT / "docs" / "explanation" / "threat-model.md").read_text(encoding="utf-8")

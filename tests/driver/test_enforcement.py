@@ -19,8 +19,8 @@ from hansa.core.examples import Examples
 from hansa.core.protocol import Withdraw
 from hansa.core.rng import Key
 from hansa.deployment.audit_log.reader import records
-from hansa.deployment.machine.policy import RunRequest, check
-from hansa.deployment.machine.policy.rules import Required
+from hansa.deployment.guard.policy import RunRequest, check
+from hansa.deployment.guard.policy.rules import Required
 from hansa.driver.base import make_roles
 from hansa.driver.client import SETTINGS
 from hansa.driver.flower import FlowerServer

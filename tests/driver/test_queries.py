@@ -17,13 +17,13 @@ from hansa.core.disclosure import DisclosureRules
 from hansa.deployment.audit_log.activity import LogIndex
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.guard.ledger.copies import Ledger
+from hansa.deployment.guard.ledger.freezing import require_not_frozen
+from hansa.deployment.guard.policy import Policy, RunRequest, check
+from hansa.deployment.guard.policy.query_checks import count_queries
+from hansa.deployment.guard.policy.rules import PolicyRule
+from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.hub.resuming.constraints import find_constraint
-from hansa.deployment.machine.policy import Policy, RunRequest, check
-from hansa.deployment.machine.policy.query_checks import count_queries
-from hansa.deployment.machine.policy.rules import PolicyRule
-from hansa.deployment.node.ledger.copies import Ledger
-from hansa.deployment.node.ledger.freezing import require_not_frozen
-from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.store import Database
 from hansa.deployment.wire.api import Done, Revoke
 from hansa.deployment.wire.packets import Offer, Start

@@ -16,7 +16,7 @@ import numpy as np
 import hansa as hs
 from hansa.artifacts import model_file
 from hansa.core.params import Params
-from hansa.deployment.machine.policy import HubPolicy
+from hansa.deployment.guard.policy import HubPolicy
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, load_new_node_policy
 from hansa.deployment.wire.reasons import format_obstacles, split_refusal
 from hansa.deployment.worker.data.binding import Binding

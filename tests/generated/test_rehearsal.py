@@ -14,7 +14,7 @@ import pytest
 import hansa as hs
 from hansa.artifacts.result_table import read_answer
 from hansa.config.toml import to_toml
-from hansa.deployment.machine.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.worker.data.binding import Binding
 from hansa.errors import HansaError
 from tests.deployment.federation import ANYTHING, drive

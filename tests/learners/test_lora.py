@@ -19,7 +19,7 @@ from hansa.config.registry import importing_only
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
-from hansa.deployment.machine.policy import Policy
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError
 from hansa.learners import Adam, DPSGDConfig, LoRA, Torch

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 import hansa as hs
 from hansa.analytics import Analysis, Histogram, RecordLevelDP
 from hansa.core.privacy.claim import DPClaim
-from hansa.deployment.machine.policy import Policy
-from hansa.deployment.node.privacy_ledger import compute_balance
+from hansa.deployment.guard.policy import Policy
+from hansa.deployment.guard.privacy_ledger import compute_balance
 from hansa.deployment.node.review.guarantee import describe_guarantee
 from hansa.privacy.lineage import Ancestor
 from hansa.privacy.rating import rate_guarantee

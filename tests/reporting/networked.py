@@ -13,8 +13,8 @@ import numpy as np
 
 import hansa as hs
 from hansa.core.examples import Shard
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.identity.credentials import Credentials
-from hansa.deployment.machine.policy import Policy
 from hansa.deployment.wire import api
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import ANYTHING, Federation, federation, iris

@@ -12,10 +12,10 @@ from hansa.errors import ConfigError, NotAuthorized, VersionMismatch
 if TYPE_CHECKING:
     from hansa.console.audit_files import AuditFiles
     from hansa.deployment.bundles.review import PendingBundle
+    from hansa.deployment.guard.release.owner_messages import PendingRelease
     from hansa.deployment.identity.credentials import Credentials
     from hansa.deployment.identity.oidc_users import OidcUser
     from hansa.deployment.node.owner_messages import PendingList
-    from hansa.deployment.node.release.owner_messages import PendingRelease
     from hansa.deployment.wire.definitions import DefinitionApproval
 
 M = TypeVar("M", bound=Message)
@@ -206,8 +206,8 @@ class Member:
 
     def list_definitions(self) -> tuple[DefinitionApproval, ...]:
         """Return the definitions that are approved for later runs. Raises as :meth:`list_requests` does."""
+        from hansa.deployment.guard.definitions.owner_messages import DefinitionList, ListDefinitions
         from hansa.deployment.node import owner_socket
-        from hansa.deployment.node.definitions.owner_messages import DefinitionList, ListDefinitions
 
         self._require_owner()
         try:
@@ -217,8 +217,8 @@ class Member:
 
     def approve_with_definitions(self, run: str) -> None:
         """Approve a run, and its definitions for later runs. Raises as :meth:`answer` does."""
+        from hansa.deployment.guard.definitions.owner_messages import ApproveDefinitions
         from hansa.deployment.node import owner_messages, owner_socket
-        from hansa.deployment.node.definitions.owner_messages import ApproveDefinitions
 
         self._require_owner()
         if not self.may_decide:
@@ -227,8 +227,8 @@ class Member:
 
     def revoke_definitions(self, data: str, digest: str) -> None:
         """Revoke the approval of definitions for a dataset. Raises as :meth:`answer` does."""
+        from hansa.deployment.guard.definitions.owner_messages import RevokeDefinitions
         from hansa.deployment.node import owner_socket
-        from hansa.deployment.node.definitions.owner_messages import RevokeDefinitions
         from hansa.deployment.wire import api
 
         self._require_owner()
@@ -238,16 +238,16 @@ class Member:
 
     def list_releases(self, prefix: str = "") -> tuple[PendingRelease, ...]:
         """Return the results that wait for the owner. Raises as :meth:`list_requests` does."""
+        from hansa.deployment.guard.release.owner_messages import ListReleases, ReleaseList
         from hansa.deployment.node import owner_socket
-        from hansa.deployment.node.release.owner_messages import ListReleases, ReleaseList
 
         self._require_owner()
         return owner_socket.ask(self._home, ListReleases(prefix), ReleaseList).releases
 
     def answer_release(self, run: str, *, release: bool, reason: str = "") -> None:
         """Release a result, or withhold it with a reason that its submitter sees. Raises as :meth:`answer` does."""
+        from hansa.deployment.guard.release.owner_messages import AnswerRelease
         from hansa.deployment.node import owner_messages, owner_socket
-        from hansa.deployment.node.release.owner_messages import AnswerRelease
 
         self._require_owner()
         if not self.may_decide:

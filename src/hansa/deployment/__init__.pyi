@@ -1,13 +1,13 @@
 from hansa.data.site.binding import Binding as Binding
 from hansa.deployment.daemon import run_hub as run_hub
 from hansa.deployment.daemon import run_node as run_node
+from hansa.deployment.guard.policy import Policy as Policy
+from hansa.deployment.guard.policy import PolicyRule as PolicyRule
 from hansa.deployment.hub.bootstrap import create as create
 from hansa.deployment.hub.hub import Hub as Hub
 from hansa.deployment.hub.service import serving as serving
 from hansa.deployment.identity.credentials import Credentials as Credentials
 from hansa.deployment.identity.invitation import read_invitation as read_invitation
-from hansa.deployment.machine.policy import Policy as Policy
-from hansa.deployment.machine.policy import PolicyRule as PolicyRule
 from hansa.deployment.machine.settings import HubSettings as HubSettings
 from hansa.deployment.machine.settings import NodeSettings as NodeSettings
 from hansa.deployment.machine.settings import load_hub as load_hub

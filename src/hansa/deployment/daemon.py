@@ -25,6 +25,7 @@ from hansa.core.site import EXCHANGE_FOLDER
 from hansa.core.untrusted_folder import UntrustedFolder
 from hansa.deployment.audit_log.reader import LOG_FILE
 from hansa.deployment.client import ADDRESS, is_free, listens_at
+from hansa.deployment.guard.policy import describe_unbound, find_empty_allowlists
 from hansa.deployment.hub.bootstrap import create, lock_bootstrap
 from hansa.deployment.hub.cosigning import PUBLISH_INTERVAL
 from hansa.deployment.hub.external_witnesses import WitnessClient
@@ -35,7 +36,6 @@ from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.files import private_folder, write_private
 from hansa.deployment.identity.names import party_name
 from hansa.deployment.machine.gpus import select_gpus
-from hansa.deployment.machine.policy import describe_unbound, find_empty_allowlists
 from hansa.deployment.machine.reloading import Reload, SettingsReloader, list_secrets
 from hansa.deployment.machine.settings import (
     HubSettings,

@@ -18,17 +18,17 @@ from hansa.config import schema
 from hansa.config.toml import read_toml_text
 from hansa.data import FederatedData
 from hansa.deployment.blocking import run_blocking
+from hansa.deployment.guard.data_floors import require_floors
+from hansa.deployment.guard.driver_runs import select_local_code
+from hansa.deployment.guard.offer_checks import list_offer_obstacles
+from hansa.deployment.guard.policy import ANY
+from hansa.deployment.guard.policy.definition_checks import find_threshold
+from hansa.deployment.guard.policy.refusal import collect_into
+from hansa.deployment.guard.release.checks import needs_hold, require_holdable
 from hansa.deployment.hub.published_variants import Variant, find_published_variant, find_quorum_variant
 from hansa.deployment.identity.coordinator_names import make_coordinator_name
 from hansa.deployment.identity.names import HUB
-from hansa.deployment.machine.policy import ANY
-from hansa.deployment.machine.policy.definition_checks import find_threshold
-from hansa.deployment.machine.policy.refusal import collect_into
 from hansa.deployment.machine.settings import NodeSettings, parse, template_node
-from hansa.deployment.node.data_floors import require_floors
-from hansa.deployment.node.driver_runs import select_local_code
-from hansa.deployment.node.offer_checks import list_offer_obstacles
-from hansa.deployment.node.release.checks import needs_hold, require_holdable
 from hansa.deployment.wire.definitions import Comparison
 from hansa.deployment.wire.packets import Offer, OfferWithBundle
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE, summary_of

@@ -34,13 +34,13 @@ from hansa.data.lazy.deferred import DeferredParties
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import split_and_convert
 from hansa.data.site.request import AS_BOUND
+from hansa.deployment.guard.policy import HubPolicy, Policy
 from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.service import serving
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.invitation import read_invitation
 from hansa.deployment.identity.names import HUB
-from hansa.deployment.machine.policy import HubPolicy, Policy
 from hansa.deployment.machine.settings import HubSettings, NodeSettings
 from hansa.deployment.node.node import Node
 from hansa.deployment.process.address import Address

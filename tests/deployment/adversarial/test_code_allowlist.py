@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from hansa.config import registry
-from hansa.deployment.machine.policy import HubPolicy
+from hansa.deployment.guard.policy import HubPolicy
 from hansa.deployment.machine.settings import HubSettings, parse
 from hansa.errors import ConfigError
 from tests.deployment.federation import ANYTHING, PLAN, TWO, drive, federation

@@ -490,7 +490,7 @@ def test_node_stops_if_hub_disconnects_during_handshake(tmp_path: Path) -> None:
 
 
 def test_pending_offers_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from hansa.deployment.node import offer_checks
+    from hansa.deployment.guard import offer_checks
 
     monkeypatch.setattr(offer_checks, "MAX_WAITING_RUNS", 5)
 

@@ -13,12 +13,12 @@ import numpy as np
 
 import hansa as hs
 from hansa.core.protocol import Protocol
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.identity import read_invitation
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.enrolment import Enrolment
-from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeSettings
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log

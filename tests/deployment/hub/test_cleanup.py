@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from hansa.deployment.guard.egress import ActiveRun
 from hansa.deployment.machine.supervisor import RunSpec
-from hansa.deployment.node.egress import ActiveRun
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, Mailbox, NodeRunTable, Parcel, RunTable
 from hansa.deployment.wire.packets import MAX_PACKET, Offer, Trouble

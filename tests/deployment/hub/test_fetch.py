@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.hub import service
 from hansa.deployment.identity.credentials import Credentials
-from hansa.deployment.machine.policy import Policy
 from hansa.deployment.transport.hub_client import FILES, calling
 from hansa.deployment.wire import api
 from hansa.errors import LinkError, NotAuthorized

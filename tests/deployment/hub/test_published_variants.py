@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 import hansa as hs
-from hansa.deployment.machine.policy import PolicyRule
+from hansa.deployment.guard.policy import PolicyRule
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.wire.events import PublishedSelected
 from hansa.privacy import PrivacyBudget

@@ -19,15 +19,15 @@ from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.cli import main
 from hansa.console.member import Member
 from hansa.deployment.audit_log.reader import records
+from hansa.deployment.guard.policy import Policy
+from hansa.deployment.guard.policy.comparison import list_relaxed_settings
+from hansa.deployment.guard.release.checks import require_holdable
+from hansa.deployment.guard.release.owner_messages import AnswerRelease, ListReleases, PendingRelease, ReleaseList
 from hansa.deployment.identity import Credentials
-from hansa.deployment.machine.policy import Policy
-from hansa.deployment.machine.policy.comparison import list_relaxed_settings
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.owner_handlers import handle_owner_request
 from hansa.deployment.node.owner_messages import Approved
-from hansa.deployment.node.release.checks import require_holdable
-from hansa.deployment.node.release.owner_messages import AnswerRelease, ListReleases, PendingRelease, ReleaseList
 from hansa.deployment.outputs.preview import read_preview
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import TERMINAL
@@ -41,7 +41,7 @@ from hansa.errors import ConfigError, NotAuthorized, PolicyRefused
 from hansa.remote.job import Job
 from tests.console.test_requests import log_in
 from tests.deployment.federation import ANYTHING, PLAN, TWO, Federation, drive, federation, iris
-from tests.deployment.node.test_approvals import BOTH, EVE, INES, JAN, sign
+from tests.deployment.guard.test_approvals import BOTH, EVE, INES, JAN, sign
 
 MANUAL = replace(ANYTHING, release="manual")
 TRAINING = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")

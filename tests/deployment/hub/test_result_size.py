@@ -7,7 +7,7 @@ import pytest
 pytest.importorskip("torch")
 from torch import nn
 
-from hansa.deployment.machine.policy import HubPolicy
+from hansa.deployment.guard.policy import HubPolicy
 from hansa.deployment.machine.settings import HubLimits, HubSettings
 from tests.deployment.federation import ANYTHING, TWO, drive, federation
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from hansa.deployment.guard.egress import ActiveRun
 from hansa.deployment.identity import Credentials, read_invitation
 from hansa.deployment.machine.settings import NodeLimits
 from hansa.deployment.machine.supervisor import RunSpec
-from hansa.deployment.node.egress import ActiveRun
 from hansa.deployment.node.node import Node
 from hansa.deployment.store import Parcel
 from hansa.deployment.transport import hub_client

@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("grpc")
 
 from hansa.deployment.audit_log.reader import records
-from hansa.deployment.machine.policy import PolicyRule
+from hansa.deployment.guard.policy import PolicyRule
 from hansa.deployment.machine.reloading import Reload, SettingsReloader
 from hansa.deployment.machine.settings import load_hub, load_node
 from hansa.deployment.process.address import Address

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from hansa.config.spellings import renames_of
 from hansa.core.disclosure import DisclosureRules
-from hansa.deployment.machine.policy import HubPolicy, Policy, Required
+from hansa.deployment.guard.policy import HubPolicy, Policy, Required
 from hansa.deployment.machine.settings import (
     HubLimits,
     HubSettings,

@@ -10,10 +10,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.identity import SealingKeys
 from hansa.deployment.identity.csr import make_request, read_request
 from hansa.deployment.identity.keys import make_tls_key
-from hansa.deployment.machine.policy import Policy
 from hansa.deployment.machine.settings import NodeLimits, NodeSettings, parse
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import Answer, End, Offer, Sending, control

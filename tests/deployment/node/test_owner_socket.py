@@ -22,10 +22,10 @@ pytest.importorskip("grpc")
 
 from hansa.cli import main
 from hansa.crypto.primitives.ssh_signature import fingerprint, read_key, verify_ssh_signature
+from hansa.deployment.guard.approvals import NAMESPACE
+from hansa.deployment.guard.offers import DatasetSpend, PendingOffer
 from hansa.deployment.node import owner_messages, owner_socket
-from hansa.deployment.node.approvals import NAMESPACE
 from hansa.deployment.node.node import Node
-from hansa.deployment.node.offers import DatasetSpend, PendingOffer
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire.api import Done
 from hansa.errors import ConfigError, HansaError, NotAuthorized, Unreachable

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hansa.config.programs import Program
-from hansa.deployment.machine.policy import HubPolicy
+from hansa.deployment.guard.policy import HubPolicy
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
 from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.data.loading import load_serialized

@@ -17,12 +17,12 @@ from hansa import clip, mean, secure_sum
 from hansa import plan as plans
 from hansa.deployment.audit_log.activity import LogIndex
 from hansa.deployment.audit_log.reader import records
+from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, RoleFacts, RunFacts
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.review import flows
 from hansa.deployment.node.review.guarantee import describe_cost, describe_guarantee
 from hansa.deployment.node.review.sections import compare_plans, list_plan_lines, review_run
-from hansa.deployment.node.run_facts import BudgetFacts, DataFacts, RoleFacts, RunFacts
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire.api import RolePlacement
 from hansa.deployment.worker.data.binding import Binding

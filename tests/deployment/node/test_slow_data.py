@@ -2,8 +2,8 @@
 
 import asyncio
 
+from hansa.deployment.guard import offers
 from hansa.deployment.machine.settings import NodeLimits
-from hansa.deployment.node import offers
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import TWO, drive, federation
 from tests.deployment.hub.test_runs import FEDAVG, get_answers, get_record

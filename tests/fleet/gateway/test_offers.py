@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from hansa.deployment.guard.offer_checks import require_allowed, require_gateway
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.settings import NodeSettings, parse, template_gateway
-from hansa.deployment.node.offer_checks import require_allowed, require_gateway
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.worker_messages import Described
 from hansa.deployment.worker.setup import describe

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 import hansa as hs
 from hansa.analytics import Analysis
 from hansa.data.forms import Tables
-from hansa.deployment.machine.policy import Policy, RunRequest, check
-from hansa.deployment.machine.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy import Policy, RunRequest, check
+from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.errors import HansaError
 
 MIN_ROWS = 10

@@ -10,7 +10,7 @@ import pytest
 import hansa as hs
 from hansa import plan as plans
 from hansa.analytics import Analysis, Contingency, GroupComparison, Histogram, Quantiles, Regression, Statistics
-from hansa.deployment.machine.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from tests.conftest import ROOT
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import ANY, simulate_at_nodes

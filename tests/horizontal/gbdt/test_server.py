@@ -13,7 +13,7 @@ import hansa as hs
 from hansa.aggregation import Contribution
 from hansa.core.params import Params
 from hansa.core.tensor import Array
-from hansa.deployment.machine.policy import Policy, RunRequest, check
+from hansa.deployment.guard.policy import Policy, RunRequest, check
 from hansa.errors import ConfigError, DataError, PlanError, PolicyRefused, QuorumNotReached
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask
 from hansa.horizontal.gbdt.server import FederatedGBDT

@@ -139,7 +139,7 @@ KEYWORDS: Final = {
 """By function or method, the successor of each former parameter."""
 
 ORDERS: Final[dict[str, tuple[str, dict[str, type | str]]]] = {
-    "hansa.deployment.machine.policy:Policy": (
+    "hansa.deployment.guard.policy:Policy": (
         "protocols learners submitters data code servers require forbid digests least_parties most_rounds most_deadline approval lines",
         {"most_deadline": float, "approval": str},
     ),

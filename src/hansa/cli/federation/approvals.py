@@ -235,8 +235,8 @@ def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: P
 
 def _approve_with_definitions(home_dir: Path, request: PendingRun, json: bool) -> None:
     """Send the node an approval of a run, and of its definitions for later runs."""
+    from hansa.deployment.guard.definitions.owner_messages import ApproveDefinitions
     from hansa.deployment.node import owner_messages, owner_socket
-    from hansa.deployment.node.definitions.owner_messages import ApproveDefinitions
 
     owner_socket.ask(home_dir, ApproveDefinitions(request.run), owner_messages.Approved)
 
@@ -252,7 +252,7 @@ def _approve_with_definitions(home_dir: Path, request: PendingRun, json: bool) -
 
 def sign_with_ssh(text: str, key: Path) -> str:
     """Sign with an SSH key; ``ssh-keygen`` prompts for its passphrase or uses the agent."""
-    from hansa.deployment.node.approvals import NAMESPACE
+    from hansa.deployment.guard.approvals import NAMESPACE
 
     program = shutil.which("ssh-keygen")
     if program is None:

@@ -12,7 +12,7 @@ from hansa.cli.output import Json, emit, show
 from hansa.errors import ConfigError
 
 if TYPE_CHECKING:
-    from hansa.deployment.node.ledger.owner_messages import DatasetBudget
+    from hansa.deployment.guard.ledger.owner_messages import DatasetBudget
 
 budget = typer.Typer(name="budget", add_completion=False, rich_markup_mode=None)
 
@@ -26,8 +26,8 @@ def show_budgets(context: typer.Context, home: Home = None, json: Json = False) 
         return
 
     home_dir = home_of(home, "hansa budget")
+    from hansa.deployment.guard.ledger.owner_messages import BudgetList, ShowBudgets
     from hansa.deployment.node import owner_socket
-    from hansa.deployment.node.ledger.owner_messages import BudgetList, ShowBudgets
 
     datasets = owner_socket.ask(home_dir, ShowBudgets(), BudgetList).datasets
     if json:
@@ -57,8 +57,8 @@ def confirm(
 ) -> None:
     """Charge the runs that the node may have missed, and unfreeze a dataset."""
     home_dir = home_of(home, "hansa budget confirm")
+    from hansa.deployment.guard.ledger.owner_messages import BudgetList, ConfirmBudget, ShowBudgets
     from hansa.deployment.node import owner_socket
-    from hansa.deployment.node.ledger.owner_messages import BudgetList, ConfirmBudget, ShowBudgets
 
     earlier = owner_socket.ask(home_dir, ShowBudgets(), BudgetList).datasets
     (confirmed,) = owner_socket.ask(home_dir, ConfirmBudget(data, epsilon, queries), BudgetList).datasets

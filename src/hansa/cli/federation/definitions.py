@@ -55,8 +55,8 @@ def revoke(
 ) -> None:
     """Revoke the approval of definitions, so that the next run with them waits for you again."""
     home_dir = home_of(home, "hansa definitions revoke")
+    from hansa.deployment.guard.definitions.owner_messages import RevokeDefinitions
     from hansa.deployment.node import owner_socket
-    from hansa.deployment.node.definitions.owner_messages import RevokeDefinitions
     from hansa.deployment.wire.api import Done
 
     matching = [
@@ -81,7 +81,7 @@ def revoke(
 
 
 def _list_approvals(home_dir: Path) -> tuple[DefinitionApproval, ...]:
+    from hansa.deployment.guard.definitions.owner_messages import DefinitionList, ListDefinitions
     from hansa.deployment.node import owner_socket
-    from hansa.deployment.node.definitions.owner_messages import DefinitionList, ListDefinitions
 
     return owner_socket.ask(home_dir, ListDefinitions(), DefinitionList).approvals

@@ -17,7 +17,7 @@ from hansa.core.escaping import unmistakable
 from hansa.errors import ConfigError, Unreachable
 
 if TYPE_CHECKING:
-    from hansa.deployment.node.release.owner_messages import PendingRelease
+    from hansa.deployment.guard.release.owner_messages import PendingRelease
     from hansa.deployment.outputs.preview import Preview
 
 
@@ -83,8 +83,8 @@ def withhold(
     It stays at the hub until the run is deleted, so you can still release it later.
     """
     home_dir = home_of(home, "hansa withhold")
+    from hansa.deployment.guard.release.owner_messages import AnswerRelease
     from hansa.deployment.node import owner_messages, owner_socket
-    from hansa.deployment.node.release.owner_messages import AnswerRelease
 
     pending = _select(home_dir, run)
     decision = AnswerRelease(pending.result.run, release=False, reason=reason)
@@ -97,8 +97,8 @@ def withhold(
 
 
 def _release(home_dir: Path, pending: PendingRelease, signature: str, json: bool) -> None:
+    from hansa.deployment.guard.release.owner_messages import AnswerRelease
     from hansa.deployment.node import owner_messages, owner_socket
-    from hansa.deployment.node.release.owner_messages import AnswerRelease
 
     decision = AnswerRelease(pending.result.run, release=True, signature=signature)
     missing = owner_socket.ask(home_dir, decision, owner_messages.Approved).missing

@@ -11,13 +11,13 @@ from hansa.cli.output import show
 from hansa.core.escaping import unmistakable
 
 if TYPE_CHECKING:
-    from hansa.deployment.node.release.owner_messages import PendingRelease
+    from hansa.deployment.guard.release.owner_messages import PendingRelease
 
 
 def list_results(home_dir: Path, prefix: str = "") -> tuple[PendingRelease, ...]:
     """Ask the node for the results that wait. With a ``prefix`` of a run ID, withheld ones are included."""
+    from hansa.deployment.guard.release.owner_messages import ListReleases, ReleaseList
     from hansa.deployment.node import owner_socket
-    from hansa.deployment.node.release.owner_messages import ListReleases, ReleaseList
 
     return owner_socket.ask(home_dir, ListReleases(prefix), ReleaseList).releases
 

@@ -15,7 +15,7 @@ from hansa.presentation.html_blocks import paragraph
 from hansa.presentation.svg_charts import text
 
 if TYPE_CHECKING:
-    from hansa.deployment.node.release.owner_messages import PendingRelease
+    from hansa.deployment.guard.release.owner_messages import PendingRelease
     from hansa.deployment.outputs.preview import Preview
 
 _OUTCOMES: Final = {"release": "You released the result.", "withhold": "You withheld the result."}

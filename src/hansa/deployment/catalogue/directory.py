@@ -10,7 +10,7 @@ import msgspec
 
 from hansa.core.message import decode, encode
 from hansa.deployment.audit_log.writer import AuditLog
-from hansa.deployment.machine.policy import ANY, submitter_name
+from hansa.deployment.guard.policy import ANY, submitter_name
 from hansa.deployment.process.rate_limit import Rates
 from hansa.deployment.store import Database, Mailbox, MemberTable
 from hansa.deployment.store.tables.catalogues import CatalogueTable, StoredCatalogue

@@ -21,8 +21,8 @@ from msgspec import structs
 from hansa.core.message import decode, encode, wire_size
 from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.guard.policy import ANY, Policy
 from hansa.deployment.identity.names import HUB
-from hansa.deployment.machine.policy import ANY, Policy
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.process.logs import Log

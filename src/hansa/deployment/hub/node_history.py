@@ -1,6 +1,6 @@
 """What the hub remembers of each node's past, so that a node can tell whether its ledger is complete.
 
-A node does not rely on this: it charges nothing less because of it. See :mod:`hansa.deployment.node.ledger.recovery`.
+A node does not rely on this: it charges nothing less because of it. See :mod:`hansa.deployment.guard.ledger.recovery`.
 """
 
 from __future__ import annotations

@@ -13,10 +13,10 @@ from __future__ import annotations
 from typing import final
 
 from hansa.core.codes import Code
+from hansa.deployment.guard.policy import submitter_name
 from hansa.deployment.hub.run_events import RunEvents, request_of
 from hansa.deployment.identity.names import Identity
 from hansa.deployment.identity.oidc_users import DelegateIdentity
-from hansa.deployment.machine.policy import submitter_name
 from hansa.deployment.store import Record
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.wire import events

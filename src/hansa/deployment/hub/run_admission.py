@@ -27,6 +27,7 @@ from msgspec.structs import asdict, replace
 from hansa.core.message import encode
 from hansa.core.table.run_schema import RunSchema
 from hansa.data.signature.from_schema import explain_undisclosed
+from hansa.deployment.guard.policy import submitter_name
 from hansa.deployment.hub import data_lineage, schema_agreement
 from hansa.deployment.hub.lifecycle.causes import explain_missing
 from hansa.deployment.hub.lifecycle.slots import (
@@ -44,7 +45,6 @@ from hansa.deployment.hub.resuming import history
 from hansa.deployment.hub.rosters import MachineRoster, RosterBuilder
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of, shape_of
 from hansa.deployment.identity.names import HUB
-from hansa.deployment.machine.policy import submitter_name
 from hansa.deployment.machine.settings import HubLimits
 from hansa.deployment.process.address import Address
 from hansa.deployment.store import Journal, Mailbox, MemberTable, Record, Seat

@@ -24,6 +24,7 @@ from hansa.core.codes import Code, encode_code
 from hansa.core.message import Message, decode, encode
 from hansa.core.plurals import format_count
 from hansa.crypto.attestation import bound_data
+from hansa.deployment.guard.policy.attestation import evidence_from
 from hansa.deployment.hub import membership
 from hansa.deployment.hub.authentication import INTERNAL_ERROR, Authenticator, Context, Interrupter
 from hansa.deployment.hub.authorization import Resource, allow, may, refuse
@@ -37,7 +38,6 @@ from hansa.deployment.hub.run_folders import RunFolders
 from hansa.deployment.identity.certificates import Certificate
 from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.identity.oidc_users import Actor, describe_actor
-from hansa.deployment.machine.attestation import evidence_from
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.listeners import require_free
 from hansa.deployment.process.rate_limit import Rates

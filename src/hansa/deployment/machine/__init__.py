@@ -1,1 +1,1 @@
-"""Components shared by hubs and nodes: the supervisor, settings, policy, retention, tracing, backups and upgrades."""
+"""Components shared by hubs and nodes: the supervisor, settings, retention, tracing and upgrades."""

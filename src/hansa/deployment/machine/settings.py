@@ -23,15 +23,15 @@ from hansa.config.toml import Lines, describe_error, read_toml_text
 from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.bundles.settings import BundleSettings
+from hansa.deployment.guard.policy import ANY, HubPolicy, Policy
+from hansa.deployment.guard.policy.defaults import EDITIONS, fill_defaults
+from hansa.deployment.guard.policy.registered_names import (
+    check_policy_table,
+)
 from hansa.deployment.identity.credentials import has_identity, read_defaults_edition
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.notification_settings import Notifications
-from hansa.deployment.machine.policy import ANY, HubPolicy, Policy
-from hansa.deployment.machine.policy.defaults import EDITIONS, fill_defaults
-from hansa.deployment.machine.policy.registered_names import (
-    check_policy_table,
-)
 from hansa.deployment.machine.setting_types import (
     AddressSetting,
     Bytes,

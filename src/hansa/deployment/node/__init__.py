@@ -1,1 +1,1 @@
-"""The node, a data owner's daemon: offer handling, active runs, egress and the owner's control socket."""
+"""The node, a data owner's daemon: its connection to the hub, the owner's control socket and the reviews."""

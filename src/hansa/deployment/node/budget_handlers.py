@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from hansa.deployment.machine.policy import ANY
-from hansa.deployment.machine.policy.query_checks import count_queries
-from hansa.deployment.node.ledger.freezing import describe_gaps
-from hansa.deployment.node.ledger.owner_messages import BudgetList, ConfirmBudget, DatasetBudget, MissedCost
+from hansa.deployment.guard.ledger.freezing import describe_gaps
+from hansa.deployment.guard.ledger.owner_messages import BudgetList, ConfirmBudget, DatasetBudget, MissedCost
+from hansa.deployment.guard.policy import ANY
+from hansa.deployment.guard.policy.query_checks import count_queries
 from hansa.deployment.node.node import Node
 from hansa.errors import ConfigError
 

@@ -1,6 +1,6 @@
 """The list of pending runs as a node of release 0.3.0 sends it, which it does until it is restarted after an upgrade.
 
-These classes never change. :mod:`hansa.deployment.node.run_facts` documents their fields.
+These classes never change. :mod:`hansa.deployment.guard.run_facts` documents their fields.
 """
 
 from __future__ import annotations
@@ -8,8 +8,8 @@ from __future__ import annotations
 import msgspec
 
 from hansa.core.message import Message
+from hansa.deployment.guard.run_facts import RoleFacts, RunFacts
 from hansa.deployment.node.owner_messages import PendingList, PendingRun, Spent, Waiting
-from hansa.deployment.node.run_facts import RoleFacts, RunFacts
 
 
 class _DataFactsV2(msgspec.Struct, frozen=True):

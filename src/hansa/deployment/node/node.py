@@ -27,6 +27,18 @@ from typing import Any, Final, final
 from hansa.core.message import decode
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.catalogue.publisher import Publisher
+from hansa.deployment.guard.active_runs import ActiveRuns
+from hansa.deployment.guard.approvals import Approvals
+from hansa.deployment.guard.data_review import DataReviewer
+from hansa.deployment.guard.egress import ActiveRun, NodeEgress
+from hansa.deployment.guard.examination import Examiner
+from hansa.deployment.guard.hub_attestation import AttestedHub
+from hansa.deployment.guard.ledger.recovery import LedgerRecovery
+from hansa.deployment.guard.offer_checks import select_policy
+from hansa.deployment.guard.offers import Offers
+from hansa.deployment.guard.policy.comparison import list_relaxed_settings
+from hansa.deployment.guard.privacy_ledger import DataBudgets
+from hansa.deployment.guard.sealed_channel import SealedChannel
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.identity.credentials import Credentials
@@ -34,7 +46,6 @@ from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.data_guard import DataGuard
-from hansa.deployment.machine.policy.comparison import list_relaxed_settings
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.retention import Retention
 from hansa.deployment.machine.settings import NodeSettings
@@ -42,19 +53,7 @@ from hansa.deployment.machine.signatures import Signatures
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor, Workers
 from hansa.deployment.machine.tracing import ProgramSpans
 from hansa.deployment.machine.upgrade import upgrade_home
-from hansa.deployment.node.active_runs import ActiveRuns
-from hansa.deployment.node.approvals import Approvals
-from hansa.deployment.node.data_review import DataReviewer
-from hansa.deployment.node.direct_links import PORT_FILE, DirectLinks
-from hansa.deployment.node.egress import ActiveRun, NodeEgress
-from hansa.deployment.node.examination import Examiner
-from hansa.deployment.node.hub_attestation import AttestedHub
-from hansa.deployment.node.ledger.recovery import LedgerRecovery
-from hansa.deployment.node.offer_checks import select_policy
-from hansa.deployment.node.offers import Offers
 from hansa.deployment.node.owner_requests import OwnerRequests
-from hansa.deployment.node.privacy_ledger import DataBudgets
-from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.node.witness import MAX_INITIAL_DELAY, REQUEST_INTERVAL, Witness
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
@@ -63,6 +62,7 @@ from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import UNDER_WAY, Database, Journal, Mailbox, NodeRunTable, Parcel, PowerLoss
 from hansa.deployment.store.loss import explain_node_loss
 from hansa.deployment.transport import rpc
+from hansa.deployment.transport.direct_links import PORT_FILE, DirectLinks
 from hansa.deployment.transport.handshake import open_stream
 from hansa.deployment.transport.hub_client import Caller
 from hansa.deployment.transport.late_renewal import renew_expired

@@ -6,18 +6,19 @@ from msgspec.structs import asdict
 
 from hansa.core.message import Message
 from hansa.deployment.bundles.review import PendingBundle, ShowBundle, find_pending_bundle
-from hansa.deployment.identity.oidc_users import OidcUser
-from hansa.deployment.machine.policy import importable
-from hansa.deployment.node.budget_handlers import confirm_budget, list_budgets
-from hansa.deployment.node.definitions.owner_messages import (
+from hansa.deployment.guard.definitions.owner_messages import (
     ApproveDefinitions,
     DefinitionList,
     ListDefinitions,
     RevokeDefinitions,
 )
-from hansa.deployment.node.ledger.owner_messages import ConfirmBudget, ShowBudgets
+from hansa.deployment.guard.ledger.owner_messages import ConfirmBudget, ShowBudgets
+from hansa.deployment.guard.offers import PendingOffer
+from hansa.deployment.guard.policy import importable
+from hansa.deployment.guard.release.owner_messages import AnswerRelease, ListReleases
+from hansa.deployment.identity.oidc_users import OidcUser
+from hansa.deployment.node.budget_handlers import confirm_budget, list_budgets
 from hansa.deployment.node.node import Node
-from hansa.deployment.node.offers import PendingOffer
 from hansa.deployment.node.owner_messages import (
     Approve,
     Approved,
@@ -35,7 +36,6 @@ from hansa.deployment.node.owner_messages import (
     Spent,
     Waiting,
 )
-from hansa.deployment.node.release.owner_messages import AnswerRelease, ListReleases
 from hansa.deployment.node.release_handlers import answer_release, list_releases
 from hansa.deployment.store.digests import list_results, list_states, require_intact
 from hansa.deployment.wire.api import Done, RecordBackup

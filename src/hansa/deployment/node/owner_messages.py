@@ -12,12 +12,12 @@ import msgspec
 
 from hansa.core.message import Message
 from hansa.deployment.bundles.review import ShowBundle
+from hansa.deployment.guard.approvals import Approval
+from hansa.deployment.guard.definitions.owner_messages import ApproveDefinitions, ListDefinitions, RevokeDefinitions
+from hansa.deployment.guard.ledger.owner_messages import ConfirmBudget, ShowBudgets
+from hansa.deployment.guard.release.owner_messages import AnswerRelease, ListReleases
+from hansa.deployment.guard.run_facts import RunFacts
 from hansa.deployment.identity.oidc_users import OidcUser
-from hansa.deployment.node.approvals import Approval
-from hansa.deployment.node.definitions.owner_messages import ApproveDefinitions, ListDefinitions, RevokeDefinitions
-from hansa.deployment.node.ledger.owner_messages import ConfirmBudget, ShowBudgets
-from hansa.deployment.node.release.owner_messages import AnswerRelease, ListReleases
-from hansa.deployment.node.run_facts import RunFacts
 from hansa.deployment.wire.api import RecordBackup
 from hansa.deployment.wire.worker_messages import Body
 from hansa.privacy.statement import Statement
@@ -52,7 +52,7 @@ class Waiting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PendingRun(Waiting, frozen=True):
-    """A run awaiting the owner's decision; see :class:`hansa.deployment.node.offers.PendingOffer`."""
+    """A run awaiting the owner's decision; see :class:`hansa.deployment.guard.offers.PendingOffer`."""
 
     facts: RunFacts | None = None
 

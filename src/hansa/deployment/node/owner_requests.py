@@ -8,8 +8,8 @@ from typing import final
 
 from hansa.core.message import fields_of
 from hansa.core.protocol import OWNER
+from hansa.deployment.guard.egress import ActiveRun
 from hansa.deployment.machine.supervisor import INLINE, Supervisor
-from hansa.deployment.node.egress import ActiveRun
 from hansa.deployment.store import Mailbox
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import ConfigError, MessageRefused

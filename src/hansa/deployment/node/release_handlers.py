@@ -12,11 +12,11 @@ from typing import Final, TypeVar
 from hansa.core.escaping import unmistakable
 from hansa.core.message import Message
 from hansa.crypto.primitives.ssh_signature import fingerprint, read_key
-from hansa.deployment.node.approvals import find_signer, is_signed_by
+from hansa.deployment.guard.approvals import find_signer, is_signed_by
+from hansa.deployment.guard.offer_checks import select_policy
+from hansa.deployment.guard.release.owner_messages import AnswerRelease, ListReleases, PendingRelease, ReleaseList
 from hansa.deployment.node.node import Node
-from hansa.deployment.node.offer_checks import select_policy
 from hansa.deployment.node.owner_messages import Approved
-from hansa.deployment.node.release.owner_messages import AnswerRelease, ListReleases, PendingRelease, ReleaseList
 from hansa.deployment.wire.api import Done
 from hansa.deployment.wire.releases import (
     MAX_REASON_CHARS,

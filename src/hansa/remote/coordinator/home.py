@@ -16,6 +16,9 @@ from hansa.config.programs import ENTRY
 from hansa.config.toml import to_toml
 from hansa.deployment import client
 from hansa.deployment.blocking import run_blocking
+from hansa.deployment.guard.driver_runs import FOLDER_VARIABLE
+from hansa.deployment.guard.policy import submitter_name
+from hansa.deployment.guard.policy.table import is_allowlist_entry
 from hansa.deployment.hub.published_variants import find_published_variant
 from hansa.deployment.identity.coordinator_names import (
     get_coordinator_home,
@@ -26,9 +29,6 @@ from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.files import private_folder, read_private, write_private
 from hansa.deployment.identity.keys import make_tls_key
-from hansa.deployment.machine.policy import submitter_name
-from hansa.deployment.machine.policy.table import is_allowlist_entry
-from hansa.deployment.node.driver_runs import FOLDER_VARIABLE
 from hansa.deployment.process.address import parse_hub_address
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store.digests import list_results, require_intact

@@ -13,8 +13,8 @@ from hansa.deployment.wire.waiting import describe_wait
 from hansa.errors import ConfigError
 from tests.ci.seed import choose
 from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
+from tests.deployment.guard.test_privacy_ledger import PLAN as BUDGETED
 from tests.deployment.hub.test_runs import FEDAVG, LONG, get_record, wait_for_round
-from tests.deployment.node.test_privacy_ledger import PLAN as BUDGETED
 
 slow = pytest.mark.slow
 ONE_SLOT, MANUAL = NodeLimits(runs_at_once=1), replace(ANYTHING, approval="manual")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from hansa.deployment.guard.run_facts import DataFacts
 from hansa.deployment.node.review.model import Item
-from hansa.deployment.node.run_facts import DataFacts
 
 _LAZY_SCOPES: Final = {
     "file": "the file is verified only when the run starts",

@@ -7,8 +7,8 @@ from typing import Final
 
 from hansa.core.escaping import printable, unmistakable
 from hansa.core.plurals import format_count
+from hansa.deployment.guard.run_facts import DefinitionFacts
 from hansa.deployment.node.review.model import Item, Section
-from hansa.deployment.node.run_facts import DefinitionFacts
 from hansa.deployment.wire.definitions import Definition, DefinitionFindings
 
 _MAX_PROBLEM_CHARS: Final = 2000

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from hansa.core.escaping import printable
+from hansa.deployment.guard.run_facts import DataFacts
 from hansa.deployment.node.review.model import Item, Section
-from hansa.deployment.node.run_facts import DataFacts
 
 LOADING: Final = "The node is still reading the data, so its rows, its columns and any problems are not known yet."
 _TITLE: Final = "Findings in the data"

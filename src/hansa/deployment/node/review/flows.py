@@ -12,10 +12,10 @@ from typing import Final
 
 from hansa.core.initial_model import SCHEME
 from hansa.core.protocol import OBSERVER
+from hansa.deployment.guard.run_facts import RunFacts
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.node.review.disclosure_texts import is_prominent, is_test_metrics, summarize_disclosures
 from hansa.deployment.node.review.model import Item, Section, join_words, name_machines
-from hansa.deployment.node.run_facts import RunFacts
 from hansa.privacy import phrases
 from hansa.privacy.query_text import format_driver_queries
 from hansa.privacy.statement import Disclosure, Statement

@@ -15,8 +15,8 @@ from hansa.core.escaping import unmistakable
 from hansa.core.plurals import format_count
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.strength import MAX_STRONG_EPSILON
+from hansa.deployment.guard.run_facts import BudgetFacts, RunFacts
 from hansa.deployment.node.review.model import Item, Section, Tone, as_sentence, name_machines
-from hansa.deployment.node.run_facts import BudgetFacts, RunFacts
 from hansa.privacy import phrases
 from hansa.privacy.statement import Statement
 

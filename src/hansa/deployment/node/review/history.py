@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from hansa.core.escaping import printable, unmistakable
+from hansa.deployment.guard.run_facts import BudgetFacts
 from hansa.deployment.node.review.model import Item, Section, as_sentence
-from hansa.deployment.node.run_facts import BudgetFacts
 
 _MAX_CHARS: Final = 2000
 _WHY_ASKED: Final = (

@@ -8,8 +8,8 @@ from typing import Literal, TypeAlias, final
 
 from hansa.core.escaping import unmistakable
 from hansa.core.plurals import format_count
+from hansa.deployment.guard.run_facts import RoleFacts
 from hansa.deployment.identity.names import HUB
-from hansa.deployment.node.run_facts import RoleFacts
 
 Tone: TypeAlias = Literal["", "good", "open", "bad"]
 """Neutral, a formal guarantee, a caution, or a missing protection."""

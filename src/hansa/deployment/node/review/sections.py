@@ -16,6 +16,7 @@ from hansa.config.toml import inline, respell_text
 from hansa.core.escaping import unmistakable
 from hansa.core.initial_model import SCHEME
 from hansa.core.plurals import format_count
+from hansa.deployment.guard.run_facts import RunFacts, reads_option
 from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import findings, flows, guarantee
@@ -23,7 +24,6 @@ from hansa.deployment.node.review.data_version import describe_version
 from hansa.deployment.node.review.definitions import describe_definitions
 from hansa.deployment.node.review.history import describe_history
 from hansa.deployment.node.review.model import Item, Section, as_sentence
-from hansa.deployment.node.run_facts import RunFacts, reads_option
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.privacy.query_text import format_driver_queries, format_query, format_study
 from hansa.privacy.statement import Statement

@@ -6,9 +6,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from hansa.deployment.guard.ledger.freezing import describe_frozen, describe_gaps, list_frozen_settings
+from hansa.deployment.guard.privacy_ledger import compute_balance
 from hansa.deployment.machine.settings import NodeSettings
-from hansa.deployment.node.ledger.freezing import describe_frozen, describe_gaps, list_frozen_settings
-from hansa.deployment.node.privacy_ledger import compute_balance
 from hansa.deployment.operations.doctor.diagnostic import Diagnostic, Verdict
 from hansa.deployment.store.tables.ledger_gaps import list_stored_gaps
 from hansa.deployment.store.tables.privacy_spend import count_stored_unbudgeted, stored_expenses

@@ -6,10 +6,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from hansa.deployment.guard.ledger.copies import MARKER_FILE
 from hansa.deployment.identity.authority import Authority
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.credentials import Credentials
-from hansa.deployment.node.ledger.copies import MARKER_FILE
 from hansa.deployment.node.witness import SEEN
 from hansa.deployment.oidc.settings import CALLBACK_PATH, OidcSettings
 from hansa.deployment.operations.doctor.diagnostic import Diagnostic

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from hansa.config import registry
-from hansa.deployment.machine.policy import ANY, Policy, describe_unbound, find_empty_allowlists
-from hansa.deployment.machine.policy.comparison import WeakerSetting, list_weaker_settings
-from hansa.deployment.machine.policy.table import STABLE
+from hansa.deployment.guard.policy import ANY, Policy, describe_unbound, find_empty_allowlists
+from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
+from hansa.deployment.guard.policy.table import STABLE
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.operations.doctor.diagnostic import Diagnostic
 from hansa.errors import MissingExtra

@@ -1,0 +1,252 @@
+"""The data review: a node loads the dataset of an offered run, and checks that the plan can use it.
+
+The submitter chooses the plan, so whether these checks pass, and how long they take, would answer a question of the
+submitter's choice about the rows. The review therefore sends nothing. It stores what it finds for the owner's screens, and
+``offers.py`` acts on that only after the run is approved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Any, final
+
+from msgspec import to_builtins
+from msgspec.structs import replace
+
+from hansa.core.examples import require_independent_rows
+from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.guard.audit_fields import describe_data_use, describe_sharing
+from hansa.deployment.guard.data_floors import require_floors
+from hansa.deployment.guard.ledger.query_history import QueryHistory
+from hansa.deployment.guard.offer_checks import select_policy
+from hansa.deployment.guard.policy import Policy, importable
+from hansa.deployment.guard.policy.definition_checks import find_threshold, follows_plan_source
+from hansa.deployment.machine.data_guard import DataGuard, audit_change
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.machine.supervisor import Workers
+from hansa.deployment.process.logs import Log
+from hansa.deployment.store import NodeRunTable
+from hansa.deployment.store.tables.node_runs import DataReview
+from hansa.deployment.wire import versions
+from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.definitions import Comparison
+from hansa.deployment.wire.packets import Offer
+from hansa.deployment.wire.worker_messages import Described, Measured
+from hansa.deployment.worker.data import output_checks, signatures
+from hansa.deployment.worker.data.binding import COMPARISON, DECLARED_ONLY, ENCODING_ONLY, PLAN
+from hansa.deployment.worker.data.schema_sharing import DECLARED_LEVELS_ONLY
+from hansa.errors import DataError, HansaError
+
+
+@final
+class DataReviewer:
+    """Reviews the data of a node's offers.
+
+    Args:
+        settings: returns the node's current settings.
+        workers: load the data.
+        runs: stores the reviews.
+        audit, log: receive the findings.
+        hub_version: returns the hub's version, once the node is connected.
+        home: the node's home, which holds the model signatures of earlier runs.
+        data_guard: has the key of the data's version.
+        query_history: has the definitions of earlier queries.
+    """
+
+    def __init__(
+        self,
+        settings: Callable[[], NodeSettings],
+        workers: Workers,
+        runs: NodeRunTable,
+        audit: AuditLog,
+        log: Log,
+        hub_version: Callable[[], Awaitable[versions.Peer]],
+        home: Path,
+        data_guard: DataGuard,
+        query_history: QueryHistory,
+    ) -> None:
+        self._query_history = query_history
+        self._data_guard = data_guard
+        self._settings = settings
+        self._workers = workers
+        self._runs = runs
+        self._audit = audit
+        self._log = log
+        self._hub_version = hub_version
+        self._home = home
+
+    async def review(self, offer: Offer, *, is_approved: bool) -> bool:
+        """Load the dataset of an examined offer, and store the review, the data's shape and what the run reads of it.
+
+        The caller cancels this if the offer is withdrawn or its terms change, and then nothing is stored.
+
+        Returns:
+            Whether an approval that was given on the run's previous review covers this data too.
+        """
+        described = self._runs.described(offer.run)
+        assert described is not None
+        settings = self._settings()
+        policy = select_policy(settings, offer, described)
+        earlier = self._runs.review(offer.run)
+        earlier_shape = self._runs.shape(offer.run)
+
+        comparison = self._plan_comparison(offer, described, policy)
+
+        try:
+            binding = self._build_binding(offer, described, settings, policy)
+            measured = await self._measure({**binding, COMPARISON: to_builtins(comparison)}, is_approved)
+        except HansaError as error:
+            self._record(offer, DataReview(problem=str(error)), shape=None)
+            return self._is_covered(offer, earlier, has_same_shape=False)
+
+        shape = await self._adapt_to_hub(measured.shape)
+        self._runs.keep_shape(offer.run, shape)
+        self._runs.keep_described(offer.run, replace(described, data_use=measured.use))
+
+        problem = _find_problem(policy, offer, described, measured)
+        self._record(
+            offer,
+            DataReview(
+                problem=problem,
+                version=measured.version or None,
+                may_change=settings.data[offer.data].on_change == "continue",
+                shared=measured.shared or None,
+                warnings=measured.warnings,
+                people=measured.people,
+                most_rows=measured.most_rows,
+                definitions=measured.definitions or None,
+                compared=tuple(definitions.digest for definitions in comparison.earlier),
+            ),
+            shape,
+        )
+
+        if earlier is None and earlier_shape is not None:  # a release without data versions examined the run
+            return _matches_former_review(described, earlier_shape, measured)
+        return self._is_covered(offer, earlier, has_same_shape=shape == earlier_shape)
+
+    def is_outdated(self, offer: Offer) -> bool:
+        """Return whether the node has accepted a query with other definitions since it began a run's review."""
+        review = self._runs.review(offer.run)
+        described = self._runs.described(offer.run)
+        if review is None or described is None:
+            return False
+
+        comparison = self._plan_comparison(offer, described, select_policy(self._settings(), offer, described))
+        return any(definitions.digest not in review.compared for definitions in comparison.earlier)
+
+    def _plan_comparison(self, offer: Offer, described: Described, policy: Policy) -> Comparison:
+        """Return the threshold for a run's definitions, and the earlier ones with which they must be compared."""
+        definitions = described.summary.definitions
+        threshold = find_threshold(policy, described.summary, described.statement.dp if described.statement else ())
+        if definitions is None or threshold <= 1:
+            return Comparison()
+
+        history = self._query_history.list_definitions(offer.data)
+        return Comparison(threshold, tuple(each for each in history if each.digest != definitions.digest))
+
+    def _is_covered(self, offer: Offer, earlier: DataReview | None, *, has_same_shape: bool) -> bool:
+        """Return whether an approval of the ``earlier`` review covers the one that was just stored, and audit any change."""
+        current = self._runs.review(offer.run)
+        assert current is not None
+        if earlier is None or str(earlier.version) == str(current.version):
+            return True
+
+        has_same_settings = earlier.version and current.version and earlier.version.settings == current.version.settings
+        continues = bool(earlier.may_change and current.may_change and has_same_settings and has_same_shape)
+        outcome = "continued" if continues else "examined-again"
+        audit_change(self._audit, offer.run, earlier.version, current.version, outcome)
+        return continues
+
+    def _build_binding(
+        self, offer: Offer, described: Described, settings: NodeSettings, policy: Policy
+    ) -> Mapping[str, Any]:
+        """Return the dataset's settings as plain data, with the entries that tell a worker how this run loads it."""
+        binding = settings.data[offer.data].plain(described.codebook)
+        if described.dp_unit:
+            binding[DECLARED_ONLY] = settings.policy.limit_of(offer.data) is not None
+        binding[ENCODING_ONLY] = not follows_plan_source(policy)
+        binding |= signatures.make_entries(self._home, offer.run, offer.inputs)
+        binding |= output_checks.make_entries(policy.output_checker)
+        if settings.data[offer.data].share is None and not policy.shares_by_default:
+            binding[DECLARED_LEVELS_ONLY] = True
+
+        # The columns keep the order of the first review, also if a release without data versions made that.
+        columns = described.data_use.columns if described.data_use else ()
+        binding |= self._data_guard.make_entries(offer.run, offer.data, settings.data[offer.data], columns=columns)
+        binding[PLAN] = [offer.plan, list(importable(policy))]
+        return binding
+
+    async def _measure(self, binding: Mapping[str, Any], is_approved: bool) -> Measured:
+        """Load a dataset in a worker, for as long as ``[limits] data_load_timeout`` allows.
+
+        Raises:
+            HansaError: the data cannot be used, or loading timed out.
+        """
+        # A spare worker that is busy or was lost would delay the answer to the submitter's next offer.
+        measure = self._workers.measure if is_approved else self._workers.measure_in_isolation
+
+        limit = self._settings().limits.data_load_timeout
+        try:
+            async with asyncio.timeout(limit):
+                return await measure(binding)
+        except TimeoutError:
+            raise DataError(f"loading timed out after {limit:g} s; raise [limits] data_load_timeout") from None
+
+    async def _adapt_to_hub(self, shape: DataShape) -> DataShape:
+        """Return a shape that the hub can decode. One of protocol 1 does not know the field ``spelling``."""
+        plain_shape = shape.without_spelling()
+        if plain_shape != shape and (await self._hub_version()).predates_0_3:
+            return plain_shape
+        return shape
+
+    def _record(self, offer: Offer, review: DataReview, shape: DataShape | None) -> None:
+        """Store a review, and write it to the node's logs. The audit log has the shape, which an acceptance sends."""
+        self._runs.keep_review(offer.run, review)
+        if review.version is not None:
+            self._runs.data_versions.bind(offer.run, offer.attempt, review.version)
+
+        if review.problem:
+            self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=review.problem)
+        value_problems = review.definitions.problems if review.definitions else ()
+        for warning in (*review.warnings, *value_problems):
+            self._log.warning("warning about the data", run=offer.run, data=offer.data, reason=warning)
+
+        # The problem may quote a cell, and the audit log is meant to be handed to auditors.
+        self._audit.append(
+            "data-reviewed",
+            run=offer.run,
+            data=offer.data,
+            usable=not review.problem,
+            data_version=str(review.version or ""),
+            shape=None if review.problem else str(shape),
+            **describe_data_use(self._runs.described(offer.run), self._settings().data.get(offer.data)),
+            **describe_sharing(None if review.problem else review.shared),
+        )
+
+
+def _matches_former_review(described: Described, shape: DataShape, measured: Measured) -> bool:
+    """Return whether the data has the shape and the number of rows that a release without data versions showed the owner."""
+    if described.data_use and measured.use and described.data_use.rows != measured.use.rows:
+        return False
+    return measured.shape.is_query or shape.without_spelling() == measured.shape.without_spelling()
+
+
+def _find_problem(policy: Policy, offer: Offer, described: Described, measured: Measured) -> str:
+    """Return why the plan cannot use the data that was loaded; empty if it can."""
+    try:
+        _require_data_allowed(policy, offer, described, measured)
+    except HansaError as error:
+        return str(error)
+    return ""
+
+
+def _require_data_allowed(policy: Policy, offer: Offer, described: Described, measured: Measured) -> None:
+    """Check the loaded data against the policy's floors, and against what the plan's DP guarantee assumes."""
+    require_floors(policy, offer.data, described, measured)
+
+    summary = described.summary
+    if summary.hides_rows:
+        unstable_split = measured.unstable_split if summary.learner else ""
+        require_independent_rows(measured.mixed_by or unstable_split)

@@ -1,0 +1,156 @@
+"""The examination of an offer: the checks of its plan against the node's policy, ledger and peers.
+
+The submitter receives the outcome before anyone has approved the run, and can submit any number of plans. Nothing here may
+therefore read a row, or depend on a row that was read before. The checks that need the data are in ``data_review.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import final
+
+from msgspec.structs import replace
+
+from hansa.deployment.guard.driver_runs import select_local_code
+from hansa.deployment.guard.hub_attestation import AttestedHub
+from hansa.deployment.guard.offer_checks import (
+    find_data_owner,
+    list_offer_obstacles,
+    require_consistent,
+    require_listed_peers,
+    select_policy,
+)
+from hansa.deployment.guard.policy import importable
+from hansa.deployment.guard.policy.refusal import collect_into, refuse_if_any
+from hansa.deployment.guard.privacy_ledger import DataBudgets
+from hansa.deployment.guard.release.checks import needs_hold, require_holdable
+from hansa.deployment.guard.sealed_channel import SealedChannel
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.machine.supervisor import Workers
+from hansa.deployment.store import NodeRunTable
+from hansa.deployment.wire import packets, versions
+from hansa.deployment.wire.packets import Offer, OfferWithLineage
+from hansa.deployment.wire.plan_summary import DRIVER_ROLE
+from hansa.deployment.wire.reasons import Obstacle
+from hansa.deployment.wire.worker_messages import Described
+from hansa.errors import VersionMismatch
+
+
+@final
+class Examiner:
+    """Examines a node's offers, without its data.
+
+    Args:
+        name: the node's name.
+        settings: returns the node's current settings.
+        workers: parse the plans.
+        runs: stores the description of each plan.
+        sealed_channel: holds the pinned keys of known machines.
+        attested_hub: verifies the hub's attestation for each plan.
+        budgets: the privacy budgets of the node's datasets.
+        hub_version: returns the hub's version, once the node is connected.
+        have_members_changed: asks the hub whether a node has joined or was revoked since a POSIX time.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        settings: Callable[[], NodeSettings],
+        workers: Workers,
+        runs: NodeRunTable,
+        sealed_channel: SealedChannel,
+        attested_hub: AttestedHub,
+        budgets: DataBudgets,
+        hub_version: Callable[[], Awaitable[versions.Peer]],
+        have_members_changed: Callable[[float], Awaitable[bool]],
+    ) -> None:
+        self._have_members_changed = have_members_changed
+        self._name = name
+        self._settings = settings
+        self._workers = workers
+        self._runs = runs
+        self._sealed_channel = sealed_channel
+        self._attested_hub = attested_hub
+        self._budgets = budgets
+        self._hub_version = hub_version
+
+    async def examine(self, offer: Offer) -> None:
+        """Store the description of an offer's plan, and check the offer. Stop early if it is withdrawn meanwhile.
+
+        Raises:
+            HansaError: the reason for refusing the run, which the submitter may see.
+        """
+        described = await self._parse_plan(offer)
+        if not self.is_current(offer):
+            return
+
+        self._runs.keep_described(offer.run, self._add_lineage(offer, described))
+        require_consistent(offer, described, self._name)
+
+        if versions.required_protocol(described) > packets.OLDEST:
+            # An older hub would admit older nodes to the same run.
+            outdated = versions.explain_outdated(described, await self._hub_version(), "the hub", self._name)
+            if outdated:
+                raise VersionMismatch(outdated)
+
+        owns_data = bool(find_data_owner(offer, described, self._name))
+        refuse_if_any(await self._list_obstacles(offer, described))
+
+        # Check the other machines' keys, and the hub's attestation.
+        self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))
+        await self._attested_hub.verify_plan(offer.run, offer.digest)
+
+        if owns_data:
+            await self._budgets.query_history.examine(offer, described.summary, self._have_members_changed)
+            self._budgets.require_budget(offer, described.summary)
+
+    async def _list_obstacles(self, offer: Offer, described: Described) -> list[Obstacle]:
+        """Return all that the node's settings have against an offer, as far as its submitter may know it."""
+        settings = self._settings()
+        obstacles = list_offer_obstacles(settings, offer, described, self._name)
+        if not settings.policy.grants(offer.data, offer.submitter):
+            return obstacles
+
+        with collect_into(obstacles):
+            require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
+
+        policy = select_policy(settings, offer, described)
+        if needs_hold(policy, offer, described, self._name):
+            with collect_into(obstacles):
+                require_holdable(policy, offer, described, (await self._hub_version()).protocol)
+
+        return obstacles
+
+    def read_coordinator_key(self, offer: Offer) -> str:
+        """Return the key fingerprint of the machine that runs an examined offer's driver; empty if it is this node."""
+        return self._sealed_channel.read_fingerprints(offer.certificates).get(offer.hosts[DRIVER_ROLE], "")
+
+    def is_current(self, offer: Offer) -> bool:
+        """Return whether an offer is still being examined; the hub may have ended the attempt and offered a new one."""
+        return self._runs.attempt(offer.run) == offer.attempt and self._runs.state(offer.run) == "examined"
+
+    async def _parse_plan(self, offer: Offer) -> Described:
+        """Have a worker describe the offered plan, and add each party's role from the offer."""
+        # The protocol, which selects among the grants, is known only after parsing.
+        allowed_code: set[str] = set()
+        for grant in self._settings().policy.list_grants(offer.data, offer.submitter):
+            allowed_code.update(importable(grant))
+        described = await self._workers.describe(offer.plan, tuple(allowed_code))
+
+        role_by_party = {party: role for role, names in offer.roles.items() for party in names}
+        return select_local_code(offer, replace(described, cast=role_by_party), self._name)
+
+    def _add_lineage(self, offer: Offer, described: Described) -> Described:
+        """Add the run's ancestors to its statement, from this node's own records; only a model file's come from the hub."""
+        earlier = {}
+        for run in offer.inputs.values():
+            has_started = self._runs.start(run) is not None
+            if not has_started:
+                continue
+            parent = self._runs.described(run)
+            if parent is not None:
+                earlier[run] = (parent, self._runs.offer(run).data)
+
+        recorded = offer.lineage if isinstance(offer, OfferWithLineage) else {}
+        resolved = replace(described, inputs={**offer.inputs, **described.files})
+        return replace(described, statement=resolved.with_lineage(offer.data, earlier, recorded).statement)

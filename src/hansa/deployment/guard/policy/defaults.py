@@ -1,0 +1,57 @@
+"""Editions of the policy's defaults.
+
+A safer default would change what an existing ``node.toml`` means. So the defaults come in editions, each named after
+the release that introduced it. A node's home records the edition that was current when the node joined, and
+``[policy] defaults`` selects another. A setting that the file gives always wins over the edition's value.
+
+The defaults of the :class:`~hansa.deployment.Policy` class are those of edition 0.3.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from hansa.config import schema
+from hansa.config.spellings import renames_of
+from hansa.core.disclosure import DisclosureRules
+from hansa.deployment.guard.policy.table import Policy
+
+EDITIONS: Final[Mapping[str, Mapping[str, Any]]] = {
+    "0.3": {},
+    "0.4": {
+        "trust_hub": False,
+        "published_constructions_only": True,
+        "check_every_delta": True,
+        "disclosure": {},  # an empty table switches on every rule of the output checker
+    },
+}
+"""The settings that each edition adds to a ``[policy]`` table that lacks them, as TOML would give them."""
+
+SAFE_POLICY: Final = Policy(**{**EDITIONS["0.4"], "disclosure": DisclosureRules()})
+"""The policy of a new node whose file sets nothing."""
+
+
+def fill_defaults(policy: Mapping[str, Any], home_edition: str, note: schema.Note) -> dict[str, Any]:
+    """Return a ``[policy]`` table in which the settings of an edition replace the key ``defaults``.
+
+    >>> fill_defaults({"trust_hub": True}, "0.4", print)
+    {'trust_hub': True, 'published_constructions_only': True, 'check_every_delta': True, 'disclosure': {}}
+
+    Args:
+        policy: the table, before it is checked against the schema.
+        home_edition: the edition that applies unless the table names one.
+        note: called if the edition is unknown.
+    """
+    filled = dict(policy)
+    edition = filled.pop("defaults", home_edition)
+    if not isinstance(edition, str) or edition not in EDITIONS:
+        known = " or ".join(f'"{name}"' for name in EDITIONS)
+        note("policy", f"defaults must be {known}, not {edition!r}")
+        return filled
+
+    given = {renames_of(Policy).standard(key) for key in filled}
+    for setting, value in EDITIONS[edition].items():
+        if setting not in given:
+            filled[setting] = value
+    return filled

@@ -1,0 +1,352 @@
+"""What a node knows about an offered run beyond its plan: the local data, the other machines, the budget and earlier runs."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from hansa.config.source_strings import redact, split_source
+from hansa.data.site.binding import Binding
+from hansa.deployment.guard.ledger.freezing import describe_gaps
+from hansa.deployment.guard.offer_checks import select_policy
+from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
+from hansa.deployment.guard.privacy_ledger import DataBudgets
+from hansa.deployment.guard.shared_names import list_shared
+from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.store import NodeRunTable
+from hansa.deployment.store.tables.data_versions import BoundVersion
+from hansa.deployment.store.tables.node_runs import DataReview, NodeRun
+from hansa.deployment.wire.definitions import DefinitionFindings, Definitions
+from hansa.deployment.wire.packets import Offer
+from hansa.deployment.wire.plan_summary import PlanSummary
+from hansa.deployment.wire.worker_messages import DataUse, Described
+
+MAX_NAMES: Final = 200
+"""Maximum number of columns, and of machines per role, that are named. The rest are counted."""
+_MAX_CANDIDATES: Final = 50
+"""The number of recent runs that are searched for a related plan."""
+_COLUMN_OPTIONS: Final = ("target", "event", "exposure", "weight", "ids")
+
+
+class RoleFacts(msgspec.Struct, frozen=True):
+    """Where a role runs.
+
+    Args:
+        machines: the other machines that run it, by name.
+        unnamed: the number of further such machines.
+        here: whether this node runs it.
+        holds: a noun for the result that it keeps; empty for none.
+    """
+
+    machines: tuple[str, ...]
+    unnamed: int
+    here: bool
+    holds: str = ""
+
+
+class DataFacts(msgspec.Struct, frozen=True):
+    """The node's own binding of the run's dataset.
+
+    Args:
+        source: where the data is, without a password.
+        description: the binding's description.
+        rows: the number of rows; None if unknown.
+        columns: the feature columns, or those that a query reads.
+        unnamed: the number of further columns.
+        options: the columns that the binding names, by option: ``target``, ``ids`` and so on.
+        version, scope: the data's version, and how much of the data it covers; empty until the data is read.
+        previous_version: the version that the run had before; empty if it has not changed.
+        may_change: whether the run goes on if the rows change.
+        is_loading: whether the node has yet to read the data, so that the rows, columns and findings are still unknown.
+        problem: why the plan cannot use the data; empty if it can.
+        warnings: the values that the plan would clip, blank or leave out, and other doubts about the data.
+        people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
+        shared: the names of columns, categories and classes that an acceptance discloses, as lines.
+    """
+
+    source: str
+    description: str
+    rows: int | None
+    columns: tuple[str, ...]
+    unnamed: int
+    options: dict[str, str]
+    version: str = ""
+    scope: str = ""
+    previous_version: str = ""
+    may_change: bool = False
+    is_loading: bool = False
+    problem: str = ""
+    warnings: tuple[str, ...] = ()
+    people: int = 0
+    most_rows: int = 0
+    shared: tuple[str, ...] = ()
+
+
+class BudgetFacts(msgspec.Struct, frozen=True):
+    """The privacy budget of the run's dataset.
+
+    Args:
+        cost: the run's epsilon; None if its plan has no privacy budget.
+        before, after: the epsilon composed over the dataset's budgeted runs, without the run and with it.
+        limit: the policy's limit on that epsilon, if any.
+        scope: the delta, unit, adjacency and assumptions of ``after``.
+        unbudgeted: the number of runs that used the dataset without a budget.
+        weakness: why ``after`` protects little or nothing; empty if it is strong.
+        gap: why the ledger may lack runs, so that ``before`` may be too low; empty if it is complete.
+        differencing: what the query would reveal together with earlier ones, if the owner must decide on that.
+    """
+
+    cost: float | None
+    before: float
+    after: float
+    limit: float | None
+    scope: str
+    unbudgeted: int
+    weakness: str = ""
+    gap: str = ""
+    differencing: str = ""
+
+
+class DefinitionFacts(msgspec.Struct, frozen=True):
+    """A plan's cohort and variables.
+
+    Args:
+        definitions: as the plan has them.
+        findings: what they do to the node's rows; None until the data is read, or if they cannot be applied to it.
+        is_approved: whether the owner has approved them for all runs on the dataset.
+    """
+
+    definitions: Definitions
+    findings: DefinitionFindings | None
+    is_approved: bool
+
+
+class RelatedRun(msgspec.Struct, frozen=True):
+    """An earlier run whose plan the offered one is compared with."""
+
+    run: str
+    name: str
+    submitter: str
+
+
+class RunFacts(msgspec.Struct, frozen=True):
+    """The facts behind an approval, all derived on the node from the offer, its plan and ``node.toml``.
+
+    Args:
+        node: this node's name.
+        digest: the plan's digest, as this node computed it.
+        asked: when the offer arrived, in POSIX seconds.
+        attempt: above 1 for a resumed run.
+        rounds: the maximum number of rounds; None if unbounded.
+        roles: by role name.
+        data, budget: None if no party on this node owns data.
+        related: see :func:`find_related`.
+        code: the import paths and model files that the plan names.
+        programs: the programs of ``node.toml`` that it launches.
+        is_query, is_vertical: whether the plan only runs queries, and whether it joins rows by their IDs.
+        reports_metrics: whether this node evaluates models on its test rows, which it does not under DP unless asked.
+        is_canonical: whether the offered text is the plan's canonical form, which has one line per setting.
+        bundle: the digest of the code bundle that comes with the plan; empty for none.
+        weaker_settings: the settings of the policy for this run that protect less than the safe defaults.
+        population: the name of a fleet's devices; empty for any other run.
+        driver: the submitter's code that the server runs; empty if it runs none.
+        coordinator_key: the key fingerprint of the machine that runs it, unless that is this node.
+        definitions: None if the plan has none, or no party on this node owns data.
+        min_rows: the threshold of the policy for this run; 0 if unknown.
+        requires_release: whether the result waits until this node's owner releases it.
+    """
+
+    node: str
+    digest: str
+    asked: float
+    attempt: int
+    rounds: int | None
+    roles: dict[str, RoleFacts]
+    data: DataFacts | None
+    budget: BudgetFacts | None
+    related: RelatedRun | None
+    code: tuple[str, ...]
+    programs: tuple[str, ...]
+    is_query: bool
+    is_vertical: bool
+    reports_metrics: bool
+    is_canonical: bool
+    bundle: str = ""
+    weaker_settings: tuple[WeakerSetting, ...] = ()
+    population: str = ""
+    driver: str = ""
+    coordinator_key: str = ""
+    definitions: DefinitionFacts | None = None
+    min_rows: int = 0
+    requires_release: bool = False
+
+
+def collect_facts(
+    node: str, run: NodeRun, runs: NodeRunTable, settings: NodeSettings, budgets: DataBudgets
+) -> RunFacts:
+    """Return the facts of an offer that the node ``node`` has examined."""
+    offer = runs.offer(run.run)
+    plan = runs.described(run.run)
+    assert plan is not None
+
+    summary = plan.summary
+    roles = {role: _locate_role(node, role, offer, plan) for role in plan.roles}
+
+    data = None
+    budget = None
+    owns_data = any(facts.here and plan.roles[role].owns for role, facts in roles.items())
+    if owns_data and offer.data in settings.data:
+        data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse(), runs.review(run.run))
+        data = _add_version(data, runs.review(run.run), runs.data_versions.get(run.run))
+        budget = _describe_budget(budgets, offer, summary, settings.policy.limit_of(offer.data))
+
+    policy = select_policy(settings, offer, plan)
+    reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
+    return RunFacts(
+        node=node,
+        digest=summary.digest,
+        asked=run.since,
+        attempt=offer.attempt,
+        rounds=summary.terms.rounds,
+        roles=roles,
+        data=data,
+        budget=budget,
+        related=find_related(offer, plan, runs),
+        code=summary.code,
+        programs=summary.safeguards.programs if summary.safeguards else (),
+        is_query=summary.only_queries,
+        is_vertical="guest" in roles,
+        reports_metrics=reports_metrics,
+        is_canonical=offer.plan == plan.plan,
+        bundle=plan.bundle,
+        weaker_settings=tuple(list_weaker_settings(policy)),
+        population=plan.population,
+        driver=plan.driver,
+        definitions=_describe_definitions(offer, summary.definitions, runs) if owns_data else None,
+        min_rows=policy.min_rows,
+        requires_release=policy.release == "manual" and owns_data,
+    )
+
+
+def _describe_definitions(offer: Offer, definitions: Definitions | None, runs: NodeRunTable) -> DefinitionFacts | None:
+    if definitions is None:
+        return None
+
+    review = runs.review(offer.run)
+    is_approved = runs.definitions.get_standing(offer.data, definitions.digest) is not None
+    return DefinitionFacts(definitions, None if review is None else review.definitions, is_approved)
+
+
+def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRun | None:
+    """Return the latest approved run with the same dataset and protocol, or with the same dataset and name.
+
+    One that shares both is preferred. A diff against any other plan would mark every line as changed.
+    """
+    best = None
+    best_score = (False, False)
+    for run in islice(runs.list_approved(offer.data), _MAX_CANDIDATES):
+        earlier = runs.offer(run)
+        described = runs.described(run)
+        same_protocol = described is not None and described.summary.protocol == plan.summary.protocol
+        same_name = earlier.name == offer.name
+        score = (same_protocol, same_name)  # the protocol counts for more than the name
+        if score > best_score:
+            best = RelatedRun(run, earlier.name, earlier.submitter)
+            best_score = score
+
+    return best
+
+
+def _add_version(data: DataFacts, review: DataReview | None, bound: BoundVersion | None) -> DataFacts:
+    """Return the facts of a dataset with the version that its review found."""
+    if review is None or review.version is None or bound is None:
+        return data
+    return msgspec.structs.replace(
+        data,
+        version=str(review.version),
+        scope=review.version.scope,
+        previous_version=bound.previous,
+        may_change=review.may_change,
+    )
+
+
+def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, limit: float | None) -> BudgetFacts:
+    """Return the state of the dataset's privacy budget without the offered run, and with it."""
+    before, after, cost = budgets.forecast(offer, summary)
+    gaps = budgets.ledger.gaps.list_open(offer.data)
+    finding = budgets.query_history.get_request(offer)
+
+    # A frame that holds an int for a float is not canonical, and would be rejected.
+    return BudgetFacts(
+        cost=_to_float(cost),
+        before=float(before.epsilon),
+        after=float(after.epsilon),
+        limit=_to_float(limit),
+        scope=after.describe_scope(),
+        unbudgeted=after.unbudgeted,
+        weakness=after.weakness,
+        gap=describe_gaps(gaps) if gaps else "",
+        differencing="" if finding is None else finding.describe(),
+    )
+
+
+def _to_float(number: float | None) -> float | None:
+    return None if number is None else float(number)
+
+
+def _locate_role(node: str, role: str, offer: Offer, plan: Described) -> RoleFacts:
+    """Return where a role runs. Parties that the offer only counts, and machines beyond the limit, are unnamed."""
+    hosts = {offer.hosts[party] for party in offer.roles[role]}
+    others = sorted(hosts - {node})
+    unnamed = offer.others.get(role, 0) + len(others[MAX_NAMES:])
+    return RoleFacts(
+        machines=tuple(others[:MAX_NAMES]), unnamed=unnamed, here=node in hosts, holds=plan.roles[role].holds or ""
+    )
+
+
+def find_column_options(binding: Binding) -> dict[str, list[str]]:
+    """Return the columns that a binding names besides its features, by option: ``target``, ``ids`` and so on."""
+    _, _, query = split_source(binding.source)
+    options: dict[str, Any] = dict(parse_qsl(query))
+    options.update(binding.options)
+
+    column_options = {}
+    for key in _COLUMN_OPTIONS:
+        value = options.get(key)
+        if not value:
+            continue
+        columns = value if isinstance(value, list | tuple) else [value]
+        column_options[key] = [str(column) for column in columns]
+    return column_options
+
+
+def reads_option(option: str, *, is_query: bool, is_vertical: bool) -> bool:
+    """Return whether a run reads the columns that an option of the binding names."""
+    if is_query:
+        return option == "weight"
+    if option == "ids":
+        return is_vertical
+    return True
+
+
+def _describe_binding(binding: Binding, use: DataUse, review: DataReview | None) -> DataFacts:
+    """Describe a dataset from its settings in ``node.toml``, and from what a worker found that the run reads of it."""
+    column_options = {key: ", ".join(columns) for key, columns in find_column_options(binding).items()}
+
+    return DataFacts(
+        source=redact(binding.source),
+        description=binding.description,
+        rows=use.rows,
+        columns=use.columns[:MAX_NAMES],
+        unnamed=len(use.columns[MAX_NAMES:]),
+        options=column_options,
+        is_loading=review is None,
+        problem="" if review is None else review.problem,
+        warnings=() if review is None else review.warnings,
+        people=0 if review is None else review.people,
+        most_rows=0 if review is None else review.most_rows,
+        shared=() if review is None or review.shared is None else tuple(list_shared(review.shared)[:MAX_NAMES]),
+    )

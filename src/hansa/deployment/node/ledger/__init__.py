@@ -1,4 +1,0 @@
-"""What keeps a node's ledger true over time: its two copies, their recovery, freezing, and the history of queries.
-
-:mod:`hansa.deployment.node.privacy_ledger` checks runs against the ledger, and counts their answers.
-"""

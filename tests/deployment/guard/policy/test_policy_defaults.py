@@ -1,0 +1,154 @@
+"""A new node's home has the safe defaults whatever its node.toml omits, and weaker settings are reported."""
+
+import json
+import shutil
+import time
+from dataclasses import fields, replace
+
+import pytest
+
+from hansa.config.spellings import renames_of
+from hansa.core.disclosure import DisclosureRules
+from hansa.deployment.guard.policy import Policy, PolicyRule, comparison
+from hansa.deployment.guard.policy.comparison import list_relaxed_settings, list_weaker_settings
+from hansa.deployment.guard.policy.defaults import SAFE_POLICY
+from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.machine.settings import load_node
+from hansa.deployment.operations.backup import take
+from hansa.deployment.operations.doctor.policy import check_policy
+from hansa.deployment.operations.restore import restore
+from hansa.deployment.store import Database
+from hansa.errors import ConfigError, HansaError
+from tests.deployment.federation import _template
+
+
+@pytest.fixture
+def home(tmp_path):
+    """Return the home of a node that has just joined."""
+    return shutil.copytree(_template("trial", ("node-0", "node-1")) / "node-0", tmp_path / "node")
+
+
+@pytest.fixture
+def old_home(home):
+    """Return a home as release 0.3.0 wrote it."""
+    remove_edition(home)
+    (home / "identity/format").write_text("hansa.home/1\n")
+    return home
+
+
+def remove_edition(home):
+    file = home / "identity/hub.json"
+    hub = json.loads(file.read_text())
+    del hub["defaults"]
+    file.write_text(json.dumps(hub))
+
+
+def load(home, text=""):
+    (home / "node.toml").write_text(text)
+    return load_node(home / "node.toml")
+
+
+@pytest.mark.parametrize("text", ["", "[policy]\n", "[policy.disclosure]\n"])
+def test_new_home_has_the_safe_defaults(home, text):
+    policy = load(home, text).policy
+    assert policy == SAFE_POLICY
+    assert (policy.trust_hub, policy.published_constructions_only, policy.disclosure) == (
+        False,
+        True,
+        DisclosureRules(),
+    )
+
+
+def test_written_value_wins_in_either_spelling(home):
+    policy = load(home, "[policy]\ntrust_hub = true\npublished_only = false\n").policy
+    assert policy == replace(SAFE_POLICY, trust_hub=True, published_constructions_only=False)
+    assert load(home, '[policy]\ndefaults = "0.3"\n').policy == Policy()
+
+
+def test_old_home_keeps_its_defaults_until_it_opts_in(old_home):
+    Credentials.load(old_home, time.time()).joined_by("2a")
+    assert load(old_home).policy == Policy()
+    assert load(old_home, '[policy]\ndefaults = "0.4"\n').policy == SAFE_POLICY
+
+
+@pytest.mark.parametrize("value", ['"0.5"', "0.4", '["0.4"]'])
+def test_unknown_edition_is_an_error(home, value):
+    with pytest.raises(ConfigError, match=r'line 2: \[policy\] defaults must be "0.3" or "0.4"'):
+        load(home, f"[policy]\ndefaults = {value}\n")
+
+
+def test_edition_survives_a_new_invitation_and_a_restore(home, tmp_path):
+    Credentials.load(home, time.time()).joined_by("2a")
+    Database(home / "node.db").close()
+    take(home, tmp_path / "node.tar", time.time())
+    restore(tmp_path / "node.tar", tmp_path / "restored", time.time())
+    assert load(tmp_path / "restored").policy == SAFE_POLICY
+
+
+@pytest.mark.parametrize("lose", [remove_edition, lambda home: (home / "identity/format").unlink()])
+def test_edition_survives_the_loss_of_one_record(home, lose):
+    lose(home)
+    assert load(home).policy == SAFE_POLICY
+
+
+def test_missing_record_is_an_error_that_names_its_file(home):
+    (home / "identity/hub.json").unlink()
+    with pytest.raises(HansaError, match=r"hub\.json"):
+        load(home)
+
+
+def list_doctor_warnings(home, text):
+    text = f'[data.x]\nsource = "csv:x"\n[policy]\nprotocols = ["analysis"]\nlearners = ["softmax"]\n{text}'
+    return [found.text for found in check_policy(load(home, text)) if found.verdict == "warning"]
+
+
+def test_doctor_lists_the_weaker_settings_of_the_policy_and_its_rules(home):
+    rule = '[[policy.rules]]\nsubmitters = ["ada"]\ndata = ["x"]\n'
+    assert list_doctor_warnings(home, rule) == []
+
+    warnings = list_doctor_warnings(home, f"trust_hub = true\n{rule}disclosure = {{ max_levels = 0 }}\n")
+    assert [text.partition(" (")[0] for text in warnings] == [
+        "node.toml line 6: trust_hub = true",
+        "node.toml line 10: disclosure.max_levels = 0",
+    ]
+
+
+def test_doctor_tells_an_old_home_how_to_opt_in(old_home):
+    *settings, remedy = list_doctor_warnings(old_home, 'submitters = ["ada"]\ndata = ["x"]\n')
+    assert len(settings) == len(list_weaker_settings(Policy())) > 3
+    assert 'defaults = "0.4"' in remedy
+
+
+def test_every_setting_is_compared():
+    names = {renames_of(Policy).standard(field.name) for field in fields(Policy)}
+    names -= {"lines", "edition", "rules", "disclosure"}
+    names |= {f"disclosure.{field.name}" for field in fields(DisclosureRules)}
+    assert names == comparison._GUARDS.keys() | comparison._OTHER_SETTINGS.keys()
+
+
+@pytest.mark.parametrize(
+    ("setting", "strict", "relaxed"),
+    [
+        ("trust_hub", False, True),
+        ("min_rows", 20, 10),
+        ("max_rounds", 10, 0),
+        ("max_epsilon", {"*": 2.0}, {"*": 2.0, "hearts": 3.0}),
+        ("max_queries", {"hearts": 5}, {}),
+        ("submitters", ("ada",), ("*",)),
+        ("forbid_stages", ("top_k",), ()),
+        ("peers", {"north": "ab" * 16}, {}),
+        ("approval", "manual", "automatic"),
+    ],
+)
+def test_only_a_relaxation_is_reported(setting, strict, relaxed):
+    before = Policy(**{setting: strict})
+    after = Policy(**{setting: relaxed})
+    assert list_relaxed_settings(before, after) == [setting]
+    assert list_relaxed_settings(after, before) == []
+
+
+def test_removing_a_strict_rule_is_a_relaxation():
+    lenient = Policy(submitters=("*",), data=("*",), protocols=("*",))
+    strict = replace(lenient, rules=(PolicyRule(submitters=("ada",), data=("hearts",), min_rows=20),))
+    assert list_relaxed_settings(strict, lenient) == ["min_rows"]
+    assert list_relaxed_settings(lenient, strict) == []

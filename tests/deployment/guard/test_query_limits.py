@@ -1,0 +1,173 @@
+"""Analytics queries on a node: the query limit, and protection against differencing attacks."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import hansa as hs
+from hansa.analytics import Analysis, Histogram, RecordLevelDP, Statistics
+from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.guard.policy import Policy, RunRequest, check
+from hansa.deployment.guard.policy.query_checks import find_differencing, refuse_differencing, require_query_left
+from hansa.deployment.guard.privacy_ledger import DataBudgets
+from hansa.deployment.store import Database, QuestionTable
+from hansa.deployment.wire.packets import Offer, Start
+from hansa.deployment.wire.plan_summary import Answered, PlanSummary, summary_of
+from hansa.errors import PolicyRefused
+from tests.deployment.federation import ANYTHING, DATA, drive, federation
+
+FOUR = ("a", "b", "c", "d")
+OTHER = Answered("0" * 64, FOUR, whole=True)
+
+
+def query_summary(quorum: float = 1.0, column: str = "age") -> PlanSummary:
+    return summary_of(hs.Plan(Analysis(query=Statistics((column,)), quorum=quorum), seed=3))
+
+
+def check_question(
+    policy: Policy, plan: PlanSummary, data: str, run: str, parties: Any, answered: list[tuple[str, Answered]]
+) -> None:
+    """Apply both checks of a query, as a node does while the members stay the same."""
+    require_query_left(policy, data, run, answered)
+    query = Answered(plan.question, tuple(parties), True, plan.columns)
+    finding = find_differencing(policy, query, run, answered, tolerates_dropouts=plan.terms.quorum < 1)
+    if finding is not None:
+        refuse_differencing(policy, finding)
+
+
+def past_answer(*parties: str, whole: bool = True) -> Answered:
+    return Answered(query_summary().question, parties, whole)
+
+
+@pytest.mark.parametrize(
+    ("parties", "earlier", "refused"),
+    [
+        (FOUR, [], False),
+        (FOUR, [past_answer(*FOUR), OTHER], False),  # the same answer again
+        (FOUR[:3], [past_answer(*FOUR)], True),
+        ((*FOUR, "e"), [OTHER, past_answer(*FOUR)], True),
+        ((*FOUR, "e", "f"), [past_answer(*FOUR)], False),  # differs by two parties, which meets min_parties
+        (
+            ("a", "b", "c", "e"),
+            [past_answer(*FOUR)],
+            True,
+        ),  # the sums over all four-party subsets of five would reveal each party's
+        ((*FOUR, "e", "f"), [past_answer(*FOUR), past_answer(*FOUR, "e", "f", "g", "h")], False),
+        ((*FOUR, "e", "f"), [past_answer(*FOUR), past_answer("a", "b", "c", "e", "f", "g")], True),
+        (FOUR[:3], [OTHER], False),
+        (FOUR, [past_answer(*FOUR, whole=False)], True),  # any party may have dropped out
+    ],
+)
+def test_differencing_attack_is_refused(parties: tuple[str, ...], earlier: list[Answered], refused: bool) -> None:
+    def check(plan: PlanSummary) -> None:
+        check_question(Policy(min_parties=2), plan, DATA, "new", parties, [("old", record) for record in earlier])
+
+    if refused:
+        with pytest.raises(PolicyRefused, match="min_parties = 2 does not allow repeating this query"):
+            check(query_summary())
+    else:
+        check(query_summary())
+    check(query_summary(column="dose"))
+    check_question(
+        Policy(min_parties=1), query_summary(), DATA, "new", parties, [("old", record) for record in earlier]
+    )
+    if any(record.question == query_summary().question for record in earlier):
+        with pytest.raises(PolicyRefused, match="min_parties"):
+            check(query_summary(quorum=0.5))
+
+
+@pytest.mark.parametrize(
+    ("settings", "refused"),
+    [
+        ({}, False),
+        ({"min_rows": 4}, True),
+        ({"row_noise": RecordLevelDP(10.0)}, False),
+        ({"row_noise": RecordLevelDP(1e9)}, True),  # the noise is too small to hide a count
+    ],
+)
+def test_plan_cannot_lower_minimum_row_count(settings: Any, refused: bool) -> None:
+    plan = hs.Plan(Analysis(query=Histogram("age", (50.0,)), **settings))
+    policy = Policy(protocols=("*",), learners=("*",), submitters=("*",), data=("*",))
+    with pytest.raises(PolicyRefused, match=r"min_rows = 5 .*does not allow") if refused else nullcontext():
+        check(policy, plan, RunRequest("r1", plan.digest, "ada", DATA, FOUR))
+
+
+def test_queries_on_overlapping_columns_count_as_same() -> None:
+    """Bounds do not change an exact mean, nor a seed a count, so differencing would still isolate one party."""
+    first, other = (
+        summary_of(hs.Plan(Analysis(query=query)))
+        for query in (Statistics(("age", "dose")), Statistics(("dose",), (0.0,), (9.0,)))
+    )
+    assert first.question != other.question
+    before = [("old", Answered(first.question, FOUR, True, first.columns))]
+    check_question(Policy(), other, DATA, "new", FOUR, before)
+    check_question(Policy(), other, DATA, "new", (*FOUR, "e", "f"), before)
+    check_question(Policy(), query_summary(column="time"), DATA, "new", FOUR[:3], before)
+    with pytest.raises(PolicyRefused, match="the sum over 1 of them"):
+        check_question(Policy(), other, DATA, "new", FOUR[:3], before)
+
+
+def test_query_digest_depends_only_on_query() -> None:
+    assert query_summary().question == query_summary(quorum=0.5).question != query_summary(column="dose").question
+    assert summary_of(hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax())).question == ""
+
+
+def test_retry_is_not_new_query_unless_party_is_missing(tmp_path: Path) -> None:
+    table, policy = QuestionTable(Database(tmp_path / "node.db")), Policy(min_parties=2, max_queries={DATA: 1})
+    for record in (past_answer(*FOUR, whole=False), past_answer(*FOUR, whole=False)):
+        table.add("first", DATA, record)
+    table.add("second", "other data", OTHER)
+    assert table.about(DATA) == [("first", past_answer(*FOUR, whole=False))]
+    check_question(policy, query_summary(quorum=0.5), DATA, "first", FOUR, table.about(DATA))
+    with pytest.raises(PolicyRefused, match="min_parties"):
+        check_question(policy, query_summary(quorum=0.5), DATA, "first", FOUR[:3], table.about(DATA))
+    with pytest.raises(PolicyRefused, match="max_queries = 1"):
+        check_question(policy, query_summary(column="dose"), DATA, "third", FOUR, table.about(DATA))
+
+
+def test_query_with_unnamed_parties_is_answered_once(tmp_path: Path) -> None:
+    """With ``mean()``, a node learns the number of other parties, but not whether one was replaced."""
+    database = Database(tmp_path / "node.db")
+    with AuditLog(tmp_path / "audit", float) as audit:
+        budgets = DataBudgets(database, lambda: Policy(min_parties=2), audit, float)
+        for run, refused in (("1", False), ("1", False), ("2", True)):
+            offer = Offer(run, 1, "", "", "", "ada", DATA, {"client": ("a",)}, {}, {}, 1.0, others={"client": 3})
+            start = Start(run, 1, offer.roles, others=offer.others)
+            with pytest.raises(PolicyRefused, match="repeating this query") if refused else nullcontext():
+                budgets.begin(offer, start, query_summary())
+    database.close()
+
+
+PLAN = """
+[protocol]
+name = "analysis"
+query = { name = "histogram", column = "target", edges = [0.5, 1.5] }
+deadline = 20.0
+[[aggregation]]
+name = "clip"
+bound = 1.0
+[[aggregation]]
+name = "secure_sum"
+"""
+
+
+@pytest.mark.slow
+def test_node_enforces_query_policy(tmp_path: Path) -> None:
+    names = [f"node-{index}" for index in range(4)]
+
+    async def scenario() -> None:
+        policy = replace(ANYTHING, min_parties=2, max_queries={DATA: 3})
+        async with federation(tmp_path, start=names, policy=policy) as fed:
+            ends = []
+            for parties in (names, names[:3], names, names, names):
+                view = await fed.end(await fed.submit(PLAN, parties=parties))
+                ends.append("" if view.status == "completed" else f"{view.cause}")
+            assert [bool(cause) for cause in ends] == [False, True, False, False, True]
+            assert "would reveal the sum over 1" in ends[1] and "max_queries = 3" in ends[4]
+
+    drive(scenario())
