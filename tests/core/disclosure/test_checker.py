@@ -15,6 +15,8 @@ from hansa.core.disclosure import (
     Variation,
     assess,
 )
+from hansa.core.disclosure.study_supports import Sites
+from hansa.core.disclosure.tallies import count_people
 from hansa.errors import MessageRefused, PolicyRefused
 
 POOLED = OutputChecker(5, DisclosureRules())
@@ -143,3 +145,27 @@ def test_sum_without_a_support_does_not_leave():
 def test_malformed_findings_are_refused(findings):
     with pytest.raises(MessageRefused, match="no valid finding for 'count'"):
         release_wards(POOLED, make_site(3, 10, 20, 30), findings)
+
+
+@pytest.mark.parametrize(("plans_minimum", "expected"), [(1, [0, 5, 8, 0]), (8, [0, 0, 8, 0])])
+def test_the_stricter_of_the_nodes_and_the_plans_min_rows_applies(plans_minimum, expected):
+    checker = OutputChecker(5).for_plan(plans_minimum)
+    site = make_site(4, 5, 8)
+    cells = Cells("count", (4,), lambda site: site.values, covers=("count",))
+
+    assert checker.release(count_wards(site), [cells], site).sums["count"].tolist() == expected
+
+
+def test_a_sum_needs_rows_from_min_parties_sites():
+    checker = replace(POOLED, min_parties=3)
+    supports = [Sites("sites", ["rows"], lambda site: np.array([len(site)]))]
+
+    for sites in (0.0, 3.0):
+        checker.require_allowed_findings(supports, {"sites": np.array([sites])})
+    for sites in (1.0, 2.0):
+        with pytest.raises(PolicyRefused, match="min_parties = 3"):
+            checker.require_allowed_findings(supports, {"sites": np.array([sites])})
+
+
+def test_several_rows_of_one_person_count_once():
+    assert count_people(np.array([7, 7, 7, 8, 9]), np.array([True, True, True, True, False])) == 2

@@ -1,0 +1,124 @@
+"""Every mask, coin and noise key is fresh across parties, rounds, steps and runs.
+
+A sum is right and its noise has the right variance even if a key is a constant, so no other test would notice. This law
+watches the keys themselves. Within a run, no line of code may use a key twice. Two runs of one plan, with one seed, may
+have no key in common. None of these tests is marked slow, because they must run on every commit.
+"""
+
+import pytest
+
+import hansa as hs
+from hansa.config import registry
+from hansa.crypto.secagg import pairwise_masks
+from hansa.privacy.dp_sgd import DPSGDConfig
+from hansa.testing import loopback
+from tests.deployment.federation import iris
+from tests.generated import pairwise_components, test_pairwise
+from tests.generated.protocols import recipes
+from tests.generated.protocols.key_recorder import record_keys
+
+PAIRWISE = {"pairwise_masks.mask", "pairwise_masks.mask_pairwise", "verifiable.mask_input", "masked_scores.mask_scores"}
+"""One party adds such a mask, and another subtracts it."""
+REUSABLE = {
+    "key": "a private key of homomorphic encryption serves a whole run; the coins of each ciphertext are checked",
+    "choices": "the guest derives a subkey for each host, which is checked",
+    "rlwe._multiply_by_key": "all clients expand the round's public polynomial",
+    "two_server._derive_mask_key": "the second server agrees with each client by one private key",
+}
+STAGES = [name for name in pairwise_components.list_names("stages") if name not in recipes.VARIANTS]
+
+
+def find_stale_keys(run, *, has_secrets=True):
+    """Call a function twice, and return the purposes of the keys that are not fresh."""
+    with record_keys(b"first") as first:
+        run()
+    if not first:
+        assert not has_secrets, "no key was recorded"
+        return set()
+
+    with record_keys(b"second") as second:
+        run()
+
+    second_keys = {use.key for use in second}
+    stale = {f"{use.purpose}, across runs" for use in first if use.key in second_keys}
+    for use, count in first.items():
+        holders = 2 if use.purpose in PAIRWISE else 1
+        if count > holders and use.purpose not in REUSABLE:
+            stale.add(f"{use.purpose}, within a run")
+    return stale
+
+
+def prepare(plan, data, **settings):
+    return lambda: hs.simulate(plan, data, progress=False, **settings).raise_if_failed()
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    path = tmp_path_factory.mktemp("tables")
+    recipes.write_tables(path)
+    pairwise_components.write_table(path / "plain.csv", pairwise_components.make_columns())
+    return path
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("name", [*recipes.NAMES, *recipes.OPTIONS])
+def test_protocol(name, folder):
+    plan, data = recipes.load_plan(folder, name, recipes.get_recipe(name).model)
+    settings = {"inputs": recipes.simulate_inputs(folder, name)}
+    if name == "prediction_service":
+        settings["asked"] = {"guest": recipes.REQUESTS}
+
+    has_secrets = name.endswith(("_sum", "_noise")) and name != "push_sum"
+    assert not find_stale_keys(prepare(plan, data, **settings), has_secrets=has_secrets)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("name", STAGES)
+def test_stage(name, folder):
+    plan = test_pairwise.make_plan("fedavg", "softmax", name, "float32", rounds=3)
+    is_protection = registry.find("stages", name).__module__.split(".")[2] in ("dp", "secure")
+
+    assert not find_stale_keys(prepare(plan, test_pairwise.load(folder, "plain")), has_secrets=is_protection)
+
+
+def test_secure_groups():
+    clip = pairwise_components.build("stages", "clip")
+    groups = pairwise_components.build(
+        "stages", "secure_groups", rule=pairwise_components.build("stages", "median"), groups=3
+    )
+    plan = hs.Plan(hs.FedAvg(rounds=2, cohort=15, quorum=1.0), hs.learners.Softmax(), clip | groups)
+
+    assert not find_stale_keys(prepare(plan, iris(15)))
+
+
+def make_torch_model():
+    import torch
+
+    return torch.nn.Linear(4, 3)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("framework", ["numpy", "torch"])
+def test_dp_sgd(framework):
+    settings = {"batch_size": 10, "private": DPSGDConfig(1.0)}
+    if framework == "numpy":
+        learner = hs.learners.Softmax(classes=3, **settings)
+    else:
+        learner = hs.learners.Torch(model=make_torch_model, **settings)
+
+    assert not find_stale_keys(prepare(hs.Plan(hs.FedAvg(rounds=2, cohort=3), learner), iris(3)))
+
+
+def test_nodes_draw_their_secrets_from_the_operating_system(folder, tmp_path_factory):
+    plan, data = recipes.load_plan(folder, "secure_sum")
+
+    assert not find_stale_keys(lambda: loopback.run(plan, data, tmp_path_factory.mktemp("homes")))
+
+
+def test_law_finds_constant_coins(folder, monkeypatch):
+    split = pairwise_masks.split
+    monkeypatch.setattr(pairwise_masks, "split", lambda *arguments: split(*arguments[:-1], bytes(32)))
+
+    stale = find_stale_keys(prepare(*recipes.load_plan(folder, "secure_sum")))
+
+    assert stale == {"shamir.split, across runs", "shamir.split, within a run"}
