@@ -84,7 +84,7 @@ def test_stage(name, folder):
 def test_secure_groups():
     clip = pairwise_components.build("stages", "clip")
     groups = pairwise_components.build(
-        "stages", "secure_groups", rule=pairwise_components.build("stages", "median"), groups=3
+        "stages", "secure_groups", rule=pairwise_components.build("stages", "trimmed_mean"), groups=3
     )
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=15, quorum=1.0), hs.learners.Softmax(), clip | groups)
 
