@@ -26,7 +26,7 @@ PUBLIC_DUNDERS: Final = frozenset(
 
 def describe_names() -> Table:
     """Describe each public name, by module. A second name of a class or function only points to the first."""
-    values = {(module, name): resolve(module, name) for module, name in read_public_names()}
+    values = {(module, name): resolve(module, name) for module, name in reference.read_public_names()}
 
     first_names: dict[int, str] = {}
     for (module, name), value in values.items():
@@ -84,13 +84,6 @@ def list_required_members(cls: type) -> list[str]:
 # Which names are public
 
 
-def read_public_names() -> list[tuple[str, str]]:
-    """Return the module and name of each entry of the list that defines the public API."""
-    lines = read_text(Path(__file__).with_name("public_names.txt")).splitlines()
-    entries = [line.partition(":") for line in lines if not line.startswith("#")]
-    return [(module, name) for module, _, name in entries]
-
-
 def list_documented_names() -> dict[str, list[str]]:
     """Return, by module, the names in the API reference and those that the documentation imports."""
     public = {module: sorted(names) for module, names in reference.public().items()}
@@ -114,7 +107,7 @@ def list_documented_names() -> dict[str, list[str]]:
 def _list_module_names(file: Path) -> list[str]:
     if file.name == "__init__.py":
         return sorted(reference.exports(file.parent))
-    return sorted(reference.definitions(file))
+    return reference.list_public_definitions(get_module_name(file), file)
 
 
 def _find_documented_imports() -> Iterator[tuple[str, str]]:

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.python_api import list_documented_names, read_public_names, resolve
+from docs.tools.reference import read_public_names
+from tests.releases.python_api import list_documented_names, resolve
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
