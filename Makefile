@@ -1,8 +1,8 @@
 # Each target installs what it needs into .venv; stamp files skip the installation on later calls.
 VENV   ?= .venv
 BIN    := $(VENV)/bin
-PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3; do \
-  "$$p" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo "$$p" && break; done)
+PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3.14 python3; do \
+  "$$p" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))' 2>/dev/null && echo "$$p" && break; done)
 WORKERS ?= 2
 # Compiling all modules would take most of pip's time; Python compiles the ones it needs on first import.
 PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
@@ -85,19 +85,19 @@ clean: ## remove the virtual environment, the built site and caches
 	rm -rf $(VENV) site .mypy_cache .ruff_cache .pytest_cache .hypothesis sdk/dist sdk/node_modules
 
 $(BIN)/python:
-	@test -n "$(PYTHON)" || { echo "Hansa needs Python 3.11, 3.12 or 3.13 on the PATH, or: make PYTHON=/path/to/python"; exit 1; }
+	@test -n "$(PYTHON)" || { echo "Hansa needs Python 3.11 to 3.14 on the PATH, or: make PYTHON=/path/to/python"; exit 1; }
 	@echo "making $(VENV) with $(PYTHON)"
 	@$(PYTHON) -m venv $(VENV)
 
 $(VENV)/.hansa-base: pyproject.toml constraints.txt | $(BIN)/python
 	@echo "installing Hansa into $(VENV)"
 	@$(PIP) hatchling editables
-	@$(PIP) --no-build-isolation --editable '.[net,sklearn]'
+	@$(PIP) --no-build-isolation --editable '.[site,sklearn]'
 	@touch $@
 
 $(VENV)/.hansa-devices: $(VENV)/.hansa-base
-	@echo "installing PyTorch, the export of models and the gateway into $(VENV); a few minutes, once"
-	@$(PIP) --no-build-isolation --editable '.[device,export,gateway,privacy,torch]'
+	@echo "installing PyTorch and the export of models into $(VENV); a few minutes, once"
+	@$(PIP) --no-build-isolation --editable '.[site,device,export,torch]'
 	@touch $@
 
 $(VENV)/.hansa-dev: pyproject.toml constraints.txt | $(BIN)/python

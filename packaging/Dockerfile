@@ -14,7 +14,7 @@ COPY packaging/prometheus/rules.yml ./packaging/prometheus/
 COPY packaging/grafana/hansa.json ./packaging/grafana/
 ARG EXTRAS=""
 RUN /opt/hansa/bin/python -m pip install --constraint constraints.txt \
-    ".[net,privacy,vertical,analytics,sklearn,console,oidc,gateway,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]"
+    ".[site,sklearn${EXTRAS:+,$EXTRAS}]"
 
 FROM python:3.12-slim-bookworm
 

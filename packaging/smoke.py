@@ -1,7 +1,7 @@
 """Install Hansa as its users do, outside the checkout, and train on real data: ``make smoke``.
 
 Two fresh environments get the base alone: one from a built wheel, with the lowest versions that ``pyproject.toml`` declares, and one from a
-git URL, with the versions of ``constraints.txt``. Each then gets the extra ``net`` by the command that ``hansa demo`` suggests.
+git URL, with the versions of ``constraints.txt``. Each then gets the extra ``site`` by the command that ``hansa demo`` suggests.
 """
 
 import json
@@ -71,7 +71,7 @@ class Environment:
 
 
 def lowest_versions() -> list[str]:
-    """Return a pin at the lower bound of each requirement of the base and of ``net``."""
+    """Return a pin at the lower bound of each requirement of the base and of the part of ``site`` that the demo uses."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     requirements = project["dependencies"] + project["optional-dependencies"]["net"]
     bounds = [re.match(r"([\w.-]+)>=([\w.]+)", requirement) for requirement in requirements]
@@ -114,7 +114,7 @@ def check(environment: Environment, source: str) -> None:
     environment.hansa("simulate", status=2)  # a usage error: some pairs of Typer and Click crash on it
     count = environment.run(environment.bin / "python", "-c", EVERY_HELP).stdout.splitlines()[-1]
     print(f"  --help of {count} commands")
-    suggested = environment.hansa("demo", status=2).stderr.partition("needs the 'net' extra: ")[2].strip()
+    suggested = environment.hansa("demo", status=2).stderr.partition("needs the 'site' extra: ")[2].strip()
     print(f"  {suggested}")
     environment.run("sh", "-c", suggested)
     environment.train("demo")

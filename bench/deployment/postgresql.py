@@ -124,7 +124,7 @@ def require_installed() -> None:
         Unavailable: the server binaries or psycopg are missing.
     """
     if find_spec("psycopg") is None:
-        raise Unavailable("psycopg is not installed: pip install '.[postgresql]'")
+        raise Unavailable("psycopg is not installed: pip install '.[site]'")
     _program("initdb")
 
 

@@ -1,6 +1,6 @@
 """The command that adds extras to this installation of Hansa.
 
-Hansa is not on PyPI, so ``pip install 'hansa[net]'`` could fetch an unrelated project. The command names the source that the installer
+Hansa is not on PyPI, so ``pip install 'hansa[site]'`` could fetch an unrelated project. The command names the source that the installer
 recorded in ``direct_url.json`` (PEP 610). Where there is none, or it has been deleted, it names the extras' own requirements.
 """
 

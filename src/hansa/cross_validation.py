@@ -211,7 +211,7 @@ def _validate_vertically(plan: Plan, folds: Folds, selection: Plan | None, run: 
             " so that it runs for each fold"
         )
 
-    from hansa.vertical.engine.split import DEFAULT_TEST, Split  # needs the vertical extra
+    from hansa.vertical.engine.split import DEFAULT_TEST, Split
 
     # The training's split says whether to stratify, or else the selection's.
     protocols: list[Any] = [step.protocol for step in (plan, selection) if step is not None]

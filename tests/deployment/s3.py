@@ -47,7 +47,7 @@ def bucket(folder: Path) -> Iterator[Bucket]:
     if program is None:
         pytest.skip("needs rclone from 1.65 on; conda-forge has it")
     if find_spec("obstore") is None:
-        pytest.skip("the extra 's3' is not installed")
+        pytest.skip("the extra 'site' is not installed")
     (folder / BUCKET).mkdir(parents=True)
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = int(probe.getsockname()[1])

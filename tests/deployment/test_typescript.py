@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-pytest.importorskip("grpc", reason="needs the extra 'net'")
+pytest.importorskip("grpc", reason="needs the extra 'site'")
 
 import hansa
 from docs.tools.packets import SPECIFICATION

@@ -11,7 +11,7 @@ from typing import get_type_hints
 import numpy as np
 import pytest
 
-pytest.importorskip("grpc", reason="needs the extra 'net'")
+pytest.importorskip("grpc", reason="needs the extra 'site'")
 pytest.importorskip("sklearn", reason="needs the extra 'sklearn'")
 
 from sklearn.metrics import roc_auc_score

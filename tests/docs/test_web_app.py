@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-pytest.importorskip("aiohttp", reason="needs the extra 'gateway'")
+pytest.importorskip("aiohttp", reason="needs the extra 'site'")
 
 from bench.fleet.browser import find_obstacle, launch_chromium
 from docs.tools.replay.process import TIMEOUT

@@ -7,7 +7,7 @@ import msgspec
 import numpy as np
 import pytest
 
-pytest.importorskip("aiohttp", reason="needs the extra 'gateway'")
+pytest.importorskip("aiohttp", reason="needs the extra 'site'")
 pytest.importorskip("onnx", reason="needs the export of graphs")
 
 from bench.fleet.browser import SDK, find_obstacle, launch_chromium, serve_folder, write_app

@@ -12,7 +12,7 @@ import sys
 import numpy as np
 import pytest
 
-pytest.importorskip("aiohttp", reason="needs the extra 'gateway'")
+pytest.importorskip("aiohttp", reason="needs the extra 'site'")
 pytest.importorskip("onnxruntime", reason="needs the extra 'device'")
 
 import hansa as hs

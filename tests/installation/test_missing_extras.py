@@ -32,7 +32,7 @@ SOFTMAX = '[learner]\nname = "softmax"\n'
 DATA = '[data]\nsource = "{}"\nparties = 4\npartition = "iid"\n'
 SECURE = '[[aggregation]]\nname = "clip"\nbound = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
 FILES = {
-    "many.toml": FEDAVG + '[learner]\nname = "torch"\nmodel = "m:M"\n' + SECURE + DATA.format("parquet:t.parquet"),
+    "many.toml": FEDAVG + '[learner]\nname = "torch"\nmodel = "m:M"\n' + SECURE + DATA.format("excel:t.xlsx"),
     "secure.toml": FEDAVG + SOFTMAX + SECURE + DATA.format("sklearn:digits"),
     "wine.toml": FEDAVG + SOFTMAX + DATA.format("sklearn:wine"),
     "lightning.toml": FEDAVG + '[learner]\nname = "lightning"\nmodel = "m:M"\n',
@@ -43,28 +43,28 @@ FILES = {
     "run/plan.toml": '[learner]\nname = "sklearn"\n',
 }
 EXTRAS = {
-    "demo": "net",
-    "demo --private": "net",
-    "demo vertical": "net vertical sklearn",
-    "simulate many.toml": "torch privacy parquet",
-    "simulate wine.toml --on ray --tracker wandb --console": "sklearn ray wandb console",
-    "simulate wine.toml --set data.source=hf:a --set privacy.epsilon=1": "privacy hf",
+    "demo": "site",
+    "demo --private": "site",
+    "demo vertical": "site sklearn",
+    "simulate many.toml": "torch site",
+    "simulate wine.toml --on ray --tracker wandb --console": "sklearn ray wandb site",
+    "simulate wine.toml --set data.source=hf:a --set privacy.epsilon=1": "site hf",
     "simulate lightning.toml": "lightning",
-    "simulate psi.toml": "vertical hf parquet",
-    "explain many.toml": "torch privacy parquet",
-    "analyze cox.toml": "analytics hf",
-    "grid many.toml": "torch privacy parquet",
-    "tune many.toml": "torch privacy parquet search",
-    "privacy-audit gradient-inversion wine.toml --out leak.png": "sklearn audit",
-    "privacy-audit canaries wine.toml": "sklearn privacy",
-    "audit anchor f --ethereum http://127.0.0.1:1": "net ethereum",
-    "audit witness f --key k --listen 127.0.0.1:0": "net",
-    "hub --home hub": "net console postgresql s3",
-    "node --home node": "net otel parquet torch",
-    "console": "console",
-    "console --home hub": "net console",
-    "export run model.onnx --key k": "export sklearn privacy",
-    "predict run rows.parquet": "sklearn parquet",
+    "simulate psi.toml": "site hf",
+    "explain many.toml": "torch site",
+    "analyze cox.toml": "site hf",
+    "grid many.toml": "torch site",
+    "tune many.toml": "torch site search",
+    "privacy-audit gradient-inversion wine.toml --out leak.png": "sklearn torch",
+    "privacy-audit canaries wine.toml": "sklearn site",
+    "audit anchor f --ethereum http://127.0.0.1:1": "site secp256k1",
+    "audit witness f --key k --listen 127.0.0.1:0": "site",
+    "hub --home hub": "site",
+    "node --home node": "site torch",
+    "console": "site",
+    "console --home hub": "site",
+    "export run model.onnx --key k": "export sklearn",
+    "predict run rows.xlsx": "sklearn site",
 }
 
 
@@ -113,12 +113,12 @@ def test_readers_of_all_data_files_are_named_at_once(tmp_path):
         (tmp_path / "study" / f"{name}.toml").write_text(f"{analysis}{SECURE}[data]\n{data}\n")
 
     expected = {
-        "analyze study/sites.toml": "privacy excel readstat",
-        "simulate study/sites.toml": "privacy excel readstat",
-        "explain study/sites.toml": "privacy excel readstat",
-        "analyze study/pattern.toml": "privacy excel readstat",
-        "analyze study/text.toml": "privacy readstat",
-        "analyze study/databases.toml": "privacy parquet sql",
+        "analyze study/sites.toml": "site",
+        "simulate study/sites.toml": "site",
+        "explain study/sites.toml": "site",
+        "analyze study/pattern.toml": "site",
+        "analyze study/text.toml": "site",
+        "analyze study/databases.toml": "site",
     }
     results = run_without(OPTIONAL, list(expected), tmp_path)
     assert {line: named(errors) for line, (_, errors) in results.items()} == expected
@@ -126,7 +126,7 @@ def test_readers_of_all_data_files_are_named_at_once(tmp_path):
     # With the plan's own libraries, only the readers are missing.
     lines = ["analyze study/sites.toml", "partition study/sites.toml out"]
     results = run_without({"python_calamine", "pyreadstat"}, lines, tmp_path)
-    assert [named(errors) for _, errors in results.values()] == ["excel readstat"] * len(lines)
+    assert [named(errors) for _, errors in results.values()] == ["site"] * len(lines)
 
 
 @pytest.mark.slow
@@ -138,9 +138,22 @@ def test_first_steps_need_no_extra(tmp_path):
 
 
 @pytest.mark.slow
-def test_secure_aggregation_runs_with_the_cryptography_of_another_extra(tmp_path):
-    results = run_without(OPTIONAL - set(MODULES["net"]), ["simulate secure.toml"], tmp_path)
+def test_secure_aggregation_needs_no_extra(tmp_path):
+    results = run_without(OPTIONAL, ["simulate secure.toml"], tmp_path)
     assert results["simulate secure.toml"][0] == 0
+
+
+@pytest.mark.slow
+def test_own_tables_need_no_extra(tmp_path):
+    for offset, site in enumerate(("north", "south", "west")):
+        ages = [20 + (7 * row + offset) % 60 for row in range(200)]
+        rows = [f"{age},{'abc'[row % 3]},{int(age + row % 11 > 55)}" for row, age in enumerate(ages)]
+        (tmp_path / f"{site}.csv").write_text("\n".join(["age,ward,sick", *rows]))
+
+    lines = ["init --data *.csv --target sick", "simulate plan.toml --out out", "predict out north.csv"]
+    results = run_without(OPTIONAL, lines, tmp_path)
+    assert [code for code, _ in results.values()] == [0] * len(lines), results
+    assert "secure_sum" in (tmp_path / "plan.toml").read_text()
 
 
 def test_submitter_does_not_need_the_libraries_of_the_plan(tmp_path, monkeypatch, capsys):
@@ -149,7 +162,7 @@ def test_submitter_does_not_need_the_libraries_of_the_plan(tmp_path, monkeypatch
     (tmp_path / "plan.toml").write_text(FEDAVG + SOFTMAX + '[[aggregation]]\nname = "zstd"\n')
     monkeypatch.setitem(sys.modules, "zstandard", None)
     assert "zstd" in load_submission(tmp_path / "plan.toml", [])[0]
-    assert named(capsys.readouterr().err) == "zstd"
+    assert named(capsys.readouterr().err) == "site"
 
 
 def test_optional_need_is_named_only_beside_a_required_one(monkeypatch):
@@ -169,10 +182,10 @@ def test_malformed_tables_are_left_to_the_parser(value):
 
 def test_extras_in_the_source_and_the_manual_are_declared():
     declared = set(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"])
-    assert set(MODULES) == declared - {"all", "dev", "track", "he"}
+    assert set(MODULES) <= declared
     table = (ROOT / "docs" / "how-to" / "install.md").read_text().partition("| Extra |")[2].partition("\n\n")[0]
     listed = {name for row in table.splitlines()[2:] for name in re.findall(r"`(\w+)`", row.split("|")[1])}
-    assert listed == declared - {"dev", "ethereum"}  # the latter is experimental
+    assert listed == {*MODULES, "all"}
 
 
 def test_no_page_asks_an_index_for_hansa():

@@ -67,10 +67,7 @@ def test_image_installs_pinned_versions() -> None:
     installs = [rest for name, rest in instructions() if name == "RUN" and "pip install" in rest]
     assert len(installs) == 1
     assert "--constraint constraints.txt" in installs[0]
-    assert (
-        "[net,privacy,vertical,analytics,sklearn,console,oidc,gateway,otel,postgresql,s3${EXTRAS:+,$EXTRAS}]"
-        in installs[0]
-    )
+    assert "[site,sklearn${EXTRAS:+,$EXTRAS}]" in installs[0]
 
 
 def test_image_runs_as_numeric_non_root_user() -> None:

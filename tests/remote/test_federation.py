@@ -282,7 +282,7 @@ def test_submission_warns_of_an_overridden_setting(tmp_path: Path, capsys: Any, 
 
 
 def test_names_from_nodes_are_escaped() -> None:
-    from hansa.console.operations.data_page import render_data  # needs the console extra
+    from hansa.console.operations.data_page import render_data  # needs the site extra
 
     hostile = "<script>\x1b[2J\n"
     dataset = DatasetEntry(hostile, hostile, (ColumnEntry(hostile, "string", "target"),), (hostile,))

@@ -216,15 +216,14 @@ def test_commands_end_with_the_verdict(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("absent", "words"), [("", "would admit"), ("cryptography", "needs cryptography")])
-def test_rehearsal_works_without_the_extra_net(tmp_path, absent, words):
+def test_rehearsal_works_without_the_extra_site(tmp_path):
     write_plan(tmp_path)
-    script = f"""
+    script = """
 import sys
-sys.modules.update(dict.fromkeys("grpc h11 prometheus_client requests urllib3 pyrage websockets {absent}".split()))
+sys.modules.update(dict.fromkeys("grpc h11 prometheus_client requests urllib3 pyrage websockets uvicorn cbor2".split()))
 import hansa as hs
 run = hs.simulate("plan.toml").raise_if_failed()
 assert run.checker.checks_training and "hansa.deployment" not in sys.modules
 print(run.summary())
 """
-    assert words in run_python(tmp_path, "-c", script).stdout
+    assert "would admit" in run_python(tmp_path, "-c", script).stdout

@@ -19,7 +19,7 @@ def import_scipy_stats() -> ModuleType:
     try:
         from scipy import stats
     except ModuleNotFoundError:
-        raise MissingExtra("a query with a significance test", "analytics") from None
+        raise MissingExtra("a query with a significance test", "site") from None
     return stats
 
 

@@ -119,7 +119,7 @@ def audit_run(
     Raises:
         AuditError: the lower bound exceeds the claimed epsilon.
         ConfigError: the plan adds no noise, has no fixed number of rounds or cannot run, or there are too few canaries.
-        MissingExtra: the ``privacy`` extra is not installed.
+        MissingExtra: the ``site`` extra is not installed.
     """
     plan = plan.for_parties(len(data))
     terms = plan.protocol.terms()

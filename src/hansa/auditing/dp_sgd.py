@@ -70,7 +70,7 @@ def audit_examples(
     Raises:
         AuditError: the lower bound exceeds the claimed epsilon.
         ConfigError: the learner does not use DP-SGD or does not expose gradients.
-        MissingExtra: the ``privacy`` extra is not installed.
+        MissingExtra: the ``site`` extra is not installed.
     """
     if not uses_dp_sgd(learner) or not isinstance(learner, SupportsGradients):
         raise ConfigError(f"{type(learner).__name__} adds no noise to its training, so there is no claim to audit")

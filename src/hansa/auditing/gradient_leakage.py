@@ -125,9 +125,6 @@ class Leak:
         """Return a PNG grid with the best-reconstructed originals in the first row, and one row per attack below.
 
         Returns None if the examples are not images or no attack could run.
-
-        Raises:
-            MissingExtra: the extra ``audit`` is not installed.
         """
         if not self.best or not self.psnr:
             return None

@@ -152,7 +152,7 @@ def audit_membership(
     Raises:
         AuditError: the lower bound exceeds the claimed epsilon.
         ConfigError: the plan cannot run or has no synchronous server rounds.
-        MissingExtra: the plan adds noise, and the ``privacy`` extra is not installed.
+        MissingExtra: the plan adds noise, and the ``site`` extra is not installed.
     """
     plan = plan.for_parties(len(data))
     data = split_for_audit(plan, data)

@@ -35,15 +35,15 @@ def home_of(option: Path | None, command: str, *needs: Need, settings: str = "")
     Args:
         option: the value of ``--home``.
         command: the command name, for error messages.
-        needs: the extras it requires in addition to ``net``.
+        needs: the extras it requires in addition to those of every federation command.
         settings: a file in the home whose settings may require more extras.
 
     Raises:
         ConfigError: the platform is Windows.
         MissingExtra: extras are missing.
     """
-    from hansa.cli.needs import NET, daemon_needs
-    from hansa.config.extras import require
+    from hansa.cli.needs import daemon_needs
+    from hansa.config.extras import NET, require
 
     require_posix(command)
     home = option or Path(os.environ.get("HANSA_HOME") or Path.home() / ".hansa")

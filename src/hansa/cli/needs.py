@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from hansa.config.extras import (
-    CRYPTOGRAPHY,
+    CONSOLE,
     MODULES,
+    NET,
     Need,
+    from_site,
     list_sources,
     optional,
     part_needs,
@@ -17,6 +19,7 @@ from hansa.config.extras import (
     require,
     source_needs,
     subtable,
+    tracker_needs,
 )
 from hansa.config.file_patterns import match_tables
 from hansa.config.plan_files import resolve_source_paths
@@ -24,8 +27,6 @@ from hansa.config.respell import to_standard
 from hansa.config.source_strings import TABLE_SCHEMES, split_path, split_source
 from hansa.config.toml import read_toml_text, tables_of
 from hansa.errors import ConfigError, DataError
-
-NET: Final = Need("net", ("grpc", "cryptography"))
 
 
 def read_tables(file: Path) -> dict[str, Any]:
@@ -57,7 +58,7 @@ def local_plan_needs(table: Mapping[str, Any], folder: Path) -> Iterator[Need]:
     yield from plan_needs(table)
 
     # Opening every file takes time, and finds nothing if all readers are installed.
-    if all(Need(scheme.extra).met for scheme in TABLE_SCHEMES.values() if scheme.extra):
+    if all(from_site(scheme.library).met for scheme in TABLE_SCHEMES.values() if scheme.library):
         return
 
     for source in list_sources(table):
@@ -91,22 +92,22 @@ def simulation_needs(
     if chosen_backend.partition(":")[0] == "ray":
         yield Need("ray")
 
-    yield from (Need(name) for name in trackers if name in MODULES)
+    yield from tracker_needs(trackers)
     if console:
-        yield Need("console")
+        yield CONSOLE
 
 
 def daemon_needs(file: Path) -> Iterator[Need]:
-    """Yield the extras, other than ``net``, that a hub or node requires for the settings in ``file``."""
+    """Yield what a hub or node requires for the settings in ``file``."""
     settings = read_tables(file)
     store = subtable(settings, "store")
     used = {  # a renamed setting may be in either spelling
-        "console": settings.get("console"),
-        "otel": settings.get("otlp_endpoint") or settings.get("traces"),
-        "postgresql": store.get("url"),
-        "s3": store.get("object_store_url") or store.get("objects"),
+        "starlette": settings.get("console"),
+        "opentelemetry": settings.get("otlp_endpoint") or settings.get("traces"),
+        "psycopg": store.get("url"),
+        "obstore": store.get("object_store_url") or store.get("objects"),
     }
-    yield from (Need(extra) for extra, value in used.items() if value)
+    yield from (from_site(module) for module, value in used.items() if value)
 
     # Data and learners are loaded for a run, so the daemon starts without their libraries.
     data = subtable(settings, "data")
@@ -128,8 +129,8 @@ def model_needs(run: Path) -> Iterator[Need]:
     yield from part_needs("learners", subtable(tables, "learner").get("name"))
 
 
-def export_needs(run: Path, suffix: str, key: bool, home: bool) -> Iterator[Need]:
-    """Yield the extras that ``hansa export`` requires for the format ``suffix``, signing with a key or as a member."""
+def export_needs(run: Path, suffix: str, home: bool) -> Iterator[Need]:
+    """Yield the extras that ``hansa export`` requires for the format ``suffix``, and for signing as a member."""
     if suffix in (".onnx", ".skops"):
         # Only the format's own library is required. If it is missing, the error names the whole extra.
         yield Need("export", (suffix.removeprefix("."),))
@@ -137,5 +138,3 @@ def export_needs(run: Path, suffix: str, key: bool, home: bool) -> Iterator[Need
         yield from model_needs(run)
     if home:
         yield NET
-    elif key:
-        yield CRYPTOGRAPHY

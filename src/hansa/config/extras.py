@@ -11,11 +11,13 @@ from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.errors import ConfigError, MissingExtra
 
 MODULES: Final[Mapping[str, tuple[str, ...]]] = {
-    "net": ("grpc", "cryptography", "prometheus_client", "requests", "h11", "tomlkit", "websockets"),
-    "privacy": ("cryptography", "dp_accounting", "coincurve"),
-    "vertical": ("cryptography", "gmpy2", "rbcl"),
-    "analytics": ("scipy",),
-    "formulas": ("formulaic",),
+    "site": (
+        *("grpc", "prometheus_client", "requests", "h11", "uvicorn", "websockets", "cbor2", "pyrage"),  # deployment
+        *("dp_accounting", "gmpy2", "rbcl", "zstandard"),  # protocols and stages
+        *("scipy", "formulaic", "pandas"),  # analytics
+        *("python_calamine", "pyreadstat", "sqlalchemy", "psycopg", "pymysql"),  # readers
+        *("obstore", "botocore", "opentelemetry", "starlette", "authlib", "joserfc", "aiohttp", "uvloop"),  # services
+    ),
     "torch": ("torch",),
     "lightning": ("torch", "lightning"),
     "lora": ("torch", "transformers", "peft"),
@@ -25,31 +27,16 @@ MODULES: Final[Mapping[str, tuple[str, ...]]] = {
     "sklearn": ("sklearn",),
     "xgboost": ("xgboost",),
     "lightgbm": ("lightgbm",),
-    "parquet": ("pyarrow",),
-    "excel": ("pyarrow", "python_calamine"),
-    "readstat": ("pyarrow", "pyreadstat"),
     "hf": ("datasets",),
     "tensorboard": ("tensorboard",),
     "mlflow": ("mlflow",),
     "wandb": ("wandb",),
-    "otel": ("opentelemetry",),
-    "postgresql": ("psycopg",),
-    "sql": ("pyarrow", "psycopg", "sqlalchemy", "pymysql"),
-    "s3": ("obstore",),
-    "aws": ("obstore", "botocore"),
-    "audit": ("PIL", "torch", "dp_accounting"),
-    "vision": ("PIL", "torch"),
-    "ethereum": ("coincurve", "Crypto"),
-    "zstd": ("zstandard",),
+    "secp256k1": ("coincurve", "Crypto"),
     "ray": ("ray",),
     "search": ("optuna",),
     "export": ("onnx", "onnxruntime", "onnxscript", "skl2onnx", "skops"),
-    "console": ("starlette", "uvicorn"),
-    "oidc": ("authlib", "joserfc"),
-    "gateway": ("aiohttp", "uvloop", "joserfc"),
-    "device": ("cryptography", "onnxruntime"),
+    "device": ("onnxruntime",),
     "testing": ("hypothesis",),
-    "pandas": ("pandas",),
 }
 """The top-level modules that each extra installs. Of several extras with one module, the first is suggested."""
 
@@ -73,19 +60,26 @@ class Need(NamedTuple):
         return all(importlib.util.find_spec(name) is not None for name in self.modules or MODULES[self.extra])
 
 
-CRYPTOGRAPHY: Final = Need("privacy", ("cryptography",))
-_ACCOUNTANT: Final = Need("privacy", ("cryptography", "dp_accounting"), optional=True)
+def from_site(*modules: str, optional: bool = False) -> Need:
+    """Return a dependency on some modules of the extra ``site``, so that an installation with only those works too."""
+    return Need("site", modules, optional)
+
+
+NET: Final = from_site("grpc")
+CONSOLE: Final = from_site("starlette", "uvicorn")
+GATEWAY: Final = from_site("aiohttp", "uvloop", "joserfc")
+_ACCOUNTANT: Final = from_site("dp_accounting", optional=True)
 
 _RUN_TIME: Final[Mapping[str, tuple[Need, ...]]] = {
-    "Zstd": (Need("zstd"),),
-    "VerifiableSum": (Need("privacy", ("coincurve",)),),
-    "PrivUnit": (Need("privacy", ("scipy",)),),
+    "Zstd": (from_site("zstandard"),),
+    "VerifiableSum": (Need("secp256k1", ("coincurve",)),),
+    "PrivUnit": (from_site("scipy"),),
     "Pretrained": (Need("torch"),),
     "Lightning": (Need("lightning", optional=True),),  # optional, because pytorch_lightning serves as well
     "HuggingFace": (Need("lora", ("transformers", "accelerate")),),
-    **dict.fromkeys(("Contingency", "Cox", "GroupComparison", "MixedModel", "Regression"), (Need("analytics"),)),
-    "TableOne": (Need("analytics"),),
-    **dict.fromkeys(("Drift", "Survival"), (Need("analytics", optional=True),)),
+    **dict.fromkeys(("Contingency", "Cox", "GroupComparison", "MixedModel", "Regression"), (from_site("scipy"),)),
+    "TableOne": (from_site("scipy"),),
+    **dict.fromkeys(("Drift", "Survival"), (from_site("scipy", optional=True),)),
 }
 """The dependencies that a component imports lazily at run time, keyed by class name."""
 _WITHOUT_PSI: Final = ("OnlinePrediction", "PredictionService", "Scorecard")
@@ -142,12 +136,12 @@ def plan_needs(table: Mapping[str, Any]) -> Iterator[Need]:
         if any(nested.get(key) for key in _DP_SETTINGS):
             yield _ACCOUNTANT
         if nested.get("formula"):
-            yield Need("formulas", optional=True)
+            yield from_site("formulaic", optional=True)
 
     yield from _model_needs(learner)
     yield from _vertical_needs(protocol, subtable(table, "inputs"))
     if "privacy" in table:
-        yield from (CRYPTOGRAPHY, _ACCOUNTANT)
+        yield _ACCOUNTANT
 
     for source in list_sources(table):
         yield from source_needs(source)
@@ -170,10 +164,10 @@ def _vertical_needs(protocol: Mapping[str, Any], inputs: Mapping[str, Any]) -> I
     if module != "hansa.vertical":
         return
 
-    yield Need("vertical", optional=True)
+    yield from_site("gmpy2", optional=True)
     # A plan that takes an earlier run's alignment as input does not intersect again.
     skips_psi = class_name in _WITHOUT_PSI or "alignment" in inputs
-    yield Need("vertical", ("rbcl",), optional=skips_psi)
+    yield from_site("rbcl", optional=skips_psi)
 
 
 def list_sources(table: Mapping[str, Any]) -> list[object]:
@@ -210,16 +204,25 @@ def part_needs(group: str, name: object) -> Iterator[Need]:
 
 
 def source_needs(source: object) -> Iterator[Need]:
-    """Yield what a data source such as ``"parquet:rows.parquet"`` needs."""
+    """Yield what a data source such as ``"excel:rows.xlsx"`` needs."""
     scheme, location, _ = split_source(str(source))
     if scheme == "sql" and location.startswith("postgres"):
-        yield Need("sql", ("pyarrow", "psycopg"))
+        yield from_site("psycopg")
     elif scheme == "sql" and "://" in location and not location.startswith("sqlite"):
-        yield Need("sql", ("pyarrow", "sqlalchemy"))
-    elif scheme in TABLE_SCHEMES and TABLE_SCHEMES[scheme].extra:
-        yield Need(TABLE_SCHEMES[scheme].extra)
+        yield from_site("sqlalchemy")
+    elif scheme in TABLE_SCHEMES and TABLE_SCHEMES[scheme].library:
+        yield from_site(TABLE_SCHEMES[scheme].library)
     elif scheme == "hf" or (scheme == "sklearn" and location != "digits"):  # Hansa ships the digits itself
         yield Need(scheme)
+
+
+def tracker_needs(names: Iterable[str]) -> Iterator[Need]:
+    """Yield what the trackers of these names need; nothing for an unknown one."""
+    for name in names:
+        if name == "otel":
+            yield from_site("opentelemetry")
+        elif name in MODULES:
+            yield Need(name)
 
 
 def subtable(table: Mapping[str, Any], key: str) -> Mapping[str, Any]:

@@ -15,24 +15,24 @@ class TableScheme(NamedTuple):
 
     Args:
         suffixes: the file suffixes for which a bare path selects the scheme.
-        extra: the extra that its reader needs; empty for none.
+        library: the optional module that its reader imports; empty for none.
     """
 
     suffixes: tuple[str, ...]
-    extra: str
+    library: str
 
 
 TABLE_SCHEMES: Final[Mapping[str, TableScheme]] = {
     "csv": TableScheme((".csv", ".tsv", ".tab"), ""),
-    "parquet": TableScheme((".parquet", ".pq"), "parquet"),
-    "feather": TableScheme((".feather", ".arrow", ".arrows", ".ipc"), "parquet"),
-    "jsonl": TableScheme((".jsonl", ".ndjson", ".json"), "parquet"),
-    "libsvm": TableScheme((".libsvm", ".svm", ".svmlight"), "parquet"),
-    "excel": TableScheme((".xlsx", ".xlsm", ".xls", ".xlsb", ".ods"), "excel"),
-    "sas": TableScheme((".sas7bdat", ".xpt"), "readstat"),
-    "spss": TableScheme((".sav", ".zsav", ".por"), "readstat"),
-    "stata": TableScheme((".dta",), "readstat"),
-    "sql": TableScheme((".sqlite", ".sqlite3", ".db"), "parquet"),
+    "parquet": TableScheme((".parquet", ".pq"), ""),
+    "feather": TableScheme((".feather", ".arrow", ".arrows", ".ipc"), ""),
+    "jsonl": TableScheme((".jsonl", ".ndjson", ".json"), ""),
+    "libsvm": TableScheme((".libsvm", ".svm", ".svmlight"), ""),
+    "excel": TableScheme((".xlsx", ".xlsm", ".xls", ".xlsb", ".ods"), "python_calamine"),
+    "sas": TableScheme((".sas7bdat", ".xpt"), "pyreadstat"),
+    "spss": TableScheme((".sav", ".zsav", ".por"), "pyreadstat"),
+    "stata": TableScheme((".dta",), "pyreadstat"),
+    "sql": TableScheme((".sqlite", ".sqlite3", ".db"), ""),
 }
 FILE_SCHEMES: Final = frozenset({*TABLE_SCHEMES, "npz"})
 """The schemes whose location is a file or a glob pattern, except for the database locations of ``sql``."""

@@ -11,6 +11,6 @@ try:
     from hansa.console.server import Certificate as Certificate
     from hansa.console.server import Server as Server
 except ModuleNotFoundError as error:
-    raise _MissingExtra("the console", "console") from error
+    raise _MissingExtra("the console", "site") from error
 
 __all__ = ["Certificate", "Folders", "Server"]

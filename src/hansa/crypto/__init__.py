@@ -9,8 +9,8 @@
 - ``transparency``: Merkle trees, signed checkpoints, witnesses and timestamps for append-only logs.
 - ``attestation``: verification of remote attestation evidence.
 
-The standard primitives come from the ``cryptography`` library, which the ``privacy`` and ``net`` extras install. Each
-module cites its source, and the tests include published test vectors.
+The standard primitives come from the ``cryptography`` library. Each module cites its source, and the tests include
+published test vectors.
 """
 
 from hansa import _lazy

@@ -1,7 +1,7 @@
 """Deployment: a federation's parties as separate processes, with a real network and persistent storage.
 
 The commands ``hansa hub``, ``invite``, ``join``, ``node``, ``submit``, ``watch`` and ``fetch`` call this package.
-Modules that need the ``net`` extra are imported lazily, so the package itself can always be imported.
+Modules that need the ``site`` extra are imported lazily, so the package itself can always be imported.
 """
 
 from hansa import _lazy
@@ -10,7 +10,7 @@ from hansa.core.platforms import require_posix as _require_posix
 # These two configure gRPC through the environment, so they must run before anything imports it.
 from hansa.deployment.process import grpc_fork, tls  # noqa: F401
 
-__all__, _resolve, __dir__ = _lazy.attach(__name__, dict.fromkeys(("cryptography", "grpc", "h11", "websockets"), "net"))
+__all__, _resolve, __dir__ = _lazy.attach(__name__, dict.fromkeys(("grpc", "h11", "uvicorn", "websockets"), "site"))
 
 
 def __getattr__(name: str) -> object:

@@ -6,4 +6,4 @@ neither PyTorch nor gRPC.
 
 from hansa import _lazy
 
-__all__, __getattr__, __dir__ = _lazy.attach(__name__, {"cryptography": "device"})
+__all__, __getattr__, __dir__ = _lazy.attach(__name__)

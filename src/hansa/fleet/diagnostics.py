@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from hansa.config.extras import Need, require
+from hansa.config.extras import GATEWAY, require
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.operations.doctor.diagnostic import Diagnostic
 from hansa.errors import ConfigError
@@ -19,7 +19,7 @@ def check_gateway(home: Path, settings: GatewaySettings) -> Iterator[Diagnostic]
         return
 
     try:
-        require("a gateway", [Need("gateway")])
+        require("a gateway", [GATEWAY])
         load_tls_context(home, settings)
         admission = _describe_admission(home, settings)
     except ConfigError as error:

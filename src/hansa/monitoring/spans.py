@@ -171,7 +171,7 @@ class SpanExporter:
             from opentelemetry.sdk.resources import Resource
             from opentelemetry.sdk.trace.export import BatchSpanProcessor
         except ImportError:
-            raise MissingExtra("tracing", "otel") from None
+            raise MissingExtra("tracing", "site") from None
 
         # Resource.create would add attributes detected from the environment.
         self._resource = Resource({"service.name": service})

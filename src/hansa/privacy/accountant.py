@@ -112,7 +112,7 @@ def account(event: Event, delta: float = 1e-5, method: Literal["pld", "rdp"] = "
 
     Raises:
         ConfigError: ``delta`` is not in (0, 1), or the method does not support the event.
-        MissingExtra: the ``privacy`` extra is not installed.
+        MissingExtra: the ``site`` extra is not installed.
     """
     if not 0 < delta < 1:
         raise ConfigError(f"account: delta must lie between 0 and 1, not {delta}")
@@ -241,7 +241,7 @@ def account_sampled(releases: Sequence[tuple[float, float, int]], delta: float, 
     With ``replace`` it is for replace-one adjacency. It is infinite where the PLD would need too much memory or time.
 
     Raises:
-        MissingExtra: the ``privacy`` extra is not installed.
+        MissingExtra: the ``site`` extra is not installed.
     """
     dp = _import_dp_accounting()
 
@@ -266,7 +266,7 @@ def divergences(event: Event, orders: Sequence[int]) -> tuple[float, ...]:
     """Return an upper bound on the event's Rényi divergence at each order. RDP composes by addition.
 
     Raises:
-        MissingExtra: the extra ``privacy`` is not installed.
+        MissingExtra: the extra ``site`` is not installed.
     """
     if isinstance(event, SkellamEvent):  # one release, without sampling
         return compute_gaussian_divergences(equivalent_gaussian_multiplier(event), orders)
@@ -300,7 +300,7 @@ def _import_dp_accounting() -> Any:
         import dp_accounting.pld
         import dp_accounting.rdp
     except ModuleNotFoundError:
-        raise MissingExtra("the privacy accountant", "privacy") from None
+        raise MissingExtra("the privacy accountant", "site") from None
     return dp_accounting
 
 

@@ -43,7 +43,7 @@ def noise_multiplier(
 
     Raises:
         ConfigError: no multiplier reaches ``epsilon``, or the protocol sets no number of rounds.
-        MissingExtra: the ``privacy`` extra is not installed.
+        MissingExtra: the ``site`` extra is not installed.
     """
     if terms.rounds is None:
         raise ConfigError("noise_multiplier: the protocol sets no number of rounds, which calibration needs")

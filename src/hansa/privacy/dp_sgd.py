@@ -31,7 +31,7 @@ from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.core.terms import Terms
-from hansa.errors import ConfigError, MissingExtra
+from hansa.errors import ConfigError
 from hansa.privacy.calibration import noise_multiplier
 
 Ints: TypeAlias = npt.NDArray[np.int64]
@@ -193,11 +193,10 @@ def _round_up(probability: float) -> float:
 
 
 def require_noise(privacy: DPSGDConfig | None) -> None:
-    """Check that DP-SGD settings, if any, specify the noise, and that the CSPRNG is available.
+    """Check that DP-SGD settings, if any, specify the noise.
 
     Raises:
         ConfigError: only the clip norm is set.
-        MissingExtra: the ``privacy`` extra is not installed.
     """
     if privacy is None:
         return
@@ -205,11 +204,6 @@ def require_noise(privacy: DPSGDConfig | None) -> None:
         raise ConfigError(
             "dp_sgd has no noise; set its noise_multiplier, or give the plan a [privacy] table with unit = 'example'"
         )
-
-    try:
-        import hansa.crypto.primitives.prg  # noqa: F401
-    except ModuleNotFoundError:
-        raise MissingExtra("DP-SGD", "privacy") from None
 
 
 DP_SGD_FEATURES = frozenset(

@@ -101,7 +101,7 @@ def audit_mechanism(
     Raises:
         AuditError: the empirical epsilon exceeds the claim.
         ConfigError: the pipeline adds no noise, or a setting is out of range.
-        MissingExtra: the ``privacy`` extra is not installed.
+        MissingExtra: the ``site`` extra is not installed.
     """
     if draws < 10 or not 0 < confidence < 1:
         raise ConfigError("audit_mechanism: draws must be at least 10, and confidence lie between 0 and 1")
@@ -158,7 +158,7 @@ def one_run_bound(canaries: int, guesses: int, correct: int, delta: float = 1e-5
 
     Raises:
         ConfigError: the counts are inconsistent.
-        MissingExtra: the ``privacy`` extra is not installed.
+        MissingExtra: the ``site`` extra is not installed.
     """
     if not 0 <= correct <= guesses <= canaries or not guesses:
         raise ConfigError(
@@ -251,7 +251,7 @@ def two_sample_bound(one: Floats, other: Floats, delta: float = 0.1, confidence:
         confidence: the confidence level of the bound.
 
     Raises:
-        MissingExtra: the extra ``privacy`` is not installed.
+        MissingExtra: the extra ``site`` is not installed.
     """
     alpha = (1 - confidence) / 2  # the two rates share the probability of error
     n_selection = len(one) // 4
@@ -292,7 +292,7 @@ def _bound_epsilon(positives: Floats, negatives: Floats, thresholds: Floats, del
     try:
         from scipy.special import betaincinv
     except ModuleNotFoundError:
-        raise MissingExtra("an audit", "privacy") from None
+        raise MissingExtra("an audit", "site") from None
 
     tp = positives.size - np.searchsorted(np.sort(positives), thresholds, "right")
     fp = negatives.size - np.searchsorted(np.sort(negatives), thresholds, "right")

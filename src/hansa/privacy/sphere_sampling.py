@@ -87,5 +87,5 @@ def _import_special() -> Any:
     try:
         from scipy import special
     except ModuleNotFoundError:
-        raise MissingExtra("PrivUnit", "privacy") from None
+        raise MissingExtra("PrivUnit", "site") from None
     return special

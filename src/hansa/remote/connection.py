@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hansa.config.extras import Need, require
+from hansa.config.extras import NET, require
 from hansa.core.platforms import require_posix
 
 if TYPE_CHECKING:
@@ -22,10 +22,10 @@ def connect(home: str | Path | None = None) -> Federation:
     Raises:
         IdentityError: the home has no valid identity.
         Unreachable: the hub does not answer.
-        MissingExtra: the extra ``net`` is not installed.
+        MissingExtra: the extra ``site`` is not installed.
     """
     require_posix("hansa.connect")
-    require("hansa.connect", [Need("net", ("grpc", "cryptography"))])
+    require("hansa.connect", [NET])
     from hansa.remote.federation import Federation
 
     folder = Path(home or os.environ.get("HANSA_HOME") or "~/.hansa")

@@ -10,7 +10,7 @@ from typing import Final, final
 from hansa.artifacts.records import RunEnd, RunInfo, Status, Tracker, build_round_record
 from hansa.artifacts.round_timing import decode_timing
 from hansa.artifacts.saved_run import SavedRun, read_tail
-from hansa.config.extras import Need, require
+from hansa.config.extras import require, tracker_needs
 from hansa.core.patterns.progress import decode_progress
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
@@ -40,7 +40,7 @@ def check_names(trackers: Sequence[Tracker | str]) -> None:
     if "otel" in names:
         raise ConfigError("the hub exports a networked run's spans itself: set otlp_endpoint in hub.toml")
 
-    require("the tracker", map(Need, names))
+    require("the tracker", tracker_needs(names))
 
 
 def check_settings(trackers: Sequence[str], run_name: str) -> None:

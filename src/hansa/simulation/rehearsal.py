@@ -10,7 +10,6 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any, Final, Protocol, final
 
-from hansa._installation import install_command
 from hansa.artifacts.records import RoundRecord
 from hansa.config.built_in_entries import OFFLINE_NODE
 from hansa.core.disclosure import OutputChecker
@@ -54,15 +53,10 @@ def open_node(plan: Plan, file: Path | None) -> Node:
     """Return the node that has the settings in ``file``; without one, a new node.
 
     Raises:
-        ConfigError: the file is invalid, or this installation cannot read a node's settings.
+        ConfigError: the file is invalid, or this platform cannot read a node's settings.
     """
     require_posix("checking a node's policy")
-    try:
-        node: Node = resolve_name(OFFLINE_NODE)(plan, file)
-    except ModuleNotFoundError as error:
-        if (error.name or "").partition(".")[0] != "cryptography":
-            raise
-        raise ConfigError(f"checking a node's policy needs cryptography: {install_command(['privacy'])}") from None
+    node: Node = resolve_name(OFFLINE_NODE)(plan, file)
     return node
 
 

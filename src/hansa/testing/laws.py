@@ -511,7 +511,7 @@ def runs_over_a_network(
     rtol: float = 1e-5,
     atol: float = 1e-6,
 ) -> Run:
-    """Check that a plan gives the same result over a network as in simulation. Needs the ``net`` extra.
+    """Check that a plan gives the same result over a network as in simulation. Needs the ``site`` extra.
 
     The hub and one node per party run in this process. The plan is sent as TOML, so its protocol, learner and stages must
     be registered as entry points. A hub enrols at most ten nodes a minute from one address, so use ten parties or fewer.
@@ -534,7 +534,7 @@ def runs_over_a_network(
     try:
         from hansa.testing import loopback
     except ModuleNotFoundError as error:
-        raise MissingExtra("an in-process federation", "net") from error
+        raise MissingExtra("an in-process federation", "site") from error
 
     earlier_run = None if earlier is None else _require_completed(_simulate(earlier, data))
     inputs = None if earlier_run is None else dict.fromkeys(plan.inputs, earlier_run)

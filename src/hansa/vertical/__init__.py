@@ -13,4 +13,4 @@ result::
 
 from hansa import _lazy
 
-__all__, __getattr__, __dir__ = _lazy.attach(__name__, {"cryptography": "vertical", "gmpy2": "vertical"})
+__all__, __getattr__, __dir__ = _lazy.attach(__name__, {"gmpy2": "site"})

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-pytest.importorskip("rbcl", reason="needs the extra 'vertical'")
+pytest.importorskip("rbcl", reason="needs the extra 'site'")
 
 from hansa.core.tensor import Array
 from hansa.crypto.ot import base_ot, ggm_pprf

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("grpc", reason="needs the extra 'net'")
+pytest.importorskip("grpc", reason="needs the extra 'site'")
 
 from hansa.deployment.identity import read_invitation
 from hansa.deployment.transport import hub_client

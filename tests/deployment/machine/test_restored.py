@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-pytest.importorskip("grpc", reason="needs the extra 'net'")
+pytest.importorskip("grpc", reason="needs the extra 'site'")
 
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.identity import Credentials, SealingKeys, read_invitation

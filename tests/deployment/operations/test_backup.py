@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("grpc", reason="needs the extra 'net'")
+pytest.importorskip("grpc", reason="needs the extra 'site'")
 
 import msgspec
 

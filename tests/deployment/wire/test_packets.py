@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-pytest.importorskip("grpc", reason="needs the extra 'net'")
+pytest.importorskip("grpc", reason="needs the extra 'site'")
 
 from docs.tools.packets import LISTS, PAGE, SPECIFICATION, about, field_types, meanings, structs, with_table
 from hansa.core.message import Message, decode, encode

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-pytest.importorskip("rbcl", reason="needs the extra 'vertical'")
+pytest.importorskip("rbcl", reason="needs the extra 'site'")
 
 from hansa.core.message import Message
 from hansa.core.tensor import Array, Tensor

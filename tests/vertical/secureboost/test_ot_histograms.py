@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import numpy as np
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-
-pytest.importorskip("cryptography", reason="needs the extra 'vertical'")
 
 from hansa.core.tensor import Array
 from hansa.learners.boosting.grower import build_histograms

@@ -167,13 +167,12 @@ def test_histograms_of_many_trees_reveal_row_bins(monkeypatch: pytest.MonkeyPatc
     assert (histograms == phone.codes(table.x[phone.alignment.rows.array])[0][:120]).mean() > 0.9
 
 
-@pytest.mark.parametrize("library", ["cryptography", "gmpy2"])
-def test_missing_library_error_names_extra(monkeypatch: pytest.MonkeyPatch, library: str) -> None:
+def test_missing_library_error_names_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     def missing(name: str) -> None:
-        raise ModuleNotFoundError(name, name=library)
+        raise ModuleNotFoundError(name, name="gmpy2")
 
     monkeypatch.setattr("hansa._lazy.import_module", missing)
-    with pytest.raises(MissingExtra, match="SecureBoost needs the 'vertical' extra"):
+    with pytest.raises(MissingExtra, match="SecureBoost needs the 'site' extra"):
         hs.vertical.__getattr__("SecureBoost")
 
 

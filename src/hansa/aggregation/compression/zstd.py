@@ -78,7 +78,7 @@ def _import_zstandard() -> ModuleType:
     try:
         import zstandard
     except ModuleNotFoundError:
-        raise MissingExtra("zstd", "zstd") from None
+        raise MissingExtra("zstd", "site") from None
     return zstandard
 
 
@@ -99,6 +99,6 @@ def zstd(level: int = 3) -> Packing[Any]:
 
     Raises:
         ConfigError: ``level`` is out of range.
-        MissingExtra: the extra ``zstd`` is not installed.
+        MissingExtra: the extra ``site`` is not installed.
     """
     return Zstd(level)

@@ -8,7 +8,6 @@ Source: Bun and Steinke, "Concentrated Differential Privacy: Simplifications, Ex
 
 from __future__ import annotations
 
-import importlib.util
 import math
 from dataclasses import dataclass
 from typing import final
@@ -20,7 +19,6 @@ from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.strength import MAX_STRONG_EPSILON
 from hansa.core.tensor import Array
-from hansa.errors import MissingExtra
 
 
 @final
@@ -44,8 +42,6 @@ class RecordLevelDP:
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        if importlib.util.find_spec("cryptography") is None:
-            raise MissingExtra("record_level_dp", "privacy")
         validation.positive("RecordLevelDP.epsilon", self.epsilon)
         validation.in_unit("RecordLevelDP.delta", self.delta, zero=False, one=False)
 
@@ -98,7 +94,7 @@ class RecordLevelDP:
             ConfigError: one row affects the features of others, so the sensitivity bound does not hold.
         """
         require_independent_rows(me.data.mixed_by)
-        # Imported here: the CSPRNG needs the optional cryptography package, which noiseless queries do not.
+        # Imported here: the CSPRNG loads cryptography, which noiseless queries do not need.
         from hansa.privacy.secure_sampling import add_gaussian_noise
 
         return add_gaussian_noise(sums, deviation, me.secret("row noise", round))

@@ -161,7 +161,7 @@ def _build_tree(text: str) -> Any:
         from formulaic.errors import FormulaicError
         from formulaic.parser import DefaultFormulaParser
     except ModuleNotFoundError:
-        raise MissingExtra("a query with a formula", "formulas") from None
+        raise MissingExtra("a query with a formula", "site") from None
 
     try:
         return DefaultFormulaParser().get_ast(text)

@@ -10,7 +10,6 @@ from typing import Final
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.errors import MissingExtra
 
 _MIN_HEIGHT: Final = 64
 """The minimum image height in pixels; smaller images are upscaled by an integer factor."""
@@ -26,14 +25,8 @@ def render_grid(rows: Sequence[Sequence[Array]]) -> bytes:
 
     Args:
         rows: rows of images of one shape: (height, width), (1, height, width), or (3, height, width) for RGB.
-
-    Raises:
-        MissingExtra: the extra ``audit`` is not installed.
     """
-    try:
-        from PIL import Image
-    except ModuleNotFoundError:
-        raise MissingExtra("an image grid of reconstructions", "audit") from None
+    from PIL import Image
 
     # The axes are (rows, columns, height, width, channels).
     values = np.array([[_to_channels_last(image) for image in row] for row in rows], np.float64)

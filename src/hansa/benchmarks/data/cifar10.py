@@ -14,7 +14,6 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.benchmarks.setting import Split
-from hansa.config.extras import Need, require
 from hansa.core.examples import Examples, Shard
 from hansa.core.rng import Key
 from hansa.data import from_function
@@ -142,7 +141,6 @@ def read_cifar10(folder: Path) -> Cifar10:
     if batches:
         return Cifar10(*_read_batches(batches), *_read_batches([folder / "test_batch.bin"]), is_lossy=False)
 
-    require("reading JPEG images", [Need("vision")])
     try:
         files = dict(_list_jpeg_files(folder))
         return Cifar10(*_decode_jpeg_files(files, "train"), *_decode_jpeg_files(files, "test"), is_lossy=True)

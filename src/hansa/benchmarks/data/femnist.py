@@ -15,7 +15,6 @@ import numpy.typing as npt
 
 from hansa.benchmarks.data import leaf
 from hansa.benchmarks.setting import Split
-from hansa.config.extras import Need, require
 from hansa.core.examples import Examples
 from hansa.core.rng import Key
 from hansa.errors import DataError
@@ -83,7 +82,6 @@ def sample_nist(folder: Path, fraction: float = leaf.SAMPLE_FRACTION) -> leaf.Cl
     Raises:
         DataError: an archive is damaged, or the two do not hold the same images.
     """
-    require("reading NIST's images", [Need("vision")])
     try:
         with (
             zipfile.ZipFile(folder / "by_write.zip") as by_writer,

@@ -35,7 +35,7 @@ def _require_extra() -> None:
     try:
         import hansa.deployment.audit_log.ethereum  # noqa: F401
     except ImportError:
-        raise MissingExtra("an Ethereum timestamp", "ethereum") from None
+        raise MissingExtra("an Ethereum timestamp", "secp256k1") from None
 
 
 def _print_timestamps(timestamps: Sequence[Anchored], json: bool) -> None:

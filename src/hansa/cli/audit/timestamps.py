@@ -39,7 +39,7 @@ def anchor(
 
     Run it again later to complete pending timestamps and see their blocks.
     """
-    needs = [Need("ethereum")] if ethereum else []
+    needs = [Need("secp256k1")] if ethereum else []
     home = home_of(home, "hansa audit", *needs)
     if not log and not ethereum:
         reject_key_without_mirror("anchor", key)

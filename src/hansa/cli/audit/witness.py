@@ -10,7 +10,7 @@ import typer
 
 from hansa.cli.audit.options import read_inline_or_file
 from hansa.cli.output import show
-from hansa.config.extras import Need, require
+from hansa.config.extras import from_site, require
 from hansa.core.platforms import require_posix
 
 
@@ -27,7 +27,7 @@ def serve_witness(
     It cosigns a head only if it is consistent with the previous one, and serves until interrupted.
     """
     require_posix("hansa audit witness")
-    require("hansa audit witness", [Need("net", ("cryptography",))])
+    require("hansa audit witness", [from_site("uvicorn")])
     from hansa.deployment.audit_log.witness_server import WitnessServer, digest_of, read_logs
     from hansa.deployment.process.address import Address
 

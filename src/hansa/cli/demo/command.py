@@ -12,7 +12,7 @@ from hansa.cli.demo.simulated import simulated_demo
 from hansa.cli.demo.vertical import vertical_demo
 from hansa.cli.home import home_of
 from hansa.cli.output import Json
-from hansa.config.extras import Need
+from hansa.config.extras import CONSOLE, Need, from_site
 from hansa.core.platforms import require_posix
 from hansa.errors import ConfigError
 from hansa.monitoring.run_folder import numbered
@@ -42,7 +42,7 @@ def demo(
     if kind == "review":
         if out or simulated or private or json:
             raise ConfigError("hansa demo review takes no options")
-        home_of(None, "hansa demo review", Need("console"), Need("privacy"))
+        home_of(None, "hansa demo review", CONSOLE, from_site("dp_accounting"))
         from hansa.cli.demo.review import review_demo  # it imports the extras that were just checked
 
         review_demo()
@@ -51,7 +51,7 @@ def demo(
     if kind == "vertical":
         if simulated or private:
             raise ConfigError("hansa demo vertical supports neither --simulate nor --private")
-        home_of(None, "hansa demo vertical", Need("vertical"), Need("sklearn"))
+        home_of(None, "hansa demo vertical", from_site("gmpy2", "rbcl"), Need("sklearn"))
         vertical_demo(out, json)
         return
 

@@ -37,7 +37,7 @@ def write_tables(folder: Path, seed: int = 0) -> Tables:
     table = sklearn_datasets.read("breast_cancer")
     description = "breast tumours (Wisconsin Diagnostic, from scikit-learn)"
     target = "diagnosis"
-    if table is None:  # the extra net alone must be enough to check an installation
+    if table is None:  # the extra site alone must be enough to check an installation
         digits = sklearn_datasets.read("digits")
         assert digits is not None
         is_kept = np.isin(digits.target, (3, 8))

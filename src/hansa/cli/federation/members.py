@@ -13,7 +13,7 @@ import typer
 
 from hansa.cli.home import Home, date, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, emit, show
-from hansa.config.extras import Need, require
+from hansa.config.extras import GATEWAY, require
 from hansa.errors import ConfigError, IdentityError
 
 if TYPE_CHECKING:
@@ -130,7 +130,7 @@ def gateway(
     The first start writes its settings to the home's node.toml, and the secret of admission tokens to token-secret.
     """
     home_dir = home_of(home, "hansa gateway", settings="node.toml")
-    require("hansa gateway", [Need("gateway")])  # before the invitation is used up
+    require("hansa gateway", [GATEWAY])  # before the invitation is used up
     from hansa.deployment import daemon
 
     if invitation is not None:

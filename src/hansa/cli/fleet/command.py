@@ -16,7 +16,7 @@ from hansa.cli.groups import build_group
 from hansa.cli.home import Home, home_of
 from hansa.cli.output import Json, emit, show
 from hansa.config import validation
-from hansa.config.extras import Need, require
+from hansa.config.extras import Need, from_site, require
 from hansa.errors import ConfigError
 
 
@@ -54,7 +54,7 @@ def print_token(
 
     In production, the app's backend signs a token for each installation.
     """
-    home_dir = home_of(home, "hansa fleet token", Need("gateway", ("joserfc",)))
+    home_dir = home_of(home, "hansa fleet token", from_site("joserfc"))
     from hansa.cli.fleet.token_secret import read_gateway_secret
     from hansa.fleet.gateway.tokens import issue_token
 
@@ -101,7 +101,7 @@ def simulate(
     They run the Python SDK's code, each with one party's data and its own token and participation limits. Their reports enter
     the run like any others, so use a run that is meant for testing. The exit code is 1 if no report was delivered.
     """
-    require("hansa fleet simulate", [Need("gateway", ("joserfc", "grpc")), Need("device")])
+    require("hansa fleet simulate", [from_site("joserfc", "grpc"), Need("device")])
     from hansa.cli.fleet import plan_devices, watch
     from hansa.cli.fleet.token_secret import read_secret_file
     from hansa.device.envelopes import Trust

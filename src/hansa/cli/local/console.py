@@ -11,7 +11,7 @@ import typer
 
 from hansa.cli.home import home_of
 from hansa.cli.output import show
-from hansa.config.extras import Need
+from hansa.config.extras import CONSOLE
 from hansa.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def console(
         return
 
     if home is not None:
-        home_of(home, "hansa console --home", Need("console"))  # This only checks the platform and the extras.
+        home_of(home, "hansa console --home", CONSOLE)  # This only checks the platform and the extras.
 
     from hansa.console import Certificate, Folders, Server
     from hansa.deployment.process.address import Address

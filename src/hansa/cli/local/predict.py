@@ -13,9 +13,9 @@ import typer
 from hansa.artifacts.prediction import Predictions
 from hansa.cli.home import Home, hint, home_of
 from hansa.cli.model_choice import Best, Data, Party, TrustCode, choose_model
-from hansa.cli.needs import NET, model_needs
+from hansa.cli.needs import model_needs
 from hansa.cli.output import Json, emit, show, write
-from hansa.config.extras import require, source_needs
+from hansa.config.extras import NET, require, source_needs
 from hansa.core.escaping import unmistakable
 from hansa.core.platforms import require_posix
 from hansa.core.plurals import format_count

@@ -1,6 +1,6 @@
 """The ``hansa model`` command group.
 
-The subcommands import their implementations on demand, so that the help works without the ``privacy`` extra.
+The subcommands import their implementations on demand, so that the help starts fast.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import typer
 
 from hansa.cli.groups import build_group
 from hansa.cli.output import Json
-from hansa.errors import MissingExtra
 
 Model = Annotated[Path, typer.Argument(metavar="MODEL", help="A run folder or a model file.")]
 
@@ -43,7 +42,6 @@ def generate_key(
 
     Prints its address: the public keys that others pass to --to and --from.
     """
-    _require_extra()
     from hansa.cli.model.encryption import write_key_pair
 
     write_key_pair(file, json, age=age)
@@ -63,7 +61,6 @@ def verify(
     json: Json = False,
 ) -> None:
     """Verify the signature of a file from 'hansa export'."""
-    _require_extra()
     from hansa.cli.model.signing import verify_signature
 
     verify_signature(file, signer, home, json)
@@ -82,7 +79,6 @@ def encrypt(
 
     Writes an age file and a signed manifest, FILE.manifest, which authenticates the sender.
     """
-    _require_extra()
     from hansa.cli.model.encryption import encrypt_model
 
     encrypt_model(model, key, to, out, json)
@@ -96,17 +92,9 @@ def decrypt(
     json: Json = False,
 ) -> None:
     """Authenticate and decrypt a model file (experimental)."""
-    _require_extra()
     from hansa.cli.model.encryption import decrypt_model
 
     decrypt_model(file, key, sender, out, json)
-
-
-def _require_extra() -> None:
-    try:
-        import hansa.cli.model.signing  # noqa: F401 - it imports the encryption commands too
-    except ImportError:
-        raise MissingExtra("hansa model", "privacy") from None
 
 
 model = build_group(

@@ -71,7 +71,7 @@ def export(
             "--format writes a folder, to which --key, --home, --shape, --license and --data do not apply"
         )
 
-    _require_libraries(run, file, format, uses_key=key is not None, uses_home=home is not None or bool(data))
+    _require_libraries(run, file, format, uses_home=home is not None or bool(data))
 
     signs = key is not None or home is not None
     chooses_model = bool(party or data or best)
@@ -106,12 +106,12 @@ def export(
         show(f"wrote {' and '.join(written.values())}")
 
 
-def _require_libraries(run: Path, file: Path, format: str, *, uses_key: bool, uses_home: bool) -> None:
+def _require_libraries(run: Path, file: Path, format: str, *, uses_home: bool) -> None:
     """Check that the optional libraries for this export are installed."""
     if format:
         require("hansa export", [Need("lora", ("torch", "transformers"))])
     else:
-        require("hansa export", export_needs(run, file.suffix, key=uses_key, home=uses_home))
+        require("hansa export", export_needs(run, file.suffix, home=uses_home))
 
 
 def _parse_shape(text: str) -> tuple[int, ...]:

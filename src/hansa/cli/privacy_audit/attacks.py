@@ -15,6 +15,8 @@ from hansa.config.extras import Need
 from hansa.errors import ConfigError
 from hansa.plan import Plan
 
+_TORCH = Need("torch", optional=True)  # without it, gradient matching is skipped
+
 Image = Annotated[
     Path | None, typer.Option("--out", metavar="FILE", help="Write the examples and their reconstructions as a PNG.")
 ]
@@ -25,7 +27,7 @@ def invert_gradients(file: PlanFile, out: Image = None, json: Json = False) -> N
 
     Exits with 1 if a training example is reconstructed from the updates that the server sees.
     """
-    _reconstruct(load_audited_plan(file, _inversion_need(out)), out, json, malicious=False)
+    _reconstruct(load_audited_plan(file, _TORCH), out, json, malicious=False)
 
 
 def imprint(file: PlanFile, out: Image = None, json: Json = False) -> None:
@@ -33,14 +35,7 @@ def imprint(file: PlanFile, out: Image = None, json: Json = False) -> None:
 
     The server crafts the model's weights so that updates reveal training examples. Exits with 1 if one is reconstructed.
     """
-    _reconstruct(load_audited_plan(file, _inversion_need(out)), out, json, malicious=True)
-
-
-def _inversion_need(image: Path | None) -> Need:
-    """Return the extra of a reconstruction. Only the image requires it: without PyTorch, gradient matching is skipped."""
-    if image:
-        return Need("audit", ("PIL",))
-    return Need("audit", ("torch",), optional=True)
+    _reconstruct(load_audited_plan(file, _TORCH), out, json, malicious=True)
 
 
 def _reconstruct(plan: Plan, out: Path | None, json: bool, *, malicious: bool) -> None:

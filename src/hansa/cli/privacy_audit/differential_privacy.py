@@ -10,7 +10,7 @@ import typer
 
 from hansa.cli.output import Json, emit, show
 from hansa.cli.privacy_audit.common import PlanFile, exit_if_refuted, finding_to_json, load_audited_plan
-from hansa.config.extras import Need
+from hansa.config.extras import from_site
 from hansa.config.source_strings import split_path, split_source
 from hansa.core.learner import uses_dp_sgd
 from hansa.errors import ConfigError
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from hansa.data import FederatedData
     from hansa.privacy import AuditResult
 
-_DP_AUDIT = Need("privacy", ("cryptography", "scipy"))
+_DP_AUDIT = from_site("scipy")
 
 
 def audit_dp_mechanism(file: PlanFile, json: Json = False) -> None:

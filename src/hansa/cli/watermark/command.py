@@ -1,6 +1,6 @@
 """The ``hansa watermark`` command group.
 
-The subcommands import their implementations on demand, so that the help works without the ``privacy`` extra.
+The subcommands import their implementations on demand, so that the help starts fast.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import typer
 
 from hansa.cli.groups import build_group
 from hansa.cli.output import Json
-from hansa.errors import ConfigError, MissingExtra
+from hansa.errors import ConfigError
 
 _DIMENSION_LIMIT: Final = 1 << 24
 
@@ -42,7 +42,6 @@ def embed(
     if shape is not None and not trigger_set:
         raise ConfigError("--shape requires --trigger-set")
 
-    _require_extra()
     from hansa.cli.watermark.implementation import embed_watermark, train_on_trigger_set
 
     if shape is None:
@@ -62,7 +61,6 @@ def make_triggers(
 
     The server trains the global model on it in every round, as in WAFFLE.
     """
-    _require_extra()
     from hansa.cli.watermark.implementation import generate_trigger_set
 
     generate_trigger_set(key, out, _parse_shape(shape), classes, json)
@@ -83,7 +81,6 @@ def export_triggers(
     Query a suspect service with them, save the predicted classes one per line, and pass that file to
     'hansa watermark detect'.
     """
-    _require_extra()
     from hansa.cli.watermark.implementation import export_trigger_inputs
 
     export_trigger_inputs(key, out, json)
@@ -100,17 +97,9 @@ def detect(
 
     Exits with 1 if no watermark is found.
     """
-    _require_extra()
     from hansa.cli.watermark.implementation import detect_watermark
 
     detect_watermark(suspect, key, json)
-
-
-def _require_extra() -> None:
-    try:
-        import hansa.cli.watermark.implementation  # noqa: F401
-    except ImportError:
-        raise MissingExtra("hansa watermark", "privacy") from None
 
 
 def _parse_shape(text: str) -> tuple[int, ...]:

@@ -112,7 +112,7 @@ def _import_pyrage() -> ModuleType:
     try:
         import pyrage
     except ImportError:
-        raise MissingExtra("file encryption", "privacy") from None
+        raise MissingExtra("file encryption", "site") from None
     return pyrage
 
 

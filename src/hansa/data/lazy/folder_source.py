@@ -16,7 +16,7 @@ from hansa.data import conversion
 from hansa.data.codebook import get_categories
 from hansa.data.lazy.parties import LocalDataset
 from hansa.data.option_values import Names, import_function, parse_count, parse_list, parse_shape
-from hansa.errors import DataError, MissingExtra, nearest
+from hansa.errors import DataError, nearest
 
 Transform = str | Callable[[Any], Any] | None
 Files = dict[str, list[str]]
@@ -79,10 +79,7 @@ def read_folder(
         corrupt: "skip" unreadable and truncated files with a warning, or "refuse" them. An image that proves damaged
             only when it is decoded is then read as black, or fails the round.
     """
-    try:
-        from hansa.data.lazy import images
-    except ImportError as error:
-        raise MissingExtra(f"source folder:{rest}", "vision") from error
+    from hansa.data.lazy import images
 
     name = f"folder:{rest}"
     strict = corrupt == "refuse"

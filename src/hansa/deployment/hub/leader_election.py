@@ -125,7 +125,7 @@ def _create_lease(settings: HubSettings, authority_pem: bytes) -> Lease:
         from hansa.deployment.store.backends.pg_connection import Server
         from hansa.deployment.store.backends.pg_lease import Lease
     except ModuleNotFoundError:
-        raise MissingExtra("a hub's database in PostgreSQL", "postgresql") from None
+        raise MissingExtra("a hub's database in PostgreSQL", "site") from None
 
     server = Server(settings.store.url, assume_durable=settings.store.assume_durable)
     return Lease(server, hashlib.sha256(authority_pem).hexdigest() if authority_pem else "")

@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal, final
 from urllib.parse import urlsplit
 
 from hansa.config import schema
-from hansa.config.extras import Need, require
+from hansa.config.extras import from_site, require
 from hansa.config.units import in_seconds
 from hansa.deployment.identity.names import party_name
 from hansa.deployment.process.http_client import check_url
@@ -109,7 +109,7 @@ class OidcSettings:
         if not self.issuer:
             return
 
-        require("single sign-on", [Need("oidc")])
+        require("single sign-on", [from_site("authlib", "joserfc")])
         self.read_secret(home)
         if self.ca_file and not (home / self.ca_file).is_file():
             raise ConfigError(f"[oidc] ca_file: {home / self.ca_file} is not a file")

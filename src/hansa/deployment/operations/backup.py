@@ -284,7 +284,7 @@ def snapshot_postgresql(url: str, target: Path) -> str:
         from hansa.deployment.store.backends import postgresql
         from hansa.deployment.store.backends.pg_connection import Server
     except ModuleNotFoundError:
-        raise MissingExtra("a backup of PostgreSQL", "postgresql") from None
+        raise MissingExtra("a backup of PostgreSQL", "site") from None
 
     write_private(target, b"")
     server = Server(url)

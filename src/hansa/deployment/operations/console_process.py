@@ -38,7 +38,7 @@ def require_console(home: Path, settings: HubSettings) -> None:
     if not settings.console:
         return
     if find_spec("uvicorn") is None:
-        raise MissingExtra("the hub's console", "console")
+        raise MissingExtra("the hub's console", "site")
     settings.oidc.require_usable(home)
 
 

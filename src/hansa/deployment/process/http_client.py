@@ -182,7 +182,7 @@ class _Exchange:
             import requests
             import urllib3
         except ImportError:
-            raise MissingExtra("an HTTP request", "net") from None
+            raise MissingExtra("an HTTP request", "site") from None
 
         self._requests = requests
         self._transport_errors = (OSError, ValueError, HTTPException, urllib3.exceptions.HTTPError)

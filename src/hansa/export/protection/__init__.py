@@ -2,4 +2,4 @@
 
 from hansa import _lazy
 
-__all__, __getattr__, __dir__ = _lazy.attach(__name__, {"cryptography": "privacy"})
+__all__, __getattr__, __dir__ = _lazy.attach(__name__)

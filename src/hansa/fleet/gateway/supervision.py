@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from hansa.config.extras import Need, require
+from hansa.config.extras import GATEWAY, require
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.process.address import Address
@@ -37,7 +37,7 @@ def prepare_gateway(home: Path, settings: GatewaySettings, log: Log) -> None:
     Raises:
         HansaError: the HTTP server could not start.
     """
-    require("a gateway", [Need("gateway")])
+    require("a gateway", [GATEWAY])
     from hansa.fleet.gateway.tokens import create_secret, load_keys, needs_new_secret
 
     if needs_new_secret(home, settings):

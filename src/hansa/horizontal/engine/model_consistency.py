@@ -118,6 +118,6 @@ def _quantizes_coarsely(aggregation: Aggregation[Any, Any]) -> bool:
     """Return whether secure aggregation quantizes so coarsely that the step can exceed the clip norm."""
     if not aggregation.is_secure:
         return False
-    from hansa.aggregation.secure.secure_sum_base import SecureSumBase  # lazy: an optional dependency
+    from hansa.aggregation.secure.secure_sum_base import SecureSumBase  # it imports cryptography
 
     return any(isinstance(stage, SecureSumBase) and stage.bits < 32 for stage in stages(aggregation))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from hansa.config.extras import Need, require
+from hansa.config.extras import from_site, require
 from hansa.core.tensor import Array
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.exports.sheets import make_sheet
@@ -17,7 +17,7 @@ def make_data_frame(answer: AnswerView) -> Any:
     Raises:
         MissingExtra: pandas is not installed.
     """
-    require("Answer.to_pandas", [Need("pandas")])
+    require("Answer.to_pandas", [from_site("pandas")])
     import pandas as pd
 
     # The columns are keyed by position at first, because two of them may have the same name.
@@ -35,7 +35,7 @@ def collect_rows(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> Any:
     Raises:
         MissingExtra: pandas is not installed.
     """
-    require("to_pandas", [Need("pandas")])
+    require("to_pandas", [from_site("pandas")])
     import pandas as pd
 
     return pd.DataFrame(rows, columns=columns)
@@ -47,7 +47,7 @@ def collect_columns(columns: Mapping[str, Array]) -> Any:
     Raises:
         MissingExtra: pandas is not installed.
     """
-    require("to_pandas", [Need("pandas")])
+    require("to_pandas", [from_site("pandas")])
     import pandas as pd
 
     return pd.DataFrame(dict(columns))

@@ -12,6 +12,7 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import compute_on_start
+from hansa.vertical.engine.randomized_response import randomize_labels
 
 
 async def derive_noise_key(me: Party, values: Array) -> bytes:
@@ -43,8 +44,6 @@ async def randomize_aligned_labels(me: Party, rows: Aligned, epsilon: float | No
         return rows
 
     require_unstratified(rows)
-
-    from hansa.vertical.engine.randomized_response import randomize_labels  # needs the vertical extra
 
     table = rows.own  # all of the party's rows, whether they are in the intersection or not
     aligned_indices = rows.rows

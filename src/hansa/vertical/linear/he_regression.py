@@ -338,7 +338,7 @@ def _import_he_gradients() -> Any:
     try:
         from hansa.vertical.linear import he_gradients
     except ImportError as error:
-        raise MissingExtra("vertical regression with homomorphic encryption", "vertical") from error
+        raise MissingExtra("vertical regression with homomorphic encryption", "site") from error
     return he_gradients
 
 

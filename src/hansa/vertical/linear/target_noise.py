@@ -32,6 +32,8 @@ import numpy as np
 
 from hansa.core.party import Party
 from hansa.core.tensor import Array
+from hansa.crypto.primitives.prg import subkey
+from hansa.privacy.secure_sampling import normal
 from hansa.vertical.engine.aligned_labels import derive_noise_key
 
 
@@ -63,10 +65,6 @@ async def draw_target_noise(me: Party, targets: Array, rows: int, features: int,
 
     Every attempt at a run that trains on the same rows gets the same noise for the same ``epoch``.
     """
-    # Imported here, so that plans can be read without the vertical extra.
-    from hansa.crypto.primitives.prg import subkey
-    from hansa.privacy.secure_sampling import normal
-
     label = f"target noise/{epoch}" if epoch else "target noise"
     key = subkey(await derive_noise_key(me, targets), label)
     noise: Array = normal(key, targets.size).reshape(targets.shape) * calibrate_noise(targets, rows, features)

@@ -82,5 +82,5 @@ def _import_group() -> Any:
     try:
         from hansa.crypto.primitives import ristretto255
     except ImportError as error:
-        raise MissingExtra("a private set intersection", "vertical") from error
+        raise MissingExtra("a private set intersection", "site") from error
     return ristretto255

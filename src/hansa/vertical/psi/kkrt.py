@@ -238,5 +238,5 @@ def _import_steps() -> Any:
     try:
         from hansa.vertical.psi import kkrt_steps
     except ImportError as error:
-        raise MissingExtra("a private set intersection", "vertical") from error
+        raise MissingExtra("a private set intersection", "site") from error
     return kkrt_steps

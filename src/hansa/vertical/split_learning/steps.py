@@ -6,7 +6,6 @@ model, of shape (rows, embedding_dim), and a *cut-layer gradient* is the loss's 
 
 from __future__ import annotations
 
-import importlib
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
@@ -18,7 +17,9 @@ from hansa.core.learner import Learner, SupportsPredict, SupportsSplit
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
-from hansa.errors import MissingExtra, NonFinite
+from hansa.errors import NonFinite
+from hansa.privacy import secure_sampling
+from hansa.vertical.split_learning import label_protection
 from hansa.vertical.split_learning.distance_correlation import dcor_and_grad
 from hansa.vertical.split_learning.targets import (
     compute_loss_and_grad,
@@ -73,8 +74,7 @@ def protect_embeddings(protocol: StepSettings, bottom: Params, x: Array, key: Ke
         return embeddings
 
     std = protocol.noise_multiplier * protocol.embedding_clip_norm
-    sampling = _import_sampler("hansa.privacy.secure_sampling")
-    noisy: Array = sampling.add_gaussian_noise(embeddings.reshape(-1), std, secret)
+    noisy: Array = secure_sampling.add_gaussian_noise(embeddings.reshape(-1), std, secret)
     return noisy.reshape(embeddings.shape)
 
 
@@ -148,12 +148,11 @@ def _defend_labels(protocol: StepSettings, host_grad: Array, y: Array, secret: b
     if protocol.label_defense == "none":
         return host_grad
 
-    protection = _import_sampler("hansa.vertical.split_learning.label_protection")
     noisy: Array
     if protocol.label_defense == "marvell":
-        noisy = protection.marvell(host_grad, y, protocol.label_auc, secret)
+        noisy = label_protection.marvell(host_grad, y, protocol.label_auc, secret)
     else:
-        noisy = protection.max_norm(host_grad, secret)
+        noisy = label_protection.max_norm(host_grad, secret)
     return noisy
 
 
@@ -171,14 +170,6 @@ def as_split_model(learner: Learner) -> Any:
     """Return the learner, typed so that its ``forward``, ``backward`` and ``predict`` can be called."""
     assert isinstance(learner, SupportsSplit) and isinstance(learner, SupportsPredict)
     return learner
-
-
-def _import_sampler(module: str) -> Any:
-    """Import a module that samples CSPRNG noise, which needs an optional dependency."""
-    try:
-        return importlib.import_module(module)
-    except ModuleNotFoundError:
-        raise MissingExtra("noise in split learning", "vertical") from None
 
 
 def _clip_factors(embeddings: Array, bound: float) -> Array:

@@ -106,7 +106,7 @@ def test_request_equals_that_of_botocore(configure, case):
 def test_dynamic_credentials_without_botocore_are_rejected_by_name(configure, monkeypatch, setting):
     signed = configure({}, f"[default]\n{setting} = x\n")
     monkeypatch.setitem(sys.modules, "botocore.session", None)
-    with pytest.raises(MissingExtra, match=f"{setting} in the AWS profile 'default' needs the 'aws' extra"):
+    with pytest.raises(MissingExtra, match=f"{setting} in the AWS profile 'default' needs the 'site' extra"):
         list_frames()
     assert not signed
 

@@ -232,7 +232,7 @@ def serve_response(body: Callable[[BaseHTTPRequestHandler], bytes], status: int,
 
 
 def test_errors_omit_credentials_echoed_by_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    pytest.importorskip("obstore", reason="the extra 's3' is not installed")
+    pytest.importorskip("obstore", reason="the extra 'site' is not installed")
     token = "tokenofatest"
 
     def echo_credentials(request: BaseHTTPRequestHandler) -> bytes:
@@ -254,7 +254,7 @@ def test_errors_omit_credentials_echoed_by_store(tmp_path: Path, monkeypatch: py
 
 
 def test_oversized_download_is_aborted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    pytest.importorskip("obstore", reason="the extra 's3' is not installed")
+    pytest.importorskip("obstore", reason="the extra 'site' is not installed")
     monkeypatch.setattr("hansa.deployment.store.backends.s3._MAX_SEALED_BYTES", 1 << 10)
     with serve_response(lambda _: bytes(1 << 12), 200) as endpoint:
         for name, value in (
@@ -272,7 +272,7 @@ def test_oversized_download_is_aborted(tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.slow
 def test_download_may_outlast_the_timeout_while_it_progresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    pytest.importorskip("obstore", reason="the extra 's3' is not installed")
+    pytest.importorskip("obstore", reason="the extra 'site' is not installed")
     monkeypatch.setattr("hansa.deployment.store.backends.s3._STALL_TIMEOUT", "2s")
     monkeypatch.setattr("hansa.deployment.store.backends.s3._RETRY_CONFIG", {"max_retries": 0})
     for pause, size, reason in ((0.05, 6000, "corrupt copy"), (3.5, 100, "(?i)timed ?out")):
@@ -349,6 +349,6 @@ def test_credentials_are_read_from_aws_files(served: Bucket, tmp_path: Path, mon
     "url", ["s3://", "s3://a", "https://hearts/frames", "s3://hearts/../x", "s3://key:secret@hearts"]
 )
 def test_invalid_bucket_url_is_rejected(url: str) -> None:
-    pytest.importorskip("obstore", reason="the extra 's3' is not installed")
+    pytest.importorskip("obstore", reason="the extra 'site' is not installed")
     with pytest.raises(ConfigError, match="invalid objects URL"):
         open_replicas(url, "e", KEYS)

@@ -12,7 +12,7 @@ import pytest
 from bench.deployment.postgresql import Cluster, cluster
 from hansa.errors import ConfigError, StoreError, Unavailable
 
-psycopg = pytest.importorskip("psycopg", reason="the extra 'postgresql' is not installed")
+psycopg = pytest.importorskip("psycopg", reason="the extra 'site' is not installed")
 
 from hansa.deployment.hub import leader_election  # noqa: E402
 from hansa.deployment.machine.settings import load_hub  # noqa: E402

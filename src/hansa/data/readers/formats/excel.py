@@ -39,7 +39,7 @@ def read_excel(
     path: Path, options: TableOptions, *, sheet: str | int = "", header: Names = "", skiprows: str | int = 0
 ) -> RawTable:
     """Read one worksheet, without titles above the header, totals and notes below the table, or empty rows and columns."""
-    calamine = import_library("python_calamine", f"reading the Excel workbook {path}", "excel")
+    calamine = import_library("python_calamine", f"reading the Excel workbook {path}", "site")
     skipped = parse_count("skiprows", skiprows)
     sheet_name, rows = _read_sheet(calamine, path, sheet, skipped, options)
 
@@ -104,7 +104,7 @@ def _find_used_columns(header: _Row, columns: Sequence[Sequence[Any]], where: st
 
 def has_sheet(path: Path, sheet: str | int) -> bool:
     """Return whether a workbook has a sheet of this name or index; False if it is unreadable."""
-    calamine = import_library("python_calamine", f"reading the Excel workbook {path}", "excel")
+    calamine = import_library("python_calamine", f"reading the Excel workbook {path}", "site")
     try:
         check_workbook_size(path)
         with path.open("rb") as file:

@@ -75,7 +75,7 @@ def read_statistics_file(
 ) -> RawTable:
     """Read one file. User-defined and tagged missing values are missing, and display formats mark dates and durations."""
     program = _PROGRAMS[scheme]
-    pyreadstat = import_library("pyreadstat", f"reading the {program} file {path}", "readstat")
+    pyreadstat = import_library("pyreadstat", f"reading the {program} file {path}", "site")
     use_labels = None if value_labels == "auto" else parse_flag("value_labels", value_labels)
 
     try:

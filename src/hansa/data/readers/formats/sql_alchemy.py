@@ -30,7 +30,7 @@ _MYSQL_BIT_TYPE: Final = 16
 
 def fetch_with_sqlalchemy(connection_string: str, query: str, table: str, name: str) -> QueryResult:
     """Run a query, or read all of ``table`` if that is set; ``name`` stands for the connection string in errors."""
-    sqlalchemy = import_library("sqlalchemy", f"source {name}", "sql")
+    sqlalchemy = import_library("sqlalchemy", f"source {name}", "site")
     url = _parse_url(sqlalchemy, connection_string, name)
 
     # MySQL and Oracle commit a statement such as DROP TABLE at once, so a rollback would come too late.

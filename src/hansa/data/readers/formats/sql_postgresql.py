@@ -27,7 +27,7 @@ _TEXT_TYPES: Final = (0, "text", "varchar", "bpchar", "name", '"char"')
 
 def fetch_postgresql(connection_string: str, query: str, name: str) -> QueryResult:
     """Run a query in a read-only transaction; ``name`` stands for the connection string in errors."""
-    psycopg = import_library("psycopg", f"source {name}", "sql")
+    psycopg = import_library("psycopg", f"source {name}", "site")
     parameters = {"connect_timeout": _CONNECT_TIMEOUT_SECONDS, **_parse_connection(psycopg, connection_string, name)}
     result = QueryResult(name)
     try:

@@ -81,7 +81,7 @@ def _contact_postgresql(store: Store) -> str:
     try:
         from hansa.deployment.store.backends.pg_connection import Server
     except ModuleNotFoundError:
-        raise MissingExtra("a hub's database in PostgreSQL", "postgresql") from None
+        raise MissingExtra("a hub's database in PostgreSQL", "site") from None
 
     server = Server(store.url, assume_durable=store.assume_durable)
     with server.failures():

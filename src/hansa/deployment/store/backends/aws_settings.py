@@ -180,7 +180,7 @@ def _make_provider(setting: str, profile: str, region: str) -> Callable[[], dict
     try:
         from botocore.session import Session
     except ImportError:
-        raise MissingExtra(f"{setting} in the AWS profile {profile or 'default'!r}", "aws") from None
+        raise MissingExtra(f"{setting} in the AWS profile {profile or 'default'!r}", "site") from None
 
     logging.getLogger("botocore.credentials").disabled = True  # it logs the errors that provide() hides
     session = Session(profile=profile or None)

@@ -25,6 +25,6 @@ def open_replicas(url: str, epoch: str, keys: SealingKeys) -> Copies | None:
     try:
         from hansa.deployment.store.backends.s3 import S3Replicas
     except ModuleNotFoundError:
-        raise MissingExtra("an object store for a hub's large messages", "s3") from None
+        raise MissingExtra("an object store for a hub's large messages", "site") from None
 
     return S3Replicas(url, epoch, keys)
