@@ -3,15 +3,15 @@
 import json
 import os
 import re
-import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
 from hansa.deployment.identity.keys import SealingKeys
+from hansa.deployment.store.backends.aws_settings import read_aws_settings
 from hansa.deployment.store.backends.blob_replicas import open_replicas
-from hansa.errors import ConfigError, MissingExtra, Unavailable
+from hansa.errors import ConfigError, Unavailable
 
 pytest.importorskip("obstore")
 botocore_session = pytest.importorskip("botocore.session")
@@ -102,13 +102,23 @@ def test_request_equals_that_of_botocore(configure, case):
     assert seen == expected
 
 
-@pytest.mark.parametrize("setting", ["role_arn", "sso_session", "credential_process"])
-def test_dynamic_credentials_without_botocore_are_rejected_by_name(configure, monkeypatch, setting):
-    signed = configure({}, f"[default]\n{setting} = x\n")
-    monkeypatch.setitem(sys.modules, "botocore.session", None)
-    with pytest.raises(MissingExtra, match=f"{setting} in the AWS profile 'default' needs the 'site' extra"):
-        list_frames()
-    assert not signed
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("variables", "endpoint"),
+    [
+        ({"PROFILE": "", "REGION": ""}, "https://s3.us-east-1.amazonaws.com"),
+        ({"REGION": "cn-north-1", "DEFAULT_REGION": "eu-west-3"}, "https://s3.cn-north-1.amazonaws.com.cn"),
+        ({"USE_FIPS_ENDPOINT": "true"}, "https://hearts.s3-fips.us-east-1.amazonaws.com"),
+        ({"USE_DUALSTACK_ENDPOINT": "true"}, "https://s3.dualstack.us-east-1.amazonaws.com"),
+        ({"ENDPOINT": "http://127.0.0.1:1/"}, "http://127.0.0.1:1"),
+    ],
+)
+def test_address_of_the_bucket(configure, monkeypatch, variables, endpoint):
+    configure({"ENDPOINT_URL": "", **variables})
+
+    # Reading the settings must not reach the network.
+    monkeypatch.delattr("socket.getaddrinfo")
+    assert read_aws_settings("hearts").config["endpoint"] == endpoint
 
 
 @pytest.mark.parametrize(

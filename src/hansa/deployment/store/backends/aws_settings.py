@@ -1,41 +1,42 @@
 """Resolve region, endpoint and credentials for S3 in the order of AWS's own tools: variables first, then the profile.
 
-The S3 client is the library obstore. Static keys are read here. Profiles that assume a role, use SSO or run a credential
-process need botocore. Without any keys, the S3 client asks for the role of the pod, container or instance.
+botocore reads the settings, and the S3 client is the library obstore. If botocore finds no credentials, obstore asks for
+the role of the container or instance.
 
 References: AWS SDKs and Tools Reference Guide, "Settings reference" and "Standardized credential providers".
 """
 
 from __future__ import annotations
 
-import configparser
+import contextlib
 import logging
 import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
 
-from hansa.deployment.process.http_client import check_url
-from hansa.errors import ConfigError, MissingExtra, Unavailable
+from botocore import UNSIGNED
+from botocore.config import Config
+from botocore.exceptions import BotoCoreError, ConfigParseError, PartialCredentialsError, ProfileNotFound
+from botocore.session import Session
 
-_KEYS: Final = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
-_DYNAMIC: Final = (
-    "role_arn",
-    "web_identity_token_file",
-    "sso_session",
-    "sso_start_url",
-    "login_session",
-    "credential_process",
-)
-"""Profile settings that make credentials, instead of stating them."""
-_ROLE_VARIABLES: Final = (
-    "AWS_WEB_IDENTITY_TOKEN_FILE",
-    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-)
+from hansa.deployment.process.http_client import check_url
+from hansa.errors import ConfigError, Unavailable
+
+_KEY_VARIABLES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+_CONTAINER_VARIABLES: Final = ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
+_SETTING_VARIABLES: Final = {
+    "profile": ("AWS_PROFILE", "AWS_DEFAULT_PROFILE"),
+    "region": ("AWS_REGION", "AWS_DEFAULT_REGION"),
+    "config_file": ("AWS_CONFIG_FILE",),
+    "credentials_file": ("AWS_SHARED_CREDENTIALS_FILE",),
+    "ca_bundle": ("AWS_CA_BUNDLE",),
+}
+"""The variables of botocore's settings. By itself, it ignores ``AWS_REGION`` and takes an empty variable for a value."""
 
 
 @final
@@ -59,152 +60,116 @@ def read_aws_settings(bucket: str) -> AwsSettings:
 
     Raises:
         ConfigError: a file or setting is invalid, or there are no credentials.
-        MissingExtra: the profile needs botocore.
     """
-    name = _get_variable("AWS_PROFILE", "AWS_DEFAULT_PROFILE")
-    profile, services = _read_profile(name)
-
-    region = _get_variable("AWS_REGION", "AWS_DEFAULT_REGION") or profile.get("region") or "us-east-1"
-    config = {"region": region, **_configure_endpoint(bucket, region, profile, services)}
-    ca_bundle = _read_ca_bundle(_get_setting(profile, "ca_bundle"))
-
-    dynamic_settings = [key for key in _DYNAMIC if profile.get(key)]
-    if dynamic_settings and not _get_variable("AWS_ACCESS_KEY_ID"):
-        return AwsSettings(config, ca_bundle, _make_provider(dynamic_settings[0], name, region))
-
-    # Static keys also go through a provider, because obstore would mix its configuration with a stray AWS_SESSION_TOKEN.
-    keys = _read_keys(profile)
-    static_provider = keys.copy if keys else None  # a function that returns the keys
-    return AwsSettings(config, ca_bundle, static_provider)
+    session = _open_session()
+    ca_bundle = _read_ca_bundle(session.get_config_variable("ca_bundle"))
+    provider = _find_provider(session)
+    config = {"region": session.get_config_variable("region"), **_configure_endpoint(session, bucket)}
+    return AwsSettings(config, ca_bundle, provider)
 
 
-def _get_variable(*names: str) -> str:
-    """Return the first of these environment variables that is not empty, or an empty string."""
-    for name in names:
-        if os.environ.get(name):
-            return os.environ[name]
-    return ""
+def _open_session() -> Any:
+    """Return a botocore session that has read its files."""
+    settings = {}
+    for setting, variables in _SETTING_VARIABLES.items():
+        key, _, default, convert = Session.SESSION_VARIABLES[setting]
+        settings[setting] = (key, [name for name in variables if os.environ.get(name)], default, convert)
 
-
-def _get_setting(profile: Mapping[str, str], key: str) -> str:
-    """Return a setting from its environment variable ``AWS_<KEY>``, or else from the profile."""
-    return _get_variable(f"AWS_{key.upper()}") or profile.get(key, "")
-
-
-def _is_enabled(profile: Mapping[str, str], key: str) -> bool:
-    return _get_setting(profile, key).lower() == "true"
-
-
-def _configure_endpoint(
-    bucket: str, region: str, profile: Mapping[str, str], services: Mapping[str, str]
-) -> dict[str, Any]:
-    """Return the entries of obstore's configuration that give the bucket's address."""
-    custom_endpoint = (
-        _get_variable("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
-        or _read_nested(services.get("s3", "")).get("endpoint_url")
-        or profile.get("endpoint_url", "")
-    )
-    uses_aws = not custom_endpoint or _is_enabled(profile, "ignore_configured_endpoint_urls")
-    endpoint = _build_aws_endpoint(region, profile) if uses_aws else custom_endpoint
-    _check_endpoint(endpoint)
-    endpoint = endpoint.rstrip("/")
-
-    # FIPS endpoints have no path-style addressing.
-    uses_fips = uses_aws and _is_enabled(profile, "use_fips_endpoint")
-    if uses_fips or _read_nested(profile.get("s3", "")).get("addressing_style") == "virtual":
-        return {"endpoint": endpoint.replace("://", f"://{bucket}.", 1), "virtual_hosted_style_request": True}
-
-    # These variables are obstore's own, and it builds the address from them.
-    if uses_aws and _get_variable("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "AWS_S3_EXPRESS"):
-        return {}
-    return {"endpoint": endpoint}
-
-
-def _build_aws_endpoint(region: str, profile: Mapping[str, str]) -> str:
-    fips = "-fips" if _is_enabled(profile, "use_fips_endpoint") else ""
-    dual_stack = ".dualstack" if _is_enabled(profile, "use_dualstack_endpoint") else ""
-    domain = "amazonaws.com.cn" if region.startswith("cn-") else "amazonaws.com"
-    return f"https://s3{fips}{dual_stack}.{region}.{domain}"
-
-
-def _check_endpoint(endpoint: str) -> None:
+    session = Session(settings)
     try:
+        session.get_scoped_config()
+    except ProfileNotFound:
+        raise ConfigError(
+            f"the AWS profile {session.profile!r} is in neither ~/.aws/config nor ~/.aws/credentials; check AWS_PROFILE"
+        ) from None
+    except ConfigParseError as error:  # its cause may quote a key
+        path = error.kwargs["path"]
+        raise ConfigError(f"{path} is not a valid AWS configuration file, or begins with a byte order mark") from None
+
+    session.set_config_variable("region", session.get_config_variable("region") or "us-east-1")
+    return session
+
+
+def _configure_endpoint(session: Any, bucket: str) -> dict[str, Any]:
+    """Return the entries of obstore's configuration that give the bucket's address."""
+    # The variables AWS_ENDPOINT, AWS_VIRTUAL_HOSTED_STYLE_REQUEST and AWS_S3_EXPRESS are obstore's own.
+    has_standard_variable = _is_any_set("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
+    override = None if has_standard_variable else os.environ.get("AWS_ENDPOINT") or None
+    config = Config(signature_version=UNSIGNED, s3={"us_east_1_regional_endpoint": "regional"})
+    try:
+        with contextlib.closing(session.create_client("s3", endpoint_url=override, config=config)) as client:
+            endpoint = client.meta.endpoint_url.rstrip("/")
         check_url(endpoint)
-    except ConfigError:
+    except (BotoCoreError, ConfigError, ValueError):  # its text may quote a password
         raise ConfigError("the S3 endpoint or region in AWS's settings is invalid; use http[s]://host[:port]") from None
 
     if "@" in endpoint or "?" in endpoint:
         raise ConfigError("the S3 endpoint must not contain credentials or a query; set AWS_ACCESS_KEY_ID instead")
 
+    # FIPS endpoints have no path-style addressing.
+    if endpoint.startswith("https://s3-fips.") or client.meta.config.s3.get("addressing_style") == "virtual":
+        return {"endpoint": endpoint.replace("://", f"://{bucket}.", 1), "virtual_hosted_style_request": True}
 
-def _read_keys(profile: Mapping[str, str]) -> dict[str, Any]:
-    """Return static keys, all from one source; none if the machine's role is to be used."""
-    variables = {key: _get_variable(key.upper()) for key in _KEYS}
-    for key, value in variables.items():
-        if not value.isprintable():
-            raise ConfigError(f"{key.upper()} contains a newline or another non-printable character; remove it")
+    is_aws = endpoint.startswith("https://s3.") and ".amazonaws.com" in endpoint
+    if is_aws and _is_any_set("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "AWS_S3_EXPRESS"):
+        return {}  # obstore builds the address
+    return {"endpoint": endpoint}
 
-    if variables["aws_access_key_id"]:
-        return _to_credentials(variables, spell=str.upper)
 
-    # A web identity token in the environment takes precedence over the profile.
-    if profile.get("aws_access_key_id") and not _get_variable("AWS_WEB_IDENTITY_TOKEN_FILE"):
-        return _to_credentials(profile, spell=str.lower)
+def _find_provider(session: Any) -> Callable[[], dict[str, Any]] | None:
+    """Return a function that gets current credentials; None if the machine's role is to be used."""
+    for name in _KEY_VARIABLES:
+        if not os.environ.get(name, "").isprintable():
+            raise ConfigError(f"{name} contains a newline or another non-printable character; remove it")
 
-    if _get_variable("AWS_EC2_METADATA_DISABLED").lower() == "true" and not _get_variable(*_ROLE_VARIABLES):
+    logging.getLogger("botocore.credentials").disabled = True  # it logs the errors that _get_credentials hides
+    for source in ("container-role", "iam-role"):
+        session.get_component("credential_provider").remove(source)
+
+    # A source that is unavailable now may recover, so its failure is left to the first request.
+    with contextlib.suppress(Unavailable):
+        if not _get_credentials(session):
+            _require_machine_role()
+            return None
+    return partial(_get_credentials, session)
+
+
+def _require_machine_role() -> None:
+    if os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true" and not _is_any_set(*_CONTAINER_VARIABLES):
         raise ConfigError(
             "there are no AWS credentials, and AWS_EC2_METADATA_DISABLED rules out the instance's role; "
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
         )
 
-    return {}
 
+def _get_credentials(session: Any) -> dict[str, Any]:
+    """Return the current credentials in obstore's form; empty if none are configured."""
+    try:
+        credentials = session.get_credentials()
+        if credentials is None:
+            return {}
+        keys = credentials.get_frozen_credentials()
+    except PartialCredentialsError as error:
+        raise ConfigError(f"the AWS credentials are incomplete: {error.kwargs['cred_var']} is not set") from None
+    except Exception as error:  # botocore passes on the errors of parsers and of the credential process
+        raise Unavailable(
+            f"the role, SSO or credential_process of the AWS profile {session.profile or 'default'!r} gave no "
+            f"credentials: {_name_error(error)}; for details run: aws sts get-caller-identity"
+        ) from None
 
-def _to_credentials(source: Mapping[str, str], spell: Callable[[str], str]) -> dict[str, Any]:
-    """Return a source's keys in obstore's form. ``spell`` gives a setting's name as that source writes it."""
-    if not source.get("aws_secret_access_key"):
-        raise ConfigError(f"{spell('aws_access_key_id')} is set, but {spell('aws_secret_access_key')} is not")
-    if not all(source.get(key, "").isprintable() for key in _KEYS):
+    if not f"{keys.access_key}{keys.secret_key}{keys.token}".isprintable():
         raise ConfigError("a key in the AWS profile spans several lines; remove the indentation after it")
 
     return {
-        "access_key_id": source["aws_access_key_id"],
-        "secret_access_key": source["aws_secret_access_key"],
-        "token": source.get("aws_session_token") or None,
-        "expires_at": None,
+        "access_key_id": keys.access_key,
+        "secret_access_key": keys.secret_key,
+        "token": keys.token or None,
+        "expires_at": datetime.now(UTC) + timedelta(minutes=1),  # botocore caches and refreshes, so asking is cheap
     }
 
 
-def _make_provider(setting: str, profile: str, region: str) -> Callable[[], dict[str, Any]]:
-    """Return a function that gets current credentials from botocore. ``setting`` is the one that needs it, for errors."""
-    try:
-        from botocore.session import Session
-    except ImportError:
-        raise MissingExtra(f"{setting} in the AWS profile {profile or 'default'!r}", "site") from None
-
-    logging.getLogger("botocore.credentials").disabled = True  # it logs the errors that provide() hides
-    session = Session(profile=profile or None)
-    session.set_config_variable("region", region)
-
-    def provide() -> dict[str, Any]:
-        try:
-            keys = session.get_credentials().get_frozen_credentials()
-        except Exception as error:  # botocore passes on the errors of parsers and of the credential process
-            raise Unavailable(
-                f"{setting} in the AWS profile {profile or 'default'!r} gave no credentials: "
-                f"{_name_error(error)}; for details run: aws sts get-caller-identity"
-            ) from None
-
-        # botocore caches and refreshes, so obstore may ask again soon.
-        expires_at = datetime.now(UTC) + timedelta(minutes=1)
-        return {
-            "access_key_id": keys.access_key,
-            "secret_access_key": keys.secret_key,
-            "token": keys.token,
-            "expires_at": expires_at,
-        }
-
-    return provide
+def _is_any_set(*variables: str) -> bool:
+    return any(os.environ.get(name) for name in variables)
 
 
 def _name_error(error: Exception) -> str:
@@ -216,53 +181,7 @@ def _name_error(error: Exception) -> str:
     return code[:60] or type(error).__name__
 
 
-def _read_profile(name: str) -> tuple[dict[str, str], Mapping[str, str]]:
-    """Return a profile, merged from both files, and its ``services`` section."""
-    config = _read_file("AWS_CONFIG_FILE", "config")
-    credentials = _read_file("AWS_SHARED_CREDENTIALS_FILE", "credentials")
-    name = name or "default"
-
-    # The config file prefixes a section's title with "profile", which is optional only for the default one.
-    titles = ("default", "profile default") if name == "default" else (f"profile {name}",)
-    sections = [config[title] for title in titles if title in config]
-    if name in credentials:
-        sections.append(credentials[name])
-
-    if not sections and name != "default":
-        raise ConfigError(
-            f"the AWS profile {name!r} is in neither ~/.aws/config nor ~/.aws/credentials; check AWS_PROFILE"
-        )
-
-    profile = {key: value for section in sections for key, value in section.items()}
-    return profile, config.get(f"services {profile.get('services')}", {})
-
-
-def _read_file(variable: str, file: str) -> dict[str, dict[str, str]]:
-    """Return the sections of the file that ``variable`` names, by default ``~/.aws/<file>``; none if it is missing."""
-    path = Path(os.path.expanduser(_get_variable(variable) or f"~/.aws/{file}"))
-    parser = configparser.RawConfigParser()
-    try:
-        parser.read(path, encoding="utf-8-sig")
-    except (configparser.Error, UnicodeDecodeError, OSError):  # the error's text may quote a key
-        raise ConfigError(f"{path} is not a valid AWS configuration file") from None
-
-    sections = {}
-    for title in parser.sections():
-        plain_title = " ".join(title.replace('"', "").split())
-        sections[plain_title] = dict(parser[title])
-    return sections
-
-
-def _read_nested(value: str) -> dict[str, str]:
-    """Parse the indented ``key = value`` lines under a setting such as ``s3 =``."""
-    settings = {}
-    for line in value.splitlines():
-        key, _, text = line.partition("=")
-        settings[key.strip()] = text.strip()
-    return settings
-
-
-def _read_ca_bundle(path: str) -> bytes:
+def _read_ca_bundle(path: str | None) -> bytes:
     try:
         return Path(path).read_bytes() if path else b""
     except OSError as error:
