@@ -63,7 +63,7 @@ def status(response: bytes) -> int:
     line, _, rest = response.partition(b"\r\n")
     head, _, body = rest.partition(b"\r\n\r\n")
     assert f"content-length: {len(body)}".encode() in head
-    assert b"connection: close" in head
+    assert b"connection: close" in head.lower()
     return int(line.split()[1])
 
 
@@ -98,7 +98,7 @@ def test_app_receives_asgi_scope_and_streams_response() -> None:
     async def test() -> None:
         async with HttpServer("127.0.0.1:0", app) as server:
             response = await exchange(server, b"PUT /a%20b?c=%20d HTTP/1.0\r\nHost: h\r\nX-Some:  a: b \r\n\r\n")
-            assert response == b"HTTP/1.1 201 Created\r\nx-a: 1\r\nconnection: close\r\n\r\none two"
+            assert response.lower() == b"http/1.1 201 created\r\nx-a: 1\r\nconnection: close\r\n\r\none two"
 
     run(test)
     scope, body = events
@@ -117,7 +117,9 @@ def test_app_error_mid_response_closes_connection() -> None:
 
     async def test() -> None:
         async with HttpServer("127.0.0.1:0", app) as server:
-            assert await exchange(server, get("/")) == b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n"
+            response = await exchange(server, get("/"))
+            # The final chunk is missing, so the client can tell that the response is incomplete.
+            assert response.lower() == b"http/1.1 200 ok\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n"
 
     with write_logs("json", stream=stream):
         run(test)
@@ -151,12 +153,12 @@ def test_urllib_client_works() -> None:
         (get("http://h/healthz"), 404),
         (get("*"), 404),
         (b"POST /healthz HTTP/1.1\r\nHost: h\r\nContent-Length: 3\r\n\r\nabc", 405),
-        (b"HEAD /healthz HTTP/1.0\r\n\r\n", 405),
         (b"DELETE /metrics HTTP/1.0\r\n\r\n", 405),
         (b"get /healthz HTTP/1.0\r\n\r\n", 405),
         (b"GET /healthz HTTP/1.1\r\n\r\n", 400),
         (b"GET /healthz HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", 400),
-        (b"POST /healthz HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: gzip\r\n\r\n", 501),
+        (b"POST /healthz HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: gzip\r\n\r\n", 400),
+        (b"GET /healthz HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\nno chunk\r\n", 400),
         (b"GET /healthz HTTP/2.0\r\n\r\n", 400),
         (b"GET /healthz\r\n\r\n", 400),
         (b"GET  /healthz HTTP/1.1\r\n\r\n", 400),
@@ -188,6 +190,15 @@ def test_request_is_never_reflected(template: str) -> None:
         async with listener() as health:
             request = f"GET {template.format('marked')} HTTP/1.1\r\nHost: marked\r\nOrigin: marked\r\nX-Marked: marked\r\n\r\n"
             assert b"marked" not in (await exchange(health, request.encode())).lower()
+
+    run(test)
+
+
+def test_response_to_head_has_no_body() -> None:
+    async def test() -> None:
+        async with listener() as health:
+            response = await exchange(health, b"HEAD /healthz HTTP/1.0\r\n\r\n")
+            assert response.startswith(b"HTTP/1.1 405") and response.endswith(b"\r\n\r\n")
 
     run(test)
 
@@ -249,8 +260,8 @@ def test_client_that_does_not_read_times_out() -> None:
             writer.write(get("/metrics"))
             assert (await reader.read(10)).startswith(b"HTTP/1.1")
             assert status(await exchange(health, get("/healthz"))) == 200
-            while health._open:
-                await asyncio.wait(list(health._open))
+            while health._open:  # noqa: ASYNC110 - the server signals no timeout
+                await asyncio.sleep(0.01)
             writer.transport.abort()
 
     run(test)

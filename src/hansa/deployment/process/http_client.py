@@ -181,10 +181,13 @@ class _Exchange:
         try:
             import requests
             import urllib3
+
+            from hansa.deployment.process.http_adapter import SocketReportingAdapter
         except ImportError:
             raise MissingExtra("an HTTP request", "site") from None
 
         self._requests = requests
+        self._make_adapter = SocketReportingAdapter
         self._transport_errors = (OSError, ValueError, HTTPException, urllib3.exceptions.HTTPError)
         self._timeout = timeout
         self._max_bytes = max_bytes
@@ -248,7 +251,7 @@ class _Exchange:
         try:
             prepared = requests.Request(method, url, headers, data=body, auth=auth).prepare()
             with (
-                contextlib.closing(self._make_adapter()) as adapter,
+                contextlib.closing(self._make_adapter(self._register)) as adapter,
                 adapter.send(prepared, stream=True, timeout=self._timeout, verify=verify, proxies=proxies) as reply,
             ):
                 data = _read_limited(reply.raw, self._max_bytes)
@@ -266,36 +269,13 @@ class _Exchange:
             raise ResponseTooLarge(f"the response of {origin} is larger than {self._max_bytes} bytes")
         return response
 
-    def _make_adapter(self) -> Any:
-        """Return a transport adapter that registers each socket that it opens, so that :meth:`close` can abort it."""
-        adapter: Any = self._requests.adapters.HTTPAdapter()
-        get_pool = adapter.get_connection_with_tls_context
-
-        def get_abortable_pool(*arguments: Any, **options: Any) -> Any:
-            pool = get_pool(*arguments, **options)
-            base = type(pool).ConnectionCls
-
-            def open_socket(connection: Any) -> socket.socket:
-                return self._register(base._new_conn(connection))
-
-            # urllib3 has no hook for new sockets, so the pool gets a subclass of its connection class.
-            pool.ConnectionCls = type(base.__name__, (base,), {"_new_conn": open_socket})
-            if pool.scheme == "https":
-                pool.conn_kw["ssl_context"] = ssl.create_default_context()  # trusts the system's CAs
-
-            return pool
-
-        adapter.get_connection_with_tls_context = get_abortable_pool
-        return adapter
-
-    def _register(self, connection: socket.socket) -> socket.socket:
+    def _register(self, connection: socket.socket) -> None:
         """Keep a duplicate of a new socket for :meth:`close`, or fail if the exchange has been closed already."""
         with self._lock:
             if self._closed:
                 connection.close()
                 raise TimeoutError
             self._sockets.append(connection.dup())  # the TLS handshake detaches the original
-        return connection
 
     def close(self) -> None:
         """Shut down all connections, which ends a blocked read."""

@@ -1,4 +1,4 @@
-"""A minimal HTTP/1.1 server for an ASGI application, on the ``h11`` parser.
+"""An HTTP/1.1 server for an ASGI application: uvicorn within the caller's event loop, with the limits that it lacks.
 
 The server itself responds with these statuses; every other response is the application's.
 
@@ -8,7 +8,6 @@ The server itself responds with these statuses; every other response is the appl
 413  a body of more than ``max_body`` bytes
 431  a request head of more than :data:`MAX_HEAD_BYTES` bytes
 500  the application failed; the cause is logged, not returned
-501  an unknown transfer coding
 503  the upstream server is unreachable
 ===  ===========================================================================
 
@@ -27,14 +26,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import logging
 import os
 import re
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import KW_ONLY, dataclass, field
 from http import HTTPStatus
 from typing import Any, Final, Protocol, TypeAlias, final
-from urllib.parse import unquote
 
 import h11
+from uvicorn import Config
+from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.server import ServerState
 
 from hansa.core.escaping import printable
 from hansa.deployment.process.logs import Log
@@ -56,7 +59,9 @@ MAX_HEAD_BYTES: Final = 8192
 """Maximum size of the request line and headers, in bytes."""
 
 _MAX_TARGET_BYTES: Final = 2048
-_MAX_DISCARDED_READS: Final = 16
+_SILENT_LOGGER: Final = logging.Logger("uvicorn", logging.CRITICAL)
+"""Replaces uvicorn's loggers, which would let any client write a warning into the log."""
+_END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
 _ADDRESS: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[0-9.]+):([0-9]{1,5})", re.ASCII)
 
 
@@ -73,11 +78,12 @@ class Upstream(Protocol):
 
 
 @final
+@dataclass(eq=False)
 class HttpServer:
     """An async context manager that serves an ASGI application over HTTP.
 
     Args:
-        address: ``"127.0.0.1:9464"`` or ``"[::1]:9464"``; port 0 picks a free port.
+        listen: ``"127.0.0.1:9464"`` or ``"[::1]:9464"``; port 0 picks a free port.
         application: handles the requests.
         timeout: connection timeout, in seconds.
         connections: maximum number of open connections.
@@ -90,210 +96,213 @@ class HttpServer:
         ConfigError: on entry, if the address is malformed or cannot be bound.
     """
 
-    def __init__(
-        self,
-        address: str,
-        application: Application,
-        *,
-        timeout: float = TIMEOUT,
-        connections: int = MAX_CONNECTIONS,
-        log: Log | None = None,
-        relay: Upstream | None = None,
-        max_body: int = 0,
-        name: str = "the health listener",
-    ) -> None:
-        self._requested_address = address
-        self._application = application
-        self._timeout = timeout
-        self._max_connections = connections
-        self._log = Log("http") if log is None else log
-        self._relay = relay
-        self._max_body = max_body
-        self._name = name
+    listen: str
+    application: Application
+    _: KW_ONLY
+    timeout: float = TIMEOUT
+    connections: int = MAX_CONNECTIONS
+    log: Log = field(default_factory=lambda: Log("http"))
+    relay: Upstream | None = None
+    max_body: int = 0
+    name: str = "the health listener"
 
-        # A connection's task begins in `_open`, which is in order of arrival. It moves to `_proxied` if the relay takes it.
-        self._open: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
-        self._proxied: set[asyncio.Task[None]] = set()
-        self._server: asyncio.Server | None = None
-        self.address = ""
-        """The address on which it listens, with the real port; empty before and after."""
+    address: str = field(default="", init=False)
+    """The address on which it listens, with the real port; empty before and after."""
+    _open: dict[_Connection, None] = field(default_factory=dict, init=False)
+    """The connections that the relay has not taken, oldest first."""
 
     async def __aenter__(self) -> HttpServer:
-        host, port = _host_and_port(self._requested_address, self._name)
+        host, port = _host_and_port(self.listen, self.name)
+
+        # uvicorn's own Server would take over the process's signals, and exit the process if it cannot bind.
+        config = Config(self.application, http="h11", ws="none", lifespan="off", interface="asgi3", log_config=None)
+        config.load()
+        self._state = ServerState()
+        self._state.default_headers = [(b"connection", b"close")]
+
         try:
-            self._server = await asyncio.start_server(
-                self._accept, host, port, limit=MAX_HEAD_BYTES, backlog=self._max_connections
+            self._server = await asyncio.get_running_loop().create_server(
+                lambda: _Connection(self, config), host, port, backlog=self.connections, start_serving=False
             )
         except OSError as error:
             # asyncio's own message would repeat the address.
             reason = os.strerror(error.errno) if error.errno else str(error)
             raise ConfigError(
-                f"{self._name} cannot listen on {self._requested_address}: {reason}; use another address, or port 0 for a free port"
+                f"{self.name} cannot listen on {self.listen}: {reason}; use another address, or port 0 for a free port"
             ) from error
 
         host, port, *_ = self._server.sockets[0].getsockname()
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        await self._server.start_serving()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        server = self._server
-        self._server = None
         self.address = ""
+        self._server.close()
 
-        if server is not None:
-            server.close()
-            for writer in self._open.values():
-                writer.transport.abort()
-            tasks = [*self._open, *self._proxied]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-            await server.wait_closed()
+        for connection in list(self._open):
+            connection.abort()
+        for task in self._state.tasks:
+            task.cancel()
+        await asyncio.gather(*self._state.tasks, return_exceptions=True)
+        await self._server.wait_closed()
 
-    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Start serving a new connection, after evicting the oldest ones if the server is full."""
-        if self._server is None:
-            writer.transport.abort()
+
+@final
+class _Connection(H11Protocol):
+    """uvicorn's protocol for one connection, with a deadline, eviction, size limits and the handover to a relay."""
+
+    def __init__(self, owner: HttpServer, config: Config) -> None:
+        super().__init__(config, owner._state, app_state={})
+        self.app = self._dispatch
+        self.logger = self.access_logger = _SILENT_LOGGER
+
+        self._owner = owner
+        self._received = b""  # all that came before the request was dispatched, for the relay
+        self._is_dispatched = False
+        self._is_rejected = False
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        owner = self._owner
+        self._deadline = self.loop.call_later(owner.timeout, self.abort)
+
+        owner._open[self] = None
+        if not owner.address:  # it was accepted just before the server stopped
+            self.abort()
+        elif len(owner._open) > owner.connections:
+            oldest = next(iter(owner._open))
+            oldest.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._lift_limits()
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_rejected:
             return
 
-        while len(self._open) >= self._max_connections:
-            oldest = next(iter(self._open))
-            self._open.pop(oldest).transport.abort()
-            oldest.cancel()
+        if not self._is_dispatched:
+            self._received += data
+            # uvicorn limits only a head that is still incomplete after a read.
+            if len(self._received) >= MAX_HEAD_BYTES and not _END_OF_HEAD.search(self._received, 0, MAX_HEAD_BYTES):
+                self._reject(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+                return
 
-        task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
-        self._open[task] = writer
-        task.add_done_callback(self._forget)
+        super().data_received(data)
 
-    def _forget(self, task: asyncio.Task[None]) -> None:
-        """Drop a connection whose task has ended, and log its error if it had one."""
-        self._open.pop(task, None)
-        self._proxied.discard(task)
-        error = None if task.cancelled() else task.exception()
-        if error is not None:
-            self._log.failed("a connection failed", error)
+    def eof_received(self) -> None:
+        is_truncated = self.conn.their_state in (h11.IDLE, h11.SEND_BODY)
+        if is_truncated:
+            self._reject(HTTPStatus.BAD_REQUEST)
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Read a connection's request, and either answer it or hand the connection to the relay."""
-        parser = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
-        try:
-            with contextlib.suppress(OSError):  # includes the timeout
-                async with asyncio.timeout(self._timeout):
-                    scope, received = await _read_request(parser, reader)
-                    if not self._is_for_relay(scope):
-                        await self._answer(scope, parser, reader, writer)
-                        writer.write_eof()
-                        # Closing with unread data sends a TCP reset, which could discard the response.
-                        await _discard_input(reader)
-                        return
+    def send_400_response(self, msg: str) -> None:
+        self._reject(HTTPStatus.BAD_REQUEST)
 
-                # A proxied connection has no timeout.
-                await self._proxy(received, reader, writer)
-        finally:
-            # Python 3.11 raises if a transport is aborted after a close that had to flush.
-            if not writer.is_closing() or writer.transport.get_write_buffer_size():
-                writer.transport.abort()
+    def abort(self) -> None:
+        """Close the connection at once."""
+        self._lift_limits()
+        self.transport.abort()
 
-    def _is_for_relay(self, scope: Event | HTTPStatus) -> bool:
-        """Return whether a request is valid, and the relay wants its connection."""
-        if self._relay is None or isinstance(scope, HTTPStatus):
-            return False
-        return self._relay.takes(scope["path"], scope["headers"])
+    def _lift_limits(self) -> None:
+        """Exempt the connection from its deadline and from eviction."""
+        self._deadline.cancel()
+        self._owner._open.pop(self, None)
 
-    async def _proxy(self, received: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Hand a connection, and the bytes that were already read from it, to the relay. Close it afterwards."""
-        assert self._relay is not None
-        self._mark_proxied()
-
-        was_served = await self._relay.join(received, reader, writer)
-        if not was_served:
-            writer.write(_error_response(HTTPStatus.SERVICE_UNAVAILABLE))
-
-        async with asyncio.timeout(self._timeout):
-            writer.close()
-            await writer.wait_closed()  # flush the end of the response
-
-    def _mark_proxied(self) -> None:
-        """Mark the current connection as proxied, which exempts it from this server's eviction."""
-        task = asyncio.current_task()
-        assert task is not None
-        self._open.pop(task, None)
-        self._proxied.add(task)
-
-    async def _read_body(
-        self, scope: Event, parser: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> bytes | HTTPStatus:
-        """Return the body of a request, or the status with which it is rejected."""
-        if not self._max_body or scope["method"] != "POST":
-            return b""
-
-        headers = dict(scope["headers"])
-        if b"content-length" not in headers and b"transfer-encoding" not in headers:
-            return HTTPStatus.LENGTH_REQUIRED
-        if int(headers.get(b"content-length", 0)) > self._max_body:
-            return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
-
-        if parser.they_are_waiting_for_100_continue:
-            writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-
-        body = bytearray()
-        try:
-            while not isinstance(event := parser.next_event(), h11.EndOfMessage):
-                if isinstance(event, h11.Data):
-                    body += event.data
-                else:
-                    parser.receive_data(await reader.read(MAX_HEAD_BYTES))
-                if len(body) > self._max_body:
-                    return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
-        except h11.RemoteProtocolError as error:
-            return HTTPStatus(error.error_status_hint)
-
-        return bytes(body)
-
-    async def _answer(
-        self,
-        scope: Event | HTTPStatus,
-        parser: h11.Connection,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-    ) -> None:
-        """Respond to a request with the application. A ``scope`` that is a status rejects the request instead."""
-        if isinstance(scope, HTTPStatus):
-            await _reject(writer, scope)
+    def _reject(self, status: HTTPStatus) -> None:
+        """End the response, with an error status unless it has begun, and discard what the client still sends."""
+        if self._is_rejected:
             return
 
-        body = await self._read_body(scope, parser, reader, writer)
+        self._is_rejected = True
+        if self.cycle is not None:
+            self.cycle.disconnected = True  # uvicorn then sends nothing more
+        if self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):
+            self.transport.write(_error_response(status))
+
+        # Closing with unread data sends a TCP reset, which could discard the response.
+        self.transport.resume_reading()
+        with contextlib.suppress(OSError):
+            self.transport.write_eof()
+
+    async def _dispatch(self, scope: Any, receive: Any, send: Any) -> None:
+        """Reject a request, or pass it to the relay or the application. This is the application that uvicorn calls."""
+        self._is_dispatched = True
+        target_bytes = len(scope["raw_path"]) + len(scope["query_string"])
+        if scope["http_version"] not in ("1.0", "1.1") or target_bytes > _MAX_TARGET_BYTES:
+            self._reject(HTTPStatus.BAD_REQUEST)
+        if self._is_rejected or self.transport.is_closing():
+            return
+
+        relay = self._owner.relay
+        try:
+            if relay is not None and relay.takes(scope["path"], scope["headers"]):
+                await self._hand_over(relay)
+            else:
+                await self._call_application(scope, receive, send)
+        except Exception as error:
+            self._owner.log.failed("a request failed", error, path=scope["path"])
+            self._reject(HTTPStatus.INTERNAL_SERVER_ERROR)
+
+    async def _call_application(self, scope: Event, receive: Any, send: Any) -> None:
+        """Have the application answer a request, whose body it receives in one piece."""
+        body = await _read_body(scope, receive, self._owner.max_body)
         if isinstance(body, HTTPStatus):
-            await _reject(writer, body)
+            self._reject(body)
             return
 
-        await self._call_application(scope, body, writer)
-
-    async def _call_application(self, scope: Event, body: bytes, writer: asyncio.StreamWriter) -> None:
-        """Have the application answer a request. If it fails before it has begun its response, answer 500."""
-        started = False
-
-        async def receive() -> Event:
+        async def receive_body() -> Event:
             return {"type": "http.request", "body": body, "more_body": False}
 
-        async def send(event: Event) -> None:
-            nonlocal started
-            if event["type"] == "http.response.start":
-                started = True
-                writer.write(_encode_head(event["status"], event.get("headers", ())))
-            else:
-                writer.write(event.get("body", b""))
+        await self._owner.application(scope, receive_body, send)
 
-            await writer.drain()
+    async def _hand_over(self, relay: Upstream) -> None:
+        """Take the connection from uvicorn, let the relay serve it as a pair of streams, and close it."""
+        self._lift_limits()
+        self.connections.discard(self)
+        self.cycle.disconnected = True
+
+        reader = asyncio.StreamReader(MAX_HEAD_BYTES)
+        protocol = asyncio.StreamReaderProtocol(reader)
+        self.transport.set_protocol(protocol)
+        protocol.connection_made(self.transport)
+        self.transport.resume_reading()
+        writer = asyncio.StreamWriter(self.transport, protocol, reader, self.loop)
 
         try:
-            await self._application(scope, receive, send)
-        except ConnectionError:
-            raise
-        except Exception as error:
-            self._log.failed("a request failed", error, path=scope["path"])
-            if not started:
-                await _reject(writer, HTTPStatus.INTERNAL_SERVER_ERROR)
+            with contextlib.suppress(OSError):  # includes the timeout
+                was_served = await relay.join(self._received, reader, writer)
+                if not was_served:
+                    writer.write(_error_response(HTTPStatus.SERVICE_UNAVAILABLE))
+
+                writer.close()
+                await asyncio.wait_for(writer.wait_closed(), self._owner.timeout)  # flush the end of the response
+        finally:
+            # Python 3.11 raises if a transport is aborted after a close that had to flush.
+            if not writer.is_closing() or self.transport.get_write_buffer_size():
+                self.transport.abort()
+
+
+async def _read_body(scope: Event, receive: Callable[[], Awaitable[Event]], max_body: int) -> bytes | HTTPStatus:
+    """Return the body of a request, or the status with which it is rejected."""
+    if not max_body or scope["method"] != "POST":
+        return b""
+
+    headers = dict(scope["headers"])
+    if b"content-length" not in headers and b"transfer-encoding" not in headers:
+        return HTTPStatus.LENGTH_REQUIRED
+    if int(headers.get(b"content-length", 0)) > max_body:
+        return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+
+    body = b""
+    while (event := await receive())["type"] == "http.request":
+        body += event["body"]
+        if len(body) > max_body:
+            return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+        if not event["more_body"]:
+            return body
+
+    return HTTPStatus.BAD_REQUEST  # the client has disconnected
 
 
 def _host_and_port(address: str, name: str) -> tuple[str, int]:
@@ -313,64 +322,10 @@ def _host_and_port(address: str, name: str) -> tuple[str, int]:
     )
 
 
-async def _read_request(parser: h11.Connection, reader: asyncio.StreamReader) -> tuple[Event | HTTPStatus, bytes]:
-    """Return the ASGI scope of a request or the status with which it is rejected, and all bytes that were read."""
-    received = b""
-    try:
-        while (request := parser.next_event()) is h11.NEED_DATA:
-            if len(received) >= MAX_HEAD_BYTES:  # h11 limits only an incomplete head
-                return HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, received
-            data = await reader.read(MAX_HEAD_BYTES - len(received))
-            received += data
-            parser.receive_data(data)
-    except h11.RemoteProtocolError as error:
-        return HTTPStatus(error.error_status_hint), received
-
-    if (
-        not isinstance(request, h11.Request)
-        or request.http_version not in (b"1.0", b"1.1")
-        or len(request.target) > _MAX_TARGET_BYTES
-    ):
-        return HTTPStatus.BAD_REQUEST, received
-
-    path, _, query = request.target.partition(b"?")
-    scope = {
-        "type": "http",
-        "asgi": {"version": "3.0", "spec_version": "2.3"},
-        "http_version": request.http_version.decode(),
-        "method": request.method.decode(),
-        "scheme": "http",
-        "path": unquote(path.decode(), errors="replace"),
-        "raw_path": path,
-        "query_string": query,
-        "root_path": "",
-        "headers": list(request.headers),
-    }
-    return scope, received
-
-
-async def _reject(writer: asyncio.StreamWriter, status: HTTPStatus) -> None:
-    """Send an error response."""
-    writer.write(_error_response(status))
-    await writer.drain()
-
-
-async def _discard_input(reader: asyncio.StreamReader) -> None:
-    """Discard what the client still sends, up to a bounded amount."""
-    for _ in range(_MAX_DISCARDED_READS):
-        if not await reader.read(MAX_HEAD_BYTES):
-            return
-
-
-def _encode_head(status: int, headers: Any) -> bytes:
-    """Encode the status line and headers of a response, with ``Connection: close``."""
-    status_line = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode()
-    header_lines = [b"%b: %b" % header for header in headers]
-    return b"\r\n".join([status_line, *header_lines, b"connection: close"]) + b"\r\n\r\n"
-
-
 def _error_response(status: HTTPStatus) -> bytes:
     """Encode a whole response whose body is the status's phrase."""
-    body = f"{status.phrase}\n".encode()
-    headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", str(len(body)).encode())]
-    return _encode_head(status, headers) + body
+    body = f"{status.phrase}\n"
+    return (
+        f"HTTP/1.1 {status.value} {status.phrase}\r\n"
+        f"content-type: text/plain; charset=utf-8\r\ncontent-length: {len(body)}\r\nconnection: close\r\n\r\n{body}"
+    ).encode()
