@@ -10,7 +10,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from hansa.crypto.attestation.cbor import read_cbor
+from hansa.crypto.attestation.nitro import read_cbor
 from hansa.crypto.attestation.vendor_chain import parse_der
 from tests.crypto.attestation.fake_hardware import cbor
 

@@ -25,8 +25,7 @@ from hansa.analytics.formulas.parser import parse_formula
 from hansa.cli.home import date
 from hansa.core.expressions import parse_expression
 from hansa.crypto import attestation
-from hansa.crypto.attestation.cbor import read_cbor
-from hansa.crypto.attestation.nitro import read_document
+from hansa.crypto.attestation.nitro import read_cbor, read_document
 from hansa.crypto.attestation.sev_snp import read_report
 from hansa.crypto.attestation.sgx import read_enclave
 from hansa.crypto.attestation.tdx import read_td_report

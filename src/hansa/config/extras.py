@@ -31,7 +31,7 @@ MODULES: Final[Mapping[str, tuple[str, ...]]] = {
     "tensorboard": ("tensorboard",),
     "mlflow": ("mlflow",),
     "wandb": ("wandb",),
-    "secp256k1": ("coincurve", "Crypto"),
+    "secp256k1": ("coincurve", "Crypto", "rlp"),
     "ray": ("ray",),
     "search": ("optuna",),
     "export": ("onnx", "onnxruntime", "onnxscript", "skl2onnx", "skops"),

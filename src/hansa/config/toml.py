@@ -1,4 +1,8 @@
-"""Parse untrusted TOML, locate keys by line number for error messages, override single settings, and write TOML."""
+"""Parse untrusted TOML, locate keys by line number for error messages, override single settings, and write TOML.
+
+Users' files are edited with tomlkit, which keeps their comments. Plans are written here, because a node rewrites
+untrusted ones and tomlkit is far slower on long lists: 3.8 s against 0.02 s for three columns with 2,000 categories each.
+"""
 
 from __future__ import annotations
 

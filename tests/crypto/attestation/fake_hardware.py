@@ -79,6 +79,8 @@ def sign_raw(key: ec.EllipticCurvePrivateKey, signed: bytes) -> bytes:
 
 def der(tag: int, *parts: bytes) -> bytes:
     content = b"".join(parts)
+    if len(content) < 0x80:
+        return bytes((tag, len(content))) + content
     return bytes((tag, 0x82)) + len(content).to_bytes(2, "big") + content
 
 

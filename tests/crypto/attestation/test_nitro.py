@@ -7,8 +7,7 @@ from datetime import timedelta
 import pytest
 
 from hansa.crypto.attestation import NitroPolicy, bound_data, verify_nitro
-from hansa.crypto.attestation.cbor import read_cbor
-from hansa.crypto.attestation.nitro import read_document
+from hansa.crypto.attestation.nitro import read_cbor, read_document
 from hansa.errors import ConfigError, TrustError
 from tests.crypto.attestation.fake_hardware import NOW, NitroMachine, cbor
 from tests.crypto.attestation.real_evidence import NITRO, NITRO_DAY
@@ -75,11 +74,12 @@ def test_indefinite_length_map_parses_like_a_definite_one() -> None:
     fields = b"".join(cbor(name) + cbor(value) for name, value in payload.items())
     verify_nitro(MACHINE.sign(b"\xbf" + fields + b"\xff"), POLICY, DATA, NOW, MACHINE.roots)
     for reason, wrong in (
-        ("duplicate CBOR map key", b"\xbf" + fields + cbor("user_data") + cbor(b"") + b"\xff"),
+        ("invalid CBOR", b"\xbf" + fields + cbor("user_data") + cbor(b"") + b"\xff"),
         ("invalid CBOR", b"\xbf" + fields),
-        ("nested deeper", b"\x81" * 9000),
-        ("unsupported CBOR", b"\x81\xfb" + bytes(8)),
-        ("invalid CBOR", b"\xa1\x80\x80"),
+        ("invalid CBOR", b"\x81" * 9000),
+        ("malformed AWS", b"\x81\xfb" + bytes(8)),
+        ("malformed AWS", b"\xa1\x80\x80"),
+        ("invalid CBOR", b"\xbf" + fields + cbor("pattern") + b"\xd8\x23" + cbor("a+") + b"\xff"),
     ):
         with pytest.raises(TrustError, match=reason):
             verify_nitro(MACHINE.sign(wrong), POLICY, DATA, NOW, MACHINE.roots)

@@ -449,7 +449,7 @@ def _parse_sgx_extension(extension: bytes) -> dict[str, bytes]:
     for sequence in parse_der(extension):
         for entry in parse_der(sequence.content):
             name, value = parse_der(entry.content)
-            oid = decode_oid(name.content)
+            oid = decode_oid(name)
             if value.tag == _DER_SEQUENCE and oid == f"{_SGX_EXTENSION_OID}.{_TCB}":
                 values |= _parse_sgx_extension(value.encoded)
             else:

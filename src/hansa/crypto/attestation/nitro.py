@@ -17,6 +17,8 @@ References: AWS, Nitro Secure Module API, "Attestation process"; RFC 9052, secti
 
 from __future__ import annotations
 
+import io
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -24,10 +26,9 @@ from typing import Any, Final, final
 
 from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
-from hansa.crypto.attestation.cbor import read_cbor, write_bytes
 from hansa.crypto.attestation.measurements import require_measurements
 from hansa.crypto.attestation.vendor_chain import ECDSA_SHA384, verify_chain, verify_signature
-from hansa.errors import ConfigError, TrustError
+from hansa.errors import ConfigError, MissingExtra, TrustError
 
 AWS_ROOTS: Final[Mapping[str, str]] = {
     "f2caf5ecc6190b4a8399b78bc58a2bbcd0382375db8a1bfd78a82743874fd225": "aws.nitro-enclaves"
@@ -37,7 +38,7 @@ MAX_DOCUMENT: Final = 1 << 14
 """The maximum size of a document in bytes; a real one has about 5,000."""
 _PROTECTED: Final = bytes.fromhex("a1013822")  # the algorithm is ECDSA with SHA-384
 _SIGN1: Final = b"\xd2"  # the COSE_Sign1 tag, which AWS omits
-_SIG_STRUCTURE_PREFIX: Final = b"\x84\x6aSignature1"  # a CBOR array of four items, and the first of them
+_MAX_DEPTH: Final = 8
 _SCALAR_BYTES: Final = 48  # the size of each of r and s
 _REGISTERS: Final = 16
 _DEBUG_PCR: Final = "00" * 48
@@ -124,7 +125,7 @@ def verify_nitro(
     r = int.from_bytes(signature[:_SCALAR_BYTES])
     s = int.from_bytes(signature[_SCALAR_BYTES:])
     external_data = b""
-    signed = _SIG_STRUCTURE_PREFIX + write_bytes(_PROTECTED) + write_bytes(external_data) + write_bytes(payload)
+    signed = _import_cbor2().dumps(["Signature1", _PROTECTED, external_data, payload])
     verify_signature(signer.key, ECDSA_SHA384, encode_dss_signature(r, s), signed)
 
     if fields.data != data:
@@ -152,6 +153,42 @@ def _parse_cose_sign1(document: bytes) -> tuple[bytes, bytes]:
                 if protected == _PROTECTED and len(signature) == 2 * _SCALAR_BYTES:
                     return payload, signature
     raise TrustError("the evidence is not an AWS Nitro COSE_Sign1 message")
+
+
+def read_cbor(data: bytes) -> Any:
+    """Decode the single CBOR item in ``data``.
+
+    Raises:
+        TrustError: it is malformed or has a tag. Duplicate keys and trailing bytes are rejected too, because two
+            verifiers could read them differently.
+    """
+    cbor2 = _import_cbor2()
+    stream = io.BytesIO(data)
+
+    # cbor2 would otherwise compile regular expressions and parse MIME messages from evidence that is not yet verified.
+    tag_decoders: Mapping[int, Any] = defaultdict(lambda: _reject_tag)
+    try:
+        value = cbor2.load(stream, semantic_decoders=tag_decoders, max_depth=_MAX_DEPTH, allow_duplicate_keys=False)
+    except cbor2.CBORDecodeError:  # its text may quote the evidence
+        raise TrustError(
+            "invalid CBOR in the evidence: it is malformed, too deep, or has a tag or a duplicate key"
+        ) from None
+
+    if stream.read(1):
+        raise TrustError("trailing bytes after the CBOR in the evidence")
+    return value
+
+
+def _reject_tag(*_: object) -> None:
+    raise ValueError("an attestation document has no tags")
+
+
+def _import_cbor2() -> Any:
+    try:
+        import cbor2
+    except ImportError:
+        raise MissingExtra("AWS Nitro attestation", "site") from None
+    return cbor2
 
 
 def _are_bytes(values: Any) -> bool:

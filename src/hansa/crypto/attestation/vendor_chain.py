@@ -1,8 +1,8 @@
 """X.509 path validation from an attestation key to its vendor's root.
 
 This module parses DER itself, because AMD gives each processor's certificate the serial number 0, which RFC 5280
-forbids and ``cryptography`` is about to reject. Signatures are still verified by ``cryptography``. Roots are pinned by
-the digest of their public key.
+forbids and ``cryptography`` is about to reject. Its general ASN.1 decoder cannot return the signed bytes in version 47.
+Signatures are still verified by ``cryptography``. Roots are pinned by the digest of their public key.
 
 Of the checks in RFC 5280, sections 4.1 and 6.1, it makes these: signatures, validity periods, each issuer's CA flag and
 key usage, and path length constraints. Revocation is left to the caller.
@@ -21,9 +21,11 @@ from itertools import pairwise
 from typing import Final, final
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat import asn1
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.serialization import load_der_public_key
+from cryptography.x509 import ObjectIdentifier
 
 from hansa.errors import TrustError
 
@@ -37,7 +39,6 @@ ECDSA_SHA384: Final = "1.2.840.10045.4.3.3"
 """The OID of ECDSA signatures with SHA-384."""
 _ECDSA: Final[Mapping[str, hashes.HashAlgorithm]] = {ECDSA_SHA256: hashes.SHA256(), ECDSA_SHA384: hashes.SHA384()}
 _PSS: Final = "1.2.840.113549.1.1.10"
-_MAX_OID_BYTES: Final = 64  # decoding an arc takes quadratic time
 _TIME_FORMATS: Final = {23: "%y%m%d%H%M%SZ", 24: "%Y%m%d%H%M%SZ"}  # by tag: UTCTime and GeneralizedTime
 _EXTENSIONS: Final = 0xA3  # the [3] tag of TBSCertificate.extensions
 _BASIC_CONSTRAINTS: Final = "2.5.29.19"
@@ -85,31 +86,16 @@ def parse_der(data: bytes) -> list[Element]:
     return elements
 
 
-def decode_oid(content: bytes) -> str:
+def decode_oid(element: Element) -> str:
     """Decode an object identifier (OID) to dotted notation.
 
     Raises:
-        TrustError: it is empty, truncated or too long.
-
-    >>> decode_oid(bytes.fromhex("2b060104019c78010301"))
-    '1.3.6.1.4.1.3704.1.3.1'
+        TrustError: it is malformed.
     """
-    if not 0 < len(content) <= _MAX_OID_BYTES or content[-1] >= 0x80:
-        raise TrustError("malformed object identifier in the evidence")
-
-    # An arc is written in base 128. The top bit is set in each of its bytes but the last.
-    arcs = []
-    arc = 0
-    for byte in content:
-        arc = (arc << 7) | (byte & 0x7F)
-        if byte < 0x80:
-            arcs.append(arc)
-            arc = 0
-
-    # The first two arcs are encoded together, as 40 * first + second, and the first is at most 2.
-    first = min(arcs[0] // 40, 2)
-    second = arcs[0] - 40 * first
-    return ".".join(str(number) for number in (first, second, *arcs[1:]))
+    try:
+        return asn1.decode_der(ObjectIdentifier, element.encoded).dotted_string
+    except ValueError:
+        raise TrustError("malformed object identifier in the evidence") from None
 
 
 @final
@@ -167,7 +153,7 @@ def _parse_certificate(data: bytes) -> Certificate:
     return Certificate(
         serial=int.from_bytes(serial.content, "big"),
         signed=signed.encoded,
-        algorithm=decode_oid(parse_der(algorithm.content)[0].content),
+        algorithm=decode_oid(parse_der(algorithm.content)[0]),
         signature=signature.content[1:],  # a BIT STRING starts with its number of unused bits
         issuer=issuer.encoded,
         subject=subject.encoded,
@@ -184,7 +170,7 @@ def _parse_extensions(tagged: Element) -> dict[str, bytes]:
     values = {}
     for extension in parse_der(sequence.content):
         name, *_critical, value = parse_der(extension.content)
-        values[decode_oid(name.content)] = value.content
+        values[decode_oid(name)] = value.content
     return values
 
 

@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from hansa.crypto.attestation.cbor import read_cbor
-from hansa.crypto.attestation.nitro import read_document
+from hansa.crypto.attestation.nitro import read_cbor, read_document
 from hansa.crypto.attestation.sev_snp import read_report
 from hansa.crypto.attestation.sgx import read_enclave
 from hansa.crypto.attestation.tdx import read_td_report
