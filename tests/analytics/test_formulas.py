@@ -8,8 +8,8 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, Regression, Study
 from hansa.analytics.disclosure.declarations import list_named_columns
+from hansa.analytics.factors.query import Design
 from hansa.analytics.formulas.parser import parse_formula
-from hansa.analytics.inference.factors import Design
 from hansa.deployment.wire.plan_summary import _columns, summary_of
 from hansa.errors import ConfigError, RunError
 from tests.analytics.pooled import SECURE, ask, assert_equals_fit, fit_glm, load, make_cohort, open_table

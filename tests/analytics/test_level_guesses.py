@@ -9,7 +9,7 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Regression
-from hansa.analytics.inference import factors
+from hansa.analytics.factors import query as factors
 from tests.analytics.pooled import SECURE, load, make_cohort
 
 COHORT = make_cohort(rows=300)

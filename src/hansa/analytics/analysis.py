@@ -23,7 +23,7 @@ omit, and that is never sent under noise. DP noise can come from two places: eac
 ``record_level_dp`` to its own sums, and a noise stage in the aggregation gives client-level DP.
 
 The steps themselves are in :mod:`hansa.analytics.rounds`. A compound query, such as a study, takes them for many queries in
-each exchange; see :mod:`hansa.analytics.compound.programs`.
+each exchange; see :mod:`hansa.analytics.scheduling.programs`.
 """
 
 from __future__ import annotations
@@ -42,11 +42,7 @@ from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import ExactSum, find_clip_norm, is_noisy, require_linear
 from hansa.analytics.attrition import Attrition
-from hansa.analytics.compound import programs
-from hansa.analytics.compound.parts import list_plain_queries, walk_queries
 from hansa.analytics.compound.query import CompoundQuery
-from hansa.analytics.compound.schedule import CompoundCheckpoint
-from hansa.analytics.compound.study import Study
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.output_checks import POSITION, PublicState
 from hansa.analytics.noise import Noise
@@ -59,6 +55,10 @@ from hansa.analytics.rounds.messages import Question as Question  # noqa: PLC041
 from hansa.analytics.rounds.party import PartyRows
 from hansa.analytics.rounds.questions import PreparedQuestion, QuestionReader
 from hansa.analytics.rounds.setup import DEFAULT_MAX_ABS_SUM, QuerySetup
+from hansa.analytics.scheduling import programs
+from hansa.analytics.scheduling.parts import list_plain_queries, walk_queries
+from hansa.analytics.scheduling.schedule import CompoundCheckpoint
+from hansa.analytics.studies.study import Study
 from hansa.analytics.table import SITE, Table
 from hansa.analytics.vectors import count_elements, flatten, unflatten
 from hansa.config import validation

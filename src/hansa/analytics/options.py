@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
+from hansa.analytics.compound.groups import ByGroup
+from hansa.analytics.compound.weighted import Weighted
 from hansa.analytics.query import Query
 from hansa.config.schema import SHARED
 
@@ -26,8 +28,6 @@ class Groupable(Query):
         if self.by is None:
             return super().resolve()
 
-        from hansa.analytics.compound.groups import ByGroup  # it imports the queries' base classes
-
         return ByGroup(replace(self, by=None), self.by)
 
 
@@ -45,7 +45,5 @@ class Weightable(Query):
     def resolve(self) -> Query:
         if self.weights is None:
             return super().resolve()
-
-        from hansa.analytics.compound.weighted import Weighted  # it imports the queries' base classes
 
         return Weighted(replace(self, weights=None), self.weights)

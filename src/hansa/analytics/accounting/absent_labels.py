@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple, cast
 import numpy as np
 
 from hansa.analytics.disclosure.declarations import list_indicators
-from hansa.analytics.inference.labels import Label, encode_levels, format_level
+from hansa.analytics.factors.labels import Label, encode_levels, format_level
 from hansa.analytics.query import Query
 from hansa.analytics.table import Table
 from hansa.core.disclosure.tallies import count_people

@@ -1,1 +1,4 @@
-"""Queries that consist of other queries: one per group, site or fold, or all the analyses of a study."""
+"""Queries that consist of other queries: their interface, and those that wrap any query, by group, site or weights.
+
+The built-in queries import this package for their settings ``by`` and ``weights``, so it imports none of them.
+"""

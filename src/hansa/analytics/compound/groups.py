@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from hansa.analytics.accounting.census import withhold_counts
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
-from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design, FactorQuery
-from hansa.analytics.inference.labels import Label, encode_levels, format_level
+from hansa.analytics.factors.labels import Label, encode_levels, format_level
+from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
 from hansa.analytics.query import Answer, Query, State, Sums
 from hansa.analytics.table import SITE, Table
 from hansa.config.settings import coerce_fields

@@ -6,12 +6,30 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, final
 
+import numpy as np
+
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
-from hansa.analytics.compound.views import read_weights
-from hansa.analytics.query import Answer, Query
+from hansa.analytics.query import Answer, Query, get_weights
 from hansa.analytics.table import Table
+from hansa.core.tensor import Array
+from hansa.errors import DataError
 
 _PART: Final = "weighted"
+
+
+def read_weights(table: Table, name: str) -> Array:
+    """Return the source's sample weights times a column. A row in which that is missing gets the weight 0.
+
+    Raises:
+        DataError: a value is negative or infinite.
+    """
+    factors = table.columns([name])[:, 0]
+    factors[np.isnan(factors)] = 0
+    if not (np.isfinite(factors) & (factors >= 0)).all():
+        raise DataError(f"the weights in column '{name}' must be finite and non-negative")
+
+    weights: Array = get_weights(table) * factors
+    return weights
 
 
 @final

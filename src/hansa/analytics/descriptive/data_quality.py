@@ -15,7 +15,7 @@ from typing import ClassVar, Final, final
 import numpy as np
 
 from hansa.analytics.descriptive.counts import count_weighted, declare_bins, label_bins, normalize_edges
-from hansa.analytics.inference.labels import Label
+from hansa.analytics.factors.labels import Label
 from hansa.analytics.noise import add_count_uncertainty
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.p_values import run_chi_squared_test

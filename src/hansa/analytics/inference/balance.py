@@ -24,17 +24,21 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.inference import events
-from hansa.analytics.inference.events import EventValue
-from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design, FactorQuery
-from hansa.analytics.inference.labels import (
+from hansa.analytics.factors.labels import (
     Label,
     encode_levels,
     format_level,
     normalize_labels,
     read_numeric_covariates,
 )
-from hansa.analytics.inference.wide_sums import (
+from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
+from hansa.analytics.inference import events
+from hansa.analytics.inference.events import EventValue
+from hansa.analytics.options import Groupable, Weightable
+from hansa.analytics.query import Answer, State, Sums, get_suppressed, get_weights, require_columns
+from hansa.analytics.row_selection import RowFilter, RowSelection, describe_missing
+from hansa.analytics.table import Table
+from hansa.analytics.wide_sums import (
     FLOAT_LIMBS,
     MOMENTS_SHAPE,
     decode_moments,
@@ -42,10 +46,6 @@ from hansa.analytics.inference.wide_sums import (
     join_floats,
     split_floats,
 )
-from hansa.analytics.options import Groupable
-from hansa.analytics.query import Answer, State, Sums, get_suppressed, get_weights, require_columns
-from hansa.analytics.row_selection import RowFilter, RowSelection, describe_missing
-from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Subset, Support, Variation
 from hansa.core.privacy.threat_model import ThreatModel
@@ -55,7 +55,7 @@ from hansa.errors import ConfigError, RunError, nearest
 THREAT_MODEL: Final = ThreatModel(
     "The server sees, for each arm, the pooled number and weight of the rows, of those with each level, and the moments of"
     " each numeric covariate and of the outcome, with and without the weights.",
-    extends="hansa.analytics.inference.factors",
+    extends="hansa.analytics.factors.query",
 )
 
 _ARMS: Final = 2
@@ -64,7 +64,7 @@ _WEIGHTINGS: Final = ("before", "after")
 
 @final
 @dataclass(frozen=True)
-class Balance(Groupable, FactorQuery):
+class Balance(Groupable, Weightable, FactorQuery):
     """The standardized mean differences between two arms, before and after weighting.
 
     The table ``arms`` has each arm's rows, weight and effective rows, and the weighted mean of the ``outcome``. Each

@@ -40,6 +40,9 @@ from typing import ClassVar, Final, Literal, TypeAlias, final
 import numpy as np
 from msgspec import structs
 
+from hansa.analytics import wide_sums
+from hansa.analytics.factors.labels import Label
+from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference import (
     cox_by_site,
@@ -50,15 +53,12 @@ from hansa.analytics.inference import (
     newton,
     partial_likelihood,
     proportional_hazards,
-    wide_sums,
 )
 from hansa.analytics.inference.coefficients import Estimates, describe_ridge
 from hansa.analytics.inference.design_matrix import RegressionQuery, describe_errors, flag_weights
 from hansa.analytics.inference.events import EventValue
-from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design
 from hansa.analytics.inference.follow_up import FollowUpColumns, normalize_strata
 from hansa.analytics.inference.follow_up_checks import CoveredRows, declare_events, declare_follow_up
-from hansa.analytics.inference.labels import Label
 from hansa.analytics.query import (
     CURRENT_PARTIES,
     Answer,
@@ -87,7 +87,7 @@ THREAT_MODEL: Final = ThreatModel(
     " though not whose they are. Nodes merge the times of a grid until each has ``min_rows`` events, but fewer rows may be"
     " censored between two of them. The parties then also receive the times that have an event and which of them are tied,"
     " and with ``robust`` each risk set's hazard and mean covariates, from which they can recover rows as the server can.",
-    extends="hansa.analytics.inference.factors",
+    extends="hansa.analytics.factors.query",
     only_if={
         "With strata by": lambda run: run.component._is_by_site,
         ("Without strata", "Two consecutive", "Nodes merge", "The parties then"): lambda run: (

@@ -14,7 +14,8 @@ from typing import Final
 
 import numpy as np
 
-from hansa.analytics.inference import concordance, cox_grid, partial_likelihood, risk_sets, wide_sums
+from hansa.analytics import wide_sums
+from hansa.analytics.inference import concordance, cox_grid, partial_likelihood, risk_sets
 from hansa.analytics.inference.follow_up import FollowUp
 from hansa.analytics.inference.follow_up_checks import CoveredRows
 from hansa.analytics.inference.partial_likelihood import RiskSets, RowsAtRisk

@@ -23,7 +23,8 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from hansa.analytics.inference import event_times, newton, partial_likelihood, risk_sets, wide_sums
+from hansa.analytics import wide_sums
+from hansa.analytics.inference import event_times, newton, partial_likelihood, risk_sets
 from hansa.analytics.inference.follow_up import FollowUp
 from hansa.analytics.inference.follow_up_checks import CoveredRows
 from hansa.analytics.inference.partial_likelihood import RiskSets, RowsAtRisk

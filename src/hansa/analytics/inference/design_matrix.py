@@ -16,6 +16,16 @@ from typing import ClassVar, NamedTuple, Self
 import numpy as np
 
 from hansa.analytics.disclosure.declarations import declare_products
+from hansa.analytics.factors.labels import (
+    Label,
+    encode_levels,
+    find_level,
+    format_level,
+    normalize_label,
+    normalize_labels,
+    read_numeric_covariates,
+)
+from hansa.analytics.factors.query import Design, FactorQuery
 from hansa.analytics.fit import Fit
 from hansa.analytics.formulas import supports as formula_supports
 from hansa.analytics.formulas.arithmetic import Arithmetic
@@ -25,18 +35,11 @@ from hansa.analytics.formulas.splines import Spline
 from hansa.analytics.formulas.variables import Categorical, Computed, Lookup, Variable
 from hansa.analytics.inference.coefficients import Estimates
 from hansa.analytics.inference.contrasts import parse_contrast
-from hansa.analytics.inference.factors import Design, FactorQuery
-from hansa.analytics.inference.labels import (
-    Label,
-    encode_levels,
-    find_level,
-    format_level,
-    normalize_label,
-    normalize_labels,
-    read_numeric_covariates,
-)
+from hansa.analytics.inference.knot_search import KnotSearch
+from hansa.analytics.inference.nested_models import NestedModels
 from hansa.analytics.inference.newton import INTERCEPT
-from hansa.analytics.options import Groupable
+from hansa.analytics.inference.refitting import Refittable
+from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.query import Answer, Query, State
 from hansa.analytics.table import TARGET, Table
 from hansa.core.disclosure import Support
@@ -56,7 +59,7 @@ class _Variant(NamedTuple):
     omitted: frozenset[Term] | None = None
 
 
-class RegressionQuery(Groupable, FactorQuery):
+class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
     """The base of regressions, which build their design matrix from these settings.
 
     A subclass takes formulas if it declares the field ``formula``, and calls :meth:`_normalize_factors` in
@@ -193,11 +196,6 @@ class RegressionQuery(Groupable, FactorQuery):
                 raise ConfigError(f"{owner}: likelihood_ratio_tests has {test!r}, which leaves no coefficient")
 
     def find_tested_terms(self, test: str) -> frozenset[Term]:
-        """Return the terms that one of ``likelihood_ratio_tests`` leaves out: those it names, and those that contain one.
-
-        Raises:
-            ConfigError: it names something that the model lacks.
-        """
         named = Formula.of_columns([test]) if test in self.list_covariates() else parse_formula(test)
         if not named.terms or named.response or named.offsets or not named.has_intercept:
             raise ConfigError("it must be a term, or several joined by +")
@@ -279,21 +277,15 @@ class RegressionQuery(Groupable, FactorQuery):
     # Settings that need several fits.
 
     def expand(self) -> Query:
-        # These modules are imported here, because they import this one.
         if self._variant.knots is None and self.list_open_splines():
-            from hansa.analytics.compound.knot_search import KnotSearch
-
             return KnotSearch(self)
 
         if self._variant.omitted is None and self.likelihood_ratio_tests:
-            from hansa.analytics.compound.nested_models import NestedModels
-
             return NestedModels(self)
 
         return super().expand()
 
     def vary(self, *, knots: Mapping[str, list[float]] | None = None, omitted: frozenset[Term] | None = None) -> Self:
-        """Return this query with the knots that a search has found, or without some terms but on the same rows."""
         variant = self._variant
         if knots is not None:
             variant = variant._replace(knots=knots)
@@ -307,11 +299,9 @@ class RegressionQuery(Groupable, FactorQuery):
         return varied
 
     def list_open_splines(self) -> list[Spline]:
-        """Return the splines for which the formula leaves some knots to the pooled quantiles."""
         return [spline for spline in self._formula.splines if None in spline.knots]
 
     def accepts_knots(self, knots: Mapping[str, Sequence[float]]) -> bool:
-        """Return whether these are valid knots for each of :meth:`list_open_splines`."""
         return all(spline.accepts(knots.get(spline.name, ())) for spline in self.list_open_splines())
 
     @property
@@ -323,7 +313,6 @@ class RegressionQuery(Groupable, FactorQuery):
 
     @property
     def has_coefficients(self) -> bool:
-        """Whether there is anything to estimate."""
         formula = self._fitted_formula
         return bool(formula.terms) or (self._has_intercept and formula.has_intercept)
 

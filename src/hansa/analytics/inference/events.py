@@ -16,7 +16,7 @@ from typing import Final, TypeAlias
 
 import numpy as np
 
-from hansa.analytics.inference.labels import Label, encode_levels, format_level, normalize_label, normalize_labels
+from hansa.analytics.factors.labels import Label, encode_levels, format_level, normalize_label, normalize_labels
 from hansa.analytics.table import Table
 from hansa.core.table import ColumnError
 from hansa.core.table.spelling import fold_category

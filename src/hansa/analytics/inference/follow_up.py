@@ -16,9 +16,9 @@ from typing import Final, NamedTuple, final
 
 import numpy as np
 
+from hansa.analytics.factors.query import Design
 from hansa.analytics.inference import events
 from hansa.analytics.inference.events import EventValue
-from hansa.analytics.inference.factors import Design
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
 from hansa.core.table import ColumnError
 from hansa.core.tensor import Array

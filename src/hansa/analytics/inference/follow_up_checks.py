@@ -12,10 +12,10 @@ from typing import NamedTuple
 import numpy as np
 
 from hansa.analytics.disclosure.declarations import read_variables
+from hansa.analytics.factors.labels import encode_levels
+from hansa.analytics.factors.query import Design
 from hansa.analytics.inference import risk_sets
-from hansa.analytics.inference.factors import Design
 from hansa.analytics.inference.follow_up import FollowUp, FollowUpColumns
-from hansa.analytics.inference.labels import encode_levels
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Cells, Combinations, Subset, Support, Variation
 from hansa.core.tensor import Array

@@ -31,22 +31,22 @@ from typing import ClassVar, Final, Literal, final
 
 import numpy as np
 
+from hansa.analytics.factors.labels import Label
+from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference import events, families, firth, newton
 from hansa.analytics.inference.coefficients import Estimates, describe_ridge, estimate_residual_rounding
 from hansa.analytics.inference.design_matrix import RegressionQuery, describe_errors, flag_weights
 from hansa.analytics.inference.events import EventValue
-from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design
-from hansa.analytics.inference.labels import Label
-from hansa.analytics.inference.wide_sums import (
+from hansa.analytics.query import Answer, State, Sums, require_rows
+from hansa.analytics.table import TARGET, Table
+from hansa.analytics.wide_sums import (
     MOMENTS_SHAPE,
     Moments,
     choose_weight_unit,
     decode_moments,
     encode_moments,
 )
-from hansa.analytics.query import Answer, State, Sums, require_rows
-from hansa.analytics.table import TARGET, Table
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
@@ -59,7 +59,7 @@ THREAT_MODEL: Final = ThreatModel(
     " each column's pooled mean and standard deviation, and every step's coefficients and log-likelihood. With"
     " ``firth``, the server also sees the sums of the products of any three columns, and the parties receive each step's"
     " Hessian.",
-    extends="hansa.analytics.inference.factors",
+    extends="hansa.analytics.factors.query",
     only_if={"With ``firth``": lambda run: run.component.firth},
 )
 

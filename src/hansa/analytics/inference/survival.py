@@ -25,14 +25,16 @@ from typing import ClassVar, Final, Literal, TypeAlias, final
 
 import numpy as np
 
-from hansa.analytics.inference import event_times, events, kaplan_meier, log_rank, wide_sums
+from hansa.analytics import wide_sums
+from hansa.analytics.factors.labels import Label, format_level, format_number, normalize_labels
+from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
+from hansa.analytics.inference import event_times, events, kaplan_meier, log_rank
 from hansa.analytics.inference.events import EventValue
-from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design, FactorQuery
 from hansa.analytics.inference.follow_up import FollowUp, FollowUpColumns, normalize_strata
 from hansa.analytics.inference.follow_up_checks import CoveredRows, declare_events, declare_follow_up
 from hansa.analytics.inference.kaplan_meier import AT_TIMES, LifeTable
-from hansa.analytics.inference.labels import Label, format_level, format_number, normalize_labels
 from hansa.analytics.inference.survival_answer import CurveReport, arrange_columns
+from hansa.analytics.options import Weightable
 from hansa.analytics.query import Answer, State, Sums, get_suppressed, require_finite
 from hansa.analytics.table import TARGET, Table
 from hansa.config import validation
@@ -49,7 +51,7 @@ THREAT_MODEL: Final = ThreatModel(
     " the pooled scores of the test and their covariance."
     " Without a grid, the server, all parties and the answer's readers learn the exact time of each event, though not"
     " whose it is. A grid as fine as the recorded times, such as a daily one, reveals the time of each event.",
-    extends="hansa.analytics.inference.factors",
+    extends="hansa.analytics.factors.query",
     only_if={
         "Strata that": lambda run: run.component.strata,
         "Without a grid": lambda run: not run.component.grid,
@@ -71,7 +73,7 @@ _COUNT_STEPS: Final[Mapping[str, _Transition]] = {
 
 @final
 @dataclass(frozen=True)
-class Survival(FactorQuery):
+class Survival(Weightable, FactorQuery):
     """Each group's Kaplan-Meier survival curve and median, with 95% confidence intervals and the log-rank test.
 
     Each row of the answer has the number ``at_risk`` at its time, and the ``events`` and ``censored`` rows up to and

@@ -14,12 +14,13 @@ from typing import ClassVar, final
 
 import numpy as np
 
-from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design, FactorQuery
-from hansa.analytics.inference.labels import Label, format_level, normalize_labels
-from hansa.analytics.inference.wide_sums import MOMENTS_SHAPE, decode_moments, encode_moments
+from hansa.analytics.factors.labels import Label, format_level, normalize_labels
+from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
+from hansa.analytics.options import Weightable
 from hansa.analytics.p_values import import_scipy_stats
 from hansa.analytics.query import Answer, State, Sums
 from hansa.analytics.table import Table
+from hansa.analytics.wide_sums import MOMENTS_SHAPE, decode_moments, encode_moments
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support, Variation
@@ -30,7 +31,7 @@ from hansa.errors import RunError
 @final
 @accepts_former_spellings
 @dataclass(frozen=True)
-class GroupComparison(FactorQuery):
+class GroupComparison(Weightable, FactorQuery):
     """A column's count, mean and standard deviation by group, with Welch's t-test for two groups or ANOVA for more.
 
     Weights count as frequencies. A group with fewer than ``min_rows`` rows is excluded, and the answer says so.

@@ -21,18 +21,18 @@ from typing import ClassVar, Final, Literal, final
 import numpy as np
 from msgspec import structs
 
+from hansa.analytics.factors.labels import Label
+from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
 from hansa.analytics.inference import events, newton
 from hansa.analytics.inference.coefficients import Estimates, estimate_residual_rounding
 from hansa.analytics.inference.design_matrix import flag_weights
 from hansa.analytics.inference.events import EventValue
-from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design
-from hansa.analytics.inference.labels import Label
-from hansa.analytics.inference.wide_sums import MOMENTS_SHAPE, decode_moments, encode_moments
 from hansa.analytics.multilevel import linear, logistic
 from hansa.analytics.multilevel.estimates import VARIANCE_COMPONENTS, MixedFit, Sample
 from hansa.analytics.multilevel.site_effects import RandomInterceptModel, WithSiteEffects
 from hansa.analytics.query import Answer, Query, State, Sums, list_weight_remarks, require_rows
 from hansa.analytics.table import TARGET, Table
+from hansa.analytics.wide_sums import MOMENTS_SHAPE, decode_moments, encode_moments
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
@@ -47,7 +47,7 @@ THREAT_MODEL: Final = ThreatModel(
     " or in a logistic model its number of events. The sums carry no names, but a site's size usually identifies it. A site"
     " with fewer than ``min_rows`` complete rows therefore takes no part. The parties receive the pooled means and standard"
     " deviations, and the parameters of every step.",
-    extends="hansa.analytics.inference.factors",
+    extends="hansa.analytics.factors.query",
 )
 
 _ROWS_PER_COEFFICIENT: Final = 10

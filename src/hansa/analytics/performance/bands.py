@@ -12,9 +12,9 @@ from statistics import NormalDist
 
 import numpy as np
 
-from hansa.analytics.inference.wide_sums import FLOAT_LIMBS, join_floats, split_floats
 from hansa.analytics.query import Answer, State, Sums, get_suppressed
 from hansa.analytics.table import Table
+from hansa.analytics.wide_sums import FLOAT_LIMBS, join_floats, split_floats
 from hansa.core.disclosure import Cells, Support, Variation
 from hansa.core.tensor import Array
 

@@ -19,7 +19,6 @@ import numpy as np
 from hansa.analytics.disclosure.declarations import declare_products
 from hansa.analytics.inference import events, newton
 from hansa.analytics.inference.events import EventValue
-from hansa.analytics.inference.wide_sums import MOMENTS_SHAPE, choose_weight_unit, decode_moments, encode_moments
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.performance import bands, calibration_fit
 from hansa.analytics.query import Answer, State, Sums, get_min_rows, get_weights, list_weight_remarks, require_rows
@@ -27,6 +26,7 @@ from hansa.analytics.ranks import search
 from hansa.analytics.ranks.statistics import AUC, compute_auc, format_bound
 from hansa.analytics.row_selection import RowFilter, RowSelection, describe_missing
 from hansa.analytics.table import TARGET, Label, Table
+from hansa.analytics.wide_sums import MOMENTS_SHAPE, choose_weight_unit, decode_moments, encode_moments
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Subset, Support

@@ -16,7 +16,7 @@ from hansa.analytics.accounting.census import withhold_counts, withhold_totals
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
-from hansa.analytics.inference.level_guesses import encode_labels
+from hansa.analytics.factors.level_guesses import encode_labels
 from hansa.analytics.noise import Noise, describe_noise
 from hansa.analytics.query import CURRENT_PARTIES, MERGES_SPELLINGS, NOISY, PUBLIC_LABELS, Answer, State, Sums
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup

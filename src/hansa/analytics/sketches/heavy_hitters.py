@@ -30,7 +30,7 @@ from typing import ClassVar, Final, NamedTuple, final
 import numpy as np
 
 from hansa.analytics import spelling_votes
-from hansa.analytics.inference.labels import Label, encode_levels, format_level, normalize_labels
+from hansa.analytics.factors.labels import Label, encode_levels, format_level, normalize_labels
 from hansa.analytics.noise import Noise, add_count_uncertainty
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.query import (

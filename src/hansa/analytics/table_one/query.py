@@ -1,6 +1,6 @@
 """Table 1: the characteristics of a cohort, by group, with tests and standardized differences.
 
-Once :class:`~hansa.analytics.inference.factors.FactorQuery` has settled the levels, the query has these stages:
+Once :class:`~hansa.analytics.factors.query.FactorQuery` has settled the levels, the query has these stages:
 
     sizes     count the groups' rows, and drop those that are too small
     cells     sum all counts and moments, which :mod:`.suppression` judges jointly
@@ -23,23 +23,16 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics.disclosure.declarations import QuantileSpacing
-from hansa.analytics.inference.events import is_coded_as_text
-from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design, FactorQuery, describe_rare_values
-from hansa.analytics.inference.labels import (
+from hansa.analytics.factors.labels import (
     Label,
     encode_levels,
     format_level,
     normalize_labels,
     read_numeric_covariates,
 )
-from hansa.analytics.inference.wide_sums import (
-    FLOAT_LIMBS,
-    MOMENTS_SHAPE,
-    choose_weight_unit,
-    encode_moments,
-    join_floats,
-    split_floats,
-)
+from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery, describe_rare_values
+from hansa.analytics.inference.events import is_coded_as_text
+from hansa.analytics.options import Weightable
 from hansa.analytics.query import (
     CHECKS_INFERENCE,
     Answer,
@@ -58,6 +51,14 @@ from hansa.analytics.table import Table
 from hansa.analytics.table_one.summaries import QUARTILES, Summary, summarize_levels, summarize_values
 from hansa.analytics.table_one.suppression import JointCells, Layout, Rows
 from hansa.analytics.table_one.tables import build_answer
+from hansa.analytics.wide_sums import (
+    FLOAT_LIMBS,
+    MOMENTS_SHAPE,
+    choose_weight_unit,
+    encode_moments,
+    join_floats,
+    split_floats,
+)
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Combinations, Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -115,7 +116,7 @@ class _Progress(msgspec.Struct, frozen=True):
 
 @final
 @dataclass(frozen=True)
-class TableOne(FactorQuery):
+class TableOne(Weightable, FactorQuery):
     """The table of a cohort's characteristics, for all rows and by group.
 
     A continuous column gets its missing values, mean, standard deviation and quartiles, and a categorical one its missing

@@ -19,10 +19,10 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from hansa.analytics.inference.contingency import run_independence_test
+from hansa.analytics.descriptive.contingency import run_independence_test
 from hansa.analytics.inference.t_test_anova import run_anova, run_welch_test
-from hansa.analytics.inference.wide_sums import decode_moments
 from hansa.analytics.table_one.suppression import MISSING
+from hansa.analytics.wide_sums import decode_moments
 from hansa.core.tensor import Array
 
 QUARTILES: Final = (0.25, 0.5, 0.75)

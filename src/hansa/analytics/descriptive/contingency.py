@@ -12,13 +12,13 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.inference.factors import PREPARATION_ROUNDS, Design, FactorQuery
-from hansa.analytics.inference.labels import Label, format_level, normalize_labels
-from hansa.analytics.inference.wide_sums import FLOAT_LIMBS, join_floats, split_floats
-from hansa.analytics.options import Groupable
+from hansa.analytics.factors.labels import Label, format_level, normalize_labels
+from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
+from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import Answer, State, Sums, get_weights
 from hansa.analytics.table import Table
+from hansa.analytics.wide_sums import FLOAT_LIMBS, join_floats, split_floats
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support
 from hansa.core.tensor import Array
@@ -30,7 +30,7 @@ _MIN_EXPECTED_COUNT: Final = 5
 
 @final
 @dataclass(frozen=True)
-class Contingency(Groupable, FactorQuery):
+class Contingency(Groupable, Weightable, FactorQuery):
     """A contingency table of two columns, with Pearson's chi-squared test of independence.
 
     Empty categories are left out of the test. Weights count as frequencies. If a cell is suppressed, so are the empty

@@ -15,12 +15,12 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 import msgspec
 import numpy as np
 
-from hansa.analytics.compound.parts import PartName, ResolvedPart, resolve_path
-from hansa.analytics.compound.views import make_view
 from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.rounds import party
 from hansa.analytics.rounds.party import PartyRows
 from hansa.analytics.rounds.setup import QuerySetup, RoundSetup, SumRange
+from hansa.analytics.scheduling.parts import PartName, ResolvedPart, resolve_path
+from hansa.analytics.scheduling.views import make_view
 from hansa.analytics.vectors import Shapes, count_elements, flatten, unflatten
 from hansa.core.disclosure import REFUSALS, DisclosureRefusal
 from hansa.core.tensor import Array, Tensor

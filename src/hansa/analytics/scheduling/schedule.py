@@ -14,13 +14,13 @@ import msgspec
 import numpy as np
 from msgspec import UNSET, UnsetType
 
-from hansa.analytics.compound.batch import MAX_PARTS, REFUSALS_SUM, Phase, Request
-from hansa.analytics.compound.parts import PartName, ResolvedPart, resolve_part
 from hansa.analytics.compound.query import CompoundQuery, Outcomes
 from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.query import Answer, Sums
 from hansa.analytics.rounds import server
 from hansa.analytics.rounds.setup import QuerySetup
+from hansa.analytics.scheduling.batch import MAX_PARTS, REFUSALS_SUM, Phase, Request
+from hansa.analytics.scheduling.parts import PartName, ResolvedPart, resolve_part
 from hansa.core.disclosure import REFUSALS, DisclosureError, has_limits
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor

@@ -14,12 +14,12 @@ import msgspec
 import numpy as np
 
 from hansa.analytics.compound.groups import count_rows_used
-from hansa.analytics.compound.predictions import ModelVariable
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.balance import Balance
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.query import Answer, Query
+from hansa.analytics.studies.predictions import ModelVariable
 from hansa.analytics.table import Table
 from hansa.config import schema
 from hansa.config.settings import coerce_fields

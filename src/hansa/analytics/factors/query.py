@@ -6,7 +6,7 @@ the plan's ``min_rows``, which arrives here suppressed, as NaN. The preparation 
     types    which covariates hold strings; only for regressions
     prefix   four rounds that count the rows under prefixes of each value's 32-bit hash, one more byte per round, and
              keep the prefixes that are no small cell (a prefix tree, as in TrieHH); only if the plan gives no levels.
-             One round is enough if the server can guess them; see :mod:`hansa.analytics.inference.level_guesses`
+             One round is enough if the server can guess them; see :mod:`hansa.analytics.factors.level_guesses`
     spell    the sum of the UTF-8 bytes under each remaining hash, which divided by its count is the level, and the
              parties' votes on its spelling and on the levels' order
     count    the complete rows per level. Empty levels and small cells are dropped with their rows, until none is left
@@ -33,7 +33,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics import spelling_votes
-from hansa.analytics.inference.labels import (
+from hansa.analytics.factors.labels import (
     Label,
     encode_levels,
     factorize,
@@ -41,10 +41,9 @@ from hansa.analytics.inference.labels import (
     holds_text,
     read_numeric_covariates,
 )
-from hansa.analytics.inference.level_guesses import list_known_keys
-from hansa.analytics.inference.level_order import order_levels, vote_on_order
-from hansa.analytics.options import Weightable
-from hansa.analytics.query import MERGES_SPELLINGS, Answer, State, Sums, declare_table, get_weights
+from hansa.analytics.factors.level_guesses import list_known_keys
+from hansa.analytics.factors.level_order import order_levels, vote_on_order
+from hansa.analytics.query import MERGES_SPELLINGS, Answer, Query, State, Sums, declare_table, get_weights
 from hansa.analytics.row_selection import RowFilter, RowSelection, describe_missing
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Cells, Counts, Subset, Support
@@ -105,7 +104,7 @@ class Design(msgspec.Struct, frozen=True):
         return replace(self, remarks=list(dict.fromkeys([*self.remarks, *remarks])))
 
 
-class FactorQuery(Weightable):
+class FactorQuery(Query):
     """A query whose own rounds start once the levels of its categorical columns are settled."""
 
     supports_weights: ClassVar[bool] = True

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.formulas.parser import name_term
-from hansa.analytics.inference.design_matrix import RegressionQuery
+from hansa.analytics.inference.refitting import Refittable
 from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.table import Table
@@ -33,9 +33,9 @@ _FULL: Final = "full model"
 class NestedModels(CompoundQuery):
     """What runs for a regression with ``likelihood_ratio_tests``."""
 
-    query: RegressionQuery
+    query: Refittable
 
-    def _list_models(self) -> dict[str, RegressionQuery]:
+    def _list_models(self) -> dict[str, Refittable]:
         """Return the models to fit, by the name of their part."""
         models = {_FULL: self.query.vary(omitted=frozenset())}
         for test in self.query.likelihood_ratio_tests:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hansa.analytics.inference.labels import sort_levels
+from hansa.analytics.factors.labels import sort_levels
 from hansa.core.tensor import Array
 
 

@@ -1,4 +1,4 @@
-"""The programs with which the server and the parties run a compound query; see :mod:`hansa.analytics.compound.batch`."""
+"""The programs with which the server and the parties run a compound query; see :mod:`hansa.analytics.scheduling.batch`."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from hansa.analytics.compound import batch
-from hansa.analytics.compound.parts import PartName
-from hansa.analytics.compound.schedule import CompoundCheckpoint, PartRun, Schedule
 from hansa.analytics.disclosure.output_checks import POSITION
 from hansa.analytics.query import Answer
 from hansa.analytics.rounds.exchange import ask_and_sum, make_sum
 from hansa.analytics.rounds.messages import Question
 from hansa.analytics.rounds.party import PartyRows
 from hansa.analytics.rounds.setup import QuerySetup
+from hansa.analytics.scheduling import batch
+from hansa.analytics.scheduling.parts import PartName
+from hansa.analytics.scheduling.schedule import CompoundCheckpoint, PartRun, Schedule
 from hansa.core.party import Party
 from hansa.core.protocol import OBSERVER, Aggregation, Progress
 from hansa.errors import MessageRefused, RunError

@@ -5,17 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics.compound.query import Part
-from hansa.analytics.query import get_weights
+from hansa.analytics.compound.weighted import read_weights
 from hansa.analytics.rounds.party import PartyRows
 from hansa.analytics.table import WEIGHT, Table
 from hansa.core.table import StudyOutline
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array
-from hansa.errors import DataError
 
 
 def make_view(data: PartyRows, part: Part, study: StudyOutline) -> PartyRows:
@@ -33,21 +31,6 @@ def make_view(data: PartyRows, part: Part, study: StudyOutline) -> PartyRows:
         data = _replace_table(data, Table(data.shard).to_typed().narrow_cohort(part.rows_label, is_selected))
 
     return data
-
-
-def read_weights(table: Table, name: str) -> Array:
-    """Return the source's sample weights times a column. A row in which that is missing gets the weight 0.
-
-    Raises:
-        DataError: a value is negative or infinite.
-    """
-    factors = table.columns([name])[:, 0]
-    factors[np.isnan(factors)] = 0
-    if not (np.isfinite(factors) & (factors >= 0)).all():
-        raise DataError(f"the weights in column '{name}' must be finite and non-negative")
-
-    weights: Array = get_weights(table) * factors
-    return weights
 
 
 def _read(data: PartyRows, compute: Callable[[Table], Array], study: StudyOutline) -> tuple[Array, PartyRows]:

@@ -12,7 +12,7 @@ import msgspec
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.descriptive.quantiles import Quantiles
 from hansa.analytics.formulas.splines import Spline
-from hansa.analytics.inference.design_matrix import RegressionQuery
+from hansa.analytics.inference.refitting import Refittable
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.table import Table
 from hansa.errors import MessageRefused, RunError
@@ -26,7 +26,7 @@ _REMEDY: Final = "set its knots, lower_bound and upper_bound, or lower df"
 class KnotSearch(CompoundQuery):
     """What runs for a regression with a spline that has ``df``, or that lacks a boundary knot."""
 
-    query: RegressionQuery
+    query: Refittable
 
     @property
     def _splines(self) -> dict[str, Spline]:

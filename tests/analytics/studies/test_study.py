@@ -19,11 +19,11 @@ from hansa.analytics import (
     Study,
     TableOne,
 )
-from hansa.analytics.compound import batch
-from hansa.analytics.compound.parts import PartName
 from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.rounds.party import PartyRows
 from hansa.analytics.rounds.setup import DEFAULT_MAX_ABS_SUM, QuerySetup
+from hansa.analytics.scheduling import batch
+from hansa.analytics.scheduling.parts import PartName
 from hansa.core.table import StudyOutline
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError, HansaError, MessageRefused, PolicyRefused

@@ -20,8 +20,8 @@ import numpy as np
 
 from hansa.analytics.compound.groups import LEVELS, Levels
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
+from hansa.analytics.factors.labels import encode_levels
 from hansa.analytics.fit import Fit
-from hansa.analytics.inference.labels import encode_levels
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.performance.query import Performance
 from hansa.analytics.query import Answer, Query

@@ -1,0 +1,1 @@
+"""The execution of a compound query, whose parts share their exchanges."""
