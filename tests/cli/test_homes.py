@@ -93,8 +93,8 @@ def start_node(home: Path, text: str, capfd: pytest.CaptureFixture[str], monkeyp
         raise ConfigError("enough")
 
     (home / "node.toml").write_text(text)
-    monkeypatch.setattr(daemon, "Node", abort)
-    monkeypatch.setattr(daemon, "tune_for_packets", lambda: None)
+    monkeypatch.setattr(daemon.node, "Node", abort)
+    monkeypatch.setattr(daemon.node, "tune_for_packets", lambda: None)
     with pytest.raises(ConfigError, match="enough"):
         daemon.run_node(home, daemon.node_settings(home), lambda _: None)
     return [line for line in capfd.readouterr().err.splitlines() if "GPUs of the workers" not in line]

@@ -117,7 +117,6 @@ RENAMED: Final = {
     "hansa.data.codebook": {"Code": "CodebookEntry"},
     "hansa.decentralized.d_psgd": {"DPSGD": "DecentralizedSGD"},
     "hansa.decentralized.mixing": {"agreement": "consensus_error", "Meeting": "RoundGraph"},
-    "hansa.deployment.operations.doctor": {"examine": "diagnose", "Finding": "Diagnostic"},
     "hansa.deployment.guard.policy": {"Rule": "PolicyRule"},
     "hansa.deployment.guard.policy.rules": {"Rule": "PolicyRule"},
     "hansa.deployment.transport.leader_discovery": {"answering": "find_leader"},

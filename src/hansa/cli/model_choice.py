@@ -51,8 +51,8 @@ def choose_model(
 def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedData, str]:
     """Return a node's named dataset, encoded as a run reads it, and its party if the source has several."""
     from hansa.deployment.machine.settings import load_node
+    from hansa.deployment.worker.data.binding import make_signature_entries
     from hansa.deployment.worker.data.loading import population, read_as_in_run
-    from hansa.deployment.worker.data.signatures import make_entries
     from hansa.deployment.worker.setup import add_plan_entries
 
     datasets = load_node(home / "node.toml").data
@@ -63,5 +63,5 @@ def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedD
 
     # The table may have been exported again since the run, so it is encoded with the signature that the node recorded.
     run_id = str(run.table("settings").get("run", ""))
-    entries = make_entries(home, run_id, inputs={}) if run_id.isalnum() else {}
+    entries = make_signature_entries(home, run_id, inputs={}) if run_id.isalnum() else {}
     return read_as_in_run(add_plan_entries(datasets[name].plain(codebook) | entries, run.parse_plan()), population)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable, Sequence
-from typing import Any
+import json
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
+from hansa.core.study import Definition, parse_definitions
 from hansa.errors import DataError, nearest
 
 Names = str | Sequence[str]
+MAX_MAPPED_COLUMNS: Final = 10_000
 
 
 def parse_list(value: Names) -> tuple[str, ...]:
@@ -74,3 +77,28 @@ def parse_number(option: str, value: str | float | None) -> float | None:
         return None if value is None or value == "" else float(value)
     except ValueError:
         raise DataError(f"option '{option}' must be a number, not '{value}'") from None
+
+
+def parse_mapping(columns: str | Mapping[str, Any]) -> tuple[Definition, ...]:
+    """Parse the option ``columns``.
+
+    Raises:
+        DataError: the mapping is invalid; the message lists every mistake.
+    """
+    table: object = columns
+    if isinstance(columns, str):
+        try:
+            table = json.loads(columns or "{}")
+        except ValueError:
+            raise DataError(
+                'columns must be a table of names and SQL expressions, such as { age = "alter" }; to leave columns out'
+                " of a table, use drop"
+            ) from None
+
+    mistakes: list[str] = []
+    mapping = parse_definitions(
+        table, "columns", lambda place, text: mistakes.append(f"{place}: {text}"), max_entries=MAX_MAPPED_COLUMNS
+    )
+    if mistakes:
+        raise DataError("\n".join(mistakes))
+    return mapping

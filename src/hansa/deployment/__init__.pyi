@@ -1,6 +1,6 @@
 from hansa.data.site.binding import Binding as Binding
-from hansa.deployment.daemon import run_hub as run_hub
-from hansa.deployment.daemon import run_node as run_node
+from hansa.deployment.daemon.hub import run_hub as run_hub
+from hansa.deployment.daemon.node import run_node as run_node
 from hansa.deployment.guard.policy import Policy as Policy
 from hansa.deployment.guard.policy import PolicyRule as PolicyRule
 from hansa.deployment.hub.bootstrap import create as create

@@ -16,8 +16,7 @@ from hansa.core.table.run_schema import RunSchema
 from hansa.data.signature.agreement import agree
 from hansa.data.signature.from_schema import build_signature, explain_undisclosed, list_limits
 from hansa.data.site.request import AS_BOUND, DataRequest
-from hansa.deployment.worker.data import schema_sharing
-from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.binding import Binding, make_schema_entries
 from hansa.deployment.worker.data.loading import load
 from hansa.deployment.worker.data.output_checks import OUTPUT_CHECKER
 from hansa.deployment.worker.review.measuring import measure
@@ -61,7 +60,7 @@ def merge(**bindings: Binding) -> RunSchema:
 
 def encode(binding: Binding, schema: RunSchema, request: DataRequest = AS_BOUND) -> tuple[Any, Any]:
     """Return the features and labels of a site's rows, sorted by age."""
-    train = load(binding, True, request, entries=schema_sharing.make_entries(schema)).train
+    train = load(binding, True, request, entries=make_schema_entries(schema)).train
     order = np.argsort(train.x.max(axis=1), kind="stable")
     return train.x[order], train.y[order]
 

@@ -150,7 +150,7 @@ def test_node_cosigns_only_with_its_witness_quorum(tmp_path: Path, logged: list[
                     lambda: any("has a witness quorum yet" in record.getMessage() for record in logged),
                     "no checkpoint is published yet",
                 )
-                publishing = asyncio.ensure_future(daemon._publish_periodically(fed.hub))
+                publishing = asyncio.ensure_future(daemon.hub._publish_periodically(fed.hub))
                 await fed.until(lambda: fed.hub.cosigning._published, "the witness cosigns")
                 for node in fed.nodes.values():
                     node.witness.ask()

@@ -207,11 +207,13 @@ def test_metrics_report_queued_messages_and_workers(tmp_path: Path) -> None:
         async with federation(tmp_path, start=["node-0", "node-1"]) as fed:
             await fed.submit(FEDAVG)  # two nodes are offline
             await fed.until(lambda: fed.hub.mailbox.count() == 2, "the offers of the others have arrived")
-            assert {"hansa_messages_waiting 2.0", "hansa_workers 0.0"} <= set(daemon._scrape(fed.hub).splitlines())
+            assert {"hansa_messages_waiting 2.0", "hansa_workers 0.0"} <= set(
+                daemon.lifecycle.scrape_metrics(fed.hub).splitlines()
+            )
             plan = FEDAVG.replace("rounds = 3", "rounds = 400")
             run = await fed.submit(plan, parties=("node-0", "node-1"))
             await fed.until(lambda: get_record(fed, run).round, "it runs")
-            assert "hansa_workers 1.0" in daemon._scrape(fed.hub)
+            assert "hansa_workers 1.0" in daemon.lifecycle.scrape_metrics(fed.hub)
             node = fed.nodes["node-0"]
             node.mailbox.hold(Body("t", 7, None, node.spool.write([b"x" * 7])))
             node.settings = replace(node.settings, policy=replace(node.settings.policy, max_epsilon={"*": 8.0}))
@@ -219,7 +221,9 @@ def test_metrics_report_queued_messages_and_workers(tmp_path: Path) -> None:
             assert {
                 "hansa_spool_bytes 7.0", "hansa_workers 1.0", "hansa_link_connected 1.0",
                 'hansa_privacy_spent_ratio{data="iris"} 0.75',
-            } <= set(daemon._scrape(node).splitlines())  # fmt: skip
-            assert "\nhansa_link_connected " not in daemon._scrape(fed.hub), "only nodes export the link gauge"
+            } <= set(daemon.lifecycle.scrape_metrics(node).splitlines())  # fmt: skip
+            assert "\nhansa_link_connected " not in daemon.lifecycle.scrape_metrics(fed.hub), (
+                "only nodes export the link gauge"
+            )
 
     drive(scenario())

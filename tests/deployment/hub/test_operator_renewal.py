@@ -108,11 +108,11 @@ def test_certificate_is_not_renewed_early(tmp_path: Path, days: float) -> None:
 def test_certificate_is_renewed_while_hub_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     home, ahead = create_home(tmp_path, 0), [0.0]
     before = load_operator(home).certificate.serial
-    monkeypatch.setattr(daemon, "HOUR", 0.005)
+    monkeypatch.setattr(daemon.hub, "HOUR", 0.005)
 
     async def scenario() -> None:
         async with running_hub(home, lambda: time.time() + ahead[0]) as instance:
-            renewing = asyncio.ensure_future(daemon._renew_periodically(instance))
+            renewing = asyncio.ensure_future(daemon.hub._renew_periodically(instance))
             await asyncio.sleep(0.05)
             assert load_operator(home).certificate.serial == before
             ahead[0] = 61 * DAY

@@ -46,8 +46,8 @@ def assert_failures_logged(lines: list[tuple[str, str, dict[str, Any]]], error: 
 @pytest.mark.parametrize("error", ERRORS, ids=lambda error: type(error).__name__)
 @pytest.mark.parametrize("whose", ["founder", "hub"])
 def test_hub_retries_renewal(monkeypatch: pytest.MonkeyPatch, whose: str, error: Exception) -> None:
-    monkeypatch.setattr(daemon, "HOUR", 0.001)
-    monkeypatch.setattr(daemon, "RETRY_DELAY", 0.001)
+    monkeypatch.setattr(daemon.hub, "HOUR", 0.001)
+    monkeypatch.setattr(daemon.hub, "RETRY_DELAY", 0.001)
 
     async def scenario() -> None:
         hub_renewal, operator_renewal = (
@@ -59,7 +59,7 @@ def test_hub_retries_renewal(monkeypatch: pytest.MonkeyPatch, whose: str, error:
             renew=hub_renewal.attempt, operator_renewal=SimpleNamespace(renew=operator_renewal.attempt),
         )  # fmt: skip
         with capture_logs() as lines:
-            renewing = asyncio.ensure_future(daemon._renew_periodically(hub))
+            renewing = asyncio.ensure_future(daemon.hub._renew_periodically(hub))
             await (operator_renewal if whose == "hub" else hub_renewal).done.wait()
             assert (
                 hub_renewal if whose == "hub" else operator_renewal

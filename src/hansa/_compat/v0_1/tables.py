@@ -119,8 +119,8 @@ ATTRIBUTES: Final = {
 """By class, the successor of each former attribute."""
 
 KEYWORDS: Final = {
-    "hansa.deployment.daemon:run_hub": {"told": "on_start"},
-    "hansa.deployment.daemon:run_node": {"told": "on_start"},
+    "hansa.deployment.daemon.hub:run_hub": {"told": "on_start"},
+    "hansa.deployment.daemon.node:run_node": {"told": "on_start"},
     "hansa.deployment.hub.hub:Hub.enrol": {"word": "asked"},
     "hansa.deployment.hub.hub:Hub.invite": {"word": "request"},
     "hansa.deployment.store.database:Database.__init__": {"path": "place"},

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import inspect
-import json
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
 from hansa.config.aliases import accepts_spellings_of
-from hansa.core.study import Definition, Study, parse_definitions
+from hansa.core.study import Study
 from hansa.data import codebook as codebooks
-from hansa.data.option_values import Names, parse_flag, parse_list, parse_number
+from hansa.data.option_values import Names, parse_flag, parse_list, parse_mapping, parse_number
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.value_format import ValueFormat
 from hansa.errors import ConfigError, DataError
 
 Function = TypeVar("Function", bound=Callable[..., Any])
-MAX_MAPPED_COLUMNS: Final = 10_000
 
 
 def parse_table_options(
@@ -116,31 +114,6 @@ def parse_table_options(
         columns=parse_mapping(columns),
         study=_parse_study(study),
     )
-
-
-def parse_mapping(columns: str | Mapping[str, Any]) -> tuple[Definition, ...]:
-    """Parse the option ``columns``.
-
-    Raises:
-        DataError: the mapping is invalid; the message lists every mistake.
-    """
-    table: object = columns
-    if isinstance(columns, str):
-        try:
-            table = json.loads(columns or "{}")
-        except ValueError:
-            raise DataError(
-                'columns must be a table of names and SQL expressions, such as { age = "alter" }; to leave columns out'
-                " of a table, use drop"
-            ) from None
-
-    mistakes: list[str] = []
-    mapping = parse_definitions(
-        table, "columns", lambda place, text: mistakes.append(f"{place}: {text}"), max_entries=MAX_MAPPED_COLUMNS
-    )
-    if mistakes:
-        raise DataError("\n".join(mistakes))
-    return mapping
 
 
 def _parse_study(study: Study | Mapping[str, Any] | None) -> Study:

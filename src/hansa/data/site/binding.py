@@ -15,8 +15,8 @@ from hansa.core.table.spelling import fold
 from hansa.data.codebook import add_plan_codebook
 from hansa.data.dataset import Partitioner, check_test_fraction
 from hansa.data.forms import add_plan_study
+from hansa.data.option_values import parse_mapping
 from hansa.data.raw import Address
-from hansa.data.readers.shared_options import parse_mapping
 from hansa.data.site.request import DataRequest
 from hansa.errors import DataError
 from hansa.plan.preparation import OUTCOME_OPTIONS, list_names

@@ -46,8 +46,14 @@ from hansa.deployment.wire.packets import Absences, End, Offer, Start, StartWith
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
-from hansa.deployment.worker.data import output_checks, schema_sharing, server_alignment, signatures
-from hansa.deployment.worker.data.binding import ENCODING_ONLY, SPLIT_SECRET
+from hansa.deployment.worker.data import output_checks
+from hansa.deployment.worker.data.binding import (
+    ENCODING_ONLY,
+    SPLIT_SECRET,
+    make_schema_entries,
+    make_shape_entries,
+    make_signature_entries,
+)
 from hansa.errors import HansaError, PolicyRefused, StoreError, VersionMismatch
 
 
@@ -128,7 +134,7 @@ class ActiveRuns:
             return {}
 
         secret = sha256(self._sign(b"hansa.split-secret/1")).hexdigest()
-        entries = signatures.make_entries(self._home, offer.run, offer.inputs)
+        entries = make_signature_entries(self._home, offer.run, offer.inputs)
         policy = select_policy(self._settings(), offer, self._runs.described(offer.run))
 
         return {
@@ -241,14 +247,14 @@ class ActiveRuns:
         if binding is None or guard is None:
             return {}
 
-        entries = schema_sharing.make_entries(start.schema if isinstance(start, StartWithSchema) else None)
+        entries = make_schema_entries(start.schema if isinstance(start, StartWithSchema) else None)
         shape = self._runs.shape(offer.run)
         if shape is not None:  # a party on this node owns the data
             columns = described.data_use.columns if described.data_use else ()
             return entries | guard.make_entries(offer.run, offer.data, binding, shape=shape, columns=columns)
         if not has_test_set(described):
             return {}
-        return entries | guard.make_entries(offer.run, offer.data, binding) | server_alignment.make_entries(start.shape)
+        return entries | guard.make_entries(offer.run, offer.data, binding) | make_shape_entries(start.shape)
 
     def check_changed_rows(self, spec: RunSpec, ready: Ready) -> None:
         """Check data that differs from the reviewed version against the policy's floors.

@@ -34,9 +34,15 @@ from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.definitions import Comparison
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.worker_messages import Described, Measured
-from hansa.deployment.worker.data import output_checks, signatures
-from hansa.deployment.worker.data.binding import COMPARISON, DECLARED_ONLY, ENCODING_ONLY, PLAN
-from hansa.deployment.worker.data.schema_sharing import DECLARED_LEVELS_ONLY
+from hansa.deployment.worker.data import output_checks
+from hansa.deployment.worker.data.binding import (
+    COMPARISON,
+    DECLARED_LEVELS_ONLY,
+    DECLARED_ONLY,
+    ENCODING_ONLY,
+    PLAN,
+    make_signature_entries,
+)
 from hansa.errors import DataError, HansaError
 
 
@@ -167,7 +173,7 @@ class DataReviewer:
         if described.dp_unit:
             binding[DECLARED_ONLY] = settings.policy.limit_of(offer.data) is not None
         binding[ENCODING_ONLY] = not follows_plan_source(policy)
-        binding |= signatures.make_entries(self._home, offer.run, offer.inputs)
+        binding |= make_signature_entries(self._home, offer.run, offer.inputs)
         binding |= output_checks.make_entries(policy.output_checker)
         if settings.data[offer.data].share is None and not policy.shares_by_default:
             binding[DECLARED_LEVELS_ONLY] = True

@@ -49,7 +49,7 @@ from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.versions import Peer
 from hansa.deployment.wire.worker_messages import Body, Failed, Ready
-from hansa.deployment.worker.data import schema_sharing, server_alignment
+from hansa.deployment.worker.data.binding import make_schema_entries, make_shape_entries
 from hansa.errors import ConfigError, MessageError, MessageRefused, nearest
 
 LOST_AFTER: Final = 600.0
@@ -249,11 +249,11 @@ class Running:
 
         name = request_of(record).data
         entries = guard.make_entries(record.run, name, self.settings.data[name])
-        entries |= schema_sharing.make_entries(self._run_events.data_versions.get_schema(record.run))
+        entries |= make_schema_entries(self._run_events.data_versions.get_schema(record.run))
 
         # Unlike the shape in `Start`, a seat's own has the digest that ignores the case of names.
         shape = next((seat.shape for seat in seats.values() if seat.shape is not None), None)
-        return entries | server_alignment.make_entries(shape)
+        return entries | make_shape_entries(shape)
 
     def record_own_version(self, spec: RunSpec, party: str, ready: Ready, is_change: bool) -> None:
         """Add the version of the hub's own data to a run's lineage."""

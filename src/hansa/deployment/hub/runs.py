@@ -454,6 +454,11 @@ class Runs:
             holds=self.run_events.holds.of(record.run),
         )
 
+    def count_unapproved(self) -> int:
+        """Return the number of runs that wait for the owner of a node."""
+        joining = self.table.all(("joining",))
+        return sum(any(awaits_approval(seat) for seat in self.table.seats(record.run)) for record in joining)
+
     def _view_seat(self, record: Record, seat: Seat) -> Participant:
         """Return the API view of an invited party."""
         connected = seat.host == HUB or self._connected(seat.host)

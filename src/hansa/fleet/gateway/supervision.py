@@ -55,7 +55,7 @@ def prepare_gateway(home: Path, settings: GatewaySettings, log: Log) -> None:
 
 @contextlib.asynccontextmanager
 async def supervise_gateway(home: Path, settings: NodeSettings, log: Log) -> AsyncIterator[str]:
-    """Run a node's HTTP server for the duration of the context, and yield its URL; empty if the node is no gateway.
+    """Run a gateway's HTTP server for the duration of the context, and yield its URL.
 
     The node owns the socket, so connections wait in its backlog while the server restarts.
 
@@ -63,9 +63,7 @@ async def supervise_gateway(home: Path, settings: NodeSettings, log: Log) -> Asy
         ConfigError: the address cannot be bound.
     """
     gateway = settings.gateway
-    if gateway.listen is None:
-        yield ""
-        return
+    assert gateway.listen is not None
 
     try:
         listener = bound(gateway.listen)

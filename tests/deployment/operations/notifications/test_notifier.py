@@ -83,7 +83,10 @@ def test_hub_and_node_report_approval_and_end_while_the_receiver_hangs(receiver,
             async with notifying(fed.hub, tmp_path), notifying(node, tmp_path):
                 run = await fed.submit(FEDAVG, name="<!channel> hearts")
                 await fed.until(lambda: len(receiver.requests) == 2, "both report the approval")
-                assert all("hansa_approvals_pending 1.0" in daemon._scrape(machine) for machine in (fed.hub, node))
+                assert all(
+                    "hansa_approvals_pending 1.0" in daemon.lifecycle.scrape_metrics(machine)
+                    for machine in (fed.hub, node)
+                )
                 node.offers.approve(run)
                 assert (await fed.end(run)).status == "completed"
                 receiver.gate.set()
@@ -92,7 +95,7 @@ def test_hub_and_node_report_approval_and_end_while_the_receiver_hangs(receiver,
                     lambda: not webhook.count_queued(fed.hub.database) + webhook.count_queued(node.database)
                 )
             for machine in (fed.hub, node):
-                assert "hansa_approvals_pending 0.0" in daemon._scrape(machine)
+                assert "hansa_approvals_pending 0.0" in daemon.lifecycle.scrape_metrics(machine)
                 assert machine.metrics.run_finished.value("completed") > 0
             return run
 

@@ -10,10 +10,8 @@ import asyncio
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple, final
+from typing import TYPE_CHECKING, Final, NamedTuple, final
 
-from hansa.deployment.hub.hub import Hub
-from hansa.deployment.hub.lifecycle.slots import awaits_approval
 from hansa.deployment.identity.certificates import BACKDATE, date, read_anchor, read_undated
 from hansa.deployment.node.node import Node
 from hansa.deployment.operations.notifications.bodies import format_time
@@ -21,6 +19,9 @@ from hansa.deployment.operations.notifications.webhook import Webhook, count_que
 from hansa.deployment.process.metrics import CERTIFICATE_KINDS
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire.packets import End, Offer
+
+if TYPE_CHECKING:  # a node loads no hub
+    from hansa.deployment.hub.hub import Hub
 
 CHECK_INTERVAL: Final = 600.0
 """Maximum seconds between two checks of the certificates."""
@@ -77,7 +78,7 @@ class Notifier:
         if settings.url:
             self._webhook = Webhook(settings, home, machine.database, machine.log, machine.clock)
 
-        if isinstance(machine, Hub):
+        if not isinstance(machine, Node):
             self._name = "hub"
             machine.runs.on_pending = self._report_hub_approval
             machine.runs.on_finish = self._report_hub_end
@@ -139,7 +140,7 @@ class Notifier:
             machine_certificate.identity.kind, self._name, machine_certificate.not_before, machine_certificate.not_after
         )
 
-        if isinstance(machine, Hub):
+        if not isinstance(machine, Node):
             for member in machine.members.all():
                 if member.revoked is None:
                     certificate = read_undated(member.certificate, authority_pem)
@@ -147,7 +148,7 @@ class Notifier:
                     yield _Validity(kind, member.name, certificate.not_before, certificate.not_after)
 
     def _report_hub_approval(self, run: str, node: str) -> None:
-        assert isinstance(self._machine, Hub)
+        assert not isinstance(self._machine, Node)
         record = self._machine.runs.run_events.get(run)
         _, submitter = record.owner
         self._report_approval(_RunSummary(run, record.attempt, record.name, submitter), node)
@@ -166,7 +167,7 @@ class Notifier:
         )
 
     def _report_hub_end(self, run: str) -> None:
-        assert isinstance(self._machine, Hub)
+        assert not isinstance(self._machine, Node)
         record = self._machine.runs.run_events.get(run)
         _, submitter = record.owner
         self._report_end(_RunSummary(run, record.attempt, record.name, submitter), record.status)
@@ -209,14 +210,7 @@ class Notifier:
 
 def sample_gauges(machine: Hub | Node) -> None:
     """Set the gauges of pending approvals and undelivered notifications."""
-    if isinstance(machine, Hub):
-        n_pending = 0
-        for record in machine.runs.table.all(("joining",)):
-            if any(awaits_approval(seat) for seat in machine.runs.table.seats(record.run)):
-                n_pending += 1
-    else:
-        n_pending = len(machine.runs.all(("pending",)))
-
+    n_pending = len(machine.runs.all(("pending",))) if isinstance(machine, Node) else machine.runs.count_unapproved()
     machine.metrics.approvals_pending.set(n_pending)
     machine.metrics.notifications_queued.set(count_queued(machine.database))
 

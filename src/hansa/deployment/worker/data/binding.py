@@ -24,11 +24,16 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, unquote_plus
 
+import msgspec
+
 from hansa.config import schema
 from hansa.config.file_patterns import iter_folder, match_paths, match_tables
 from hansa.config.plan_files import LAZY, resolve_lazy_options, resolve_lazy_source
 from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, split_path, split_source
+from hansa.core.site import SIGNATURE_FOLDER
+from hansa.core.table.run_schema import RunSchema
 from hansa.data.site.binding import Binding
+from hansa.deployment.wire.data_shape import DataShape
 from hansa.errors import ConfigError, DataError
 
 REQUEST: Final = "@request"
@@ -53,6 +58,37 @@ VERSION_CHECK: Final = "@version_check"
 """The entry with a :class:`~hansa.deployment.wire.data_version.VersionCheck`."""
 SCHEMA: Final = "@schema"
 """The entry that asks a worker for the dataset's catalogue entry instead of its shape. It holds that call's options."""
+RUN_SCHEMA: Final = "@run_schema"
+"""The entry with the run's schema."""
+DECLARED_LEVELS_ONLY: Final = "@declared_levels_only"
+"""The entry that keeps a node from naming any level on the strength of its rows, because its owner has not agreed to that."""
+PARTIES_SHAPE: Final = "@parties_shape"
+"""The entry with the data owners' common shape."""
+SIGNATURE: Final = "@signature"
+"""The entry with the folder that records the run's signature."""
+EARLIER_SIGNATURE: Final = "@earlier_signature"
+"""The entry with that folder of the run whose model this one starts from."""
+
+
+def make_schema_entries(schema: RunSchema | None) -> dict[str, Any]:
+    """Return the entry that makes a worker encode its table by a run's schema; none if the run has no schema."""
+    return {} if schema is None else {RUN_SCHEMA: msgspec.to_builtins(schema)}
+
+
+def make_shape_entries(shape: DataShape | None) -> dict[str, Any]:
+    """Return the entry that tells a server how the parties encode their data; none if they have no common shape."""
+    if shape is None:
+        return {}
+    return {PARTIES_SHAPE: msgspec.to_builtins(shape)}
+
+
+def make_signature_entries(home: Path, run: str, inputs: Mapping[str, str]) -> dict[str, str]:
+    """Return the entries of a serialized binding for a run, given the IDs of the runs among its inputs."""
+    entries = {SIGNATURE: str(home / SIGNATURE_FOLDER / run)}
+    earlier = inputs.get("model") or inputs.get("history") or ""
+    if earlier.isalnum():  # anything else is no run ID, and must not become part of a path
+        entries[EARLIER_SIGNATURE] = str(home / SIGNATURE_FOLDER / earlier)
+    return entries
 
 
 def read(table: Mapping[str, Any]) -> Binding:

@@ -3,23 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from hansa.core.table.run_schema import RunSchema
 from hansa.data import FederatedData
 from hansa.data.signature.site_schema import align_to_schema, has_schema
-
-RUN_SCHEMA: Final = "@run_schema"
-"""The entry of a serialized binding with the run's schema."""
-DECLARED_LEVELS_ONLY: Final = "@declared_levels_only"
-"""The entry that keeps a node from naming any level on the strength of its rows, because its owner has not agreed to that."""
-
-
-def make_entries(schema: RunSchema | None) -> dict[str, Any]:
-    """Return the entry that makes a worker encode its table by a run's schema; none if the run has no schema."""
-    return {} if schema is None else {RUN_SCHEMA: msgspec.to_builtins(schema)}
+from hansa.deployment.worker.data.binding import RUN_SCHEMA
 
 
 def applies_to(data: FederatedData, entries: Mapping[str, Any]) -> bool:

@@ -22,10 +22,9 @@ from hansa.data.signature.digests import digest_codes, digest_names
 from hansa.data.signature.signature import Signature, parse_signature
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.worker.data import schema_sharing
+from hansa.deployment.worker.data.binding import PARTIES_SHAPE
 from hansa.errors import ConfigError, DataError
 
-PARTIES_SHAPE: Final = "@parties_shape"
-"""The entry of a serialized binding with the data owners' common shape."""
 MODEL_SIGNATURE: Final = "@model_signature"
 """The entry with the signature of a fleet's model, which stands for the data of its devices."""
 _MAX_CLASS_ORDERS: Final = 720
@@ -33,13 +32,6 @@ _MAX_CLASS_ORDERS: Final = 720
 _MISMATCH: Final = "the test set that this machine binds does not match the parties' data"
 _MOMENTS: Final = ("mean", "deviation", "parties", "features")
 """The entries of a recipe that standardize the features."""
-
-
-def make_entries(shape: DataShape | None) -> dict[str, Any]:
-    """Return the entry that tells a server how the parties encode their data; none if they have no common shape."""
-    if shape is None:
-        return {}
-    return {PARTIES_SHAPE: msgspec.to_builtins(shape)}
 
 
 def make_model_entries(signature: Signature | None) -> dict[str, Any]:

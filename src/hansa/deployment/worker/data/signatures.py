@@ -19,7 +19,6 @@ from hansa.artifacts import prediction
 from hansa.core import folder_digests
 from hansa.core.examples import has_index_names
 from hansa.core.platforms import write_atomically
-from hansa.core.site import SIGNATURE_FOLDER
 from hansa.data import Columns, FederatedData
 from hansa.data.forms import Tables
 from hansa.data.readers.inference_rows import get_party_recipe
@@ -28,23 +27,11 @@ from hansa.data.signature.alignment import align
 from hansa.data.signature.digests import digest_encoding, digest_names
 from hansa.data.signature.signature import Signature, describe, parse_signature
 from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.worker.data.binding import EARLIER_SIGNATURE, SIGNATURE
 from hansa.errors import ConfigError, DataError
 
-RECORD: Final = "@signature"
-"""The entry of a serialized binding with the folder that records the run's signature."""
-EARLIER: Final = "@earlier_signature"
-"""The entry with that folder of the run whose model this one starts from."""
 _LISTING: Final = "digests.json"
 _MAX_LISTED: Final = 20
-
-
-def make_entries(home: Path, run: str, inputs: Mapping[str, str]) -> dict[str, str]:
-    """Return the entries of a serialized binding for a run, given the IDs of the runs among its inputs."""
-    entries = {RECORD: str(home / SIGNATURE_FOLDER / run)}
-    earlier = inputs.get("model") or inputs.get("history") or ""
-    if earlier.isalnum():  # anything else is no run ID, and must not become part of a path
-        entries[EARLIER] = str(home / SIGNATURE_FOLDER / earlier)
-    return entries
 
 
 def read(folder: Path) -> Signature | None:
@@ -81,7 +68,7 @@ def align_to_earlier(data: FederatedData, table: Mapping[str, Any]) -> Federated
 
 def _read_earlier(table: Mapping[str, Any]) -> Signature | None:
     """Return the signature of an earlier attempt of the run, or else of the run that it starts from."""
-    for entry in (RECORD, EARLIER):
+    for entry in (SIGNATURE, EARLIER_SIGNATURE):
         if entry in table:
             signature = read(Path(table[entry]))
             if signature is not None:
@@ -91,10 +78,10 @@ def _read_earlier(table: Mapping[str, Any]) -> Signature | None:
 
 def record(data: FederatedData, party: str, table: Mapping[str, Any]) -> None:
     """Record the signature of the data with which a run's program starts."""
-    if RECORD not in table or not _has_features(data):
+    if SIGNATURE not in table or not _has_features(data):
         return
 
-    folder = Path(table[RECORD])
+    folder = Path(table[SIGNATURE])
     signature = describe(data)
     if party in signature.recipe.get("parties", ()):  # a partitioned source has the moments of every party
         signature = structs.replace(signature, recipe=dict(get_party_recipe(signature.recipe, party)))

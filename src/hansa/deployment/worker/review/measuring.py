@@ -26,8 +26,14 @@ from hansa.data.site.sharing import describe_shared
 from hansa.deployment.wire.data_shape import add_kinds, add_reading, add_units, shape_of, shape_of_reading
 from hansa.deployment.wire.definitions import Comparison, DefinitionFindings
 from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
-from hansa.deployment.worker.data import output_checks, schema_sharing, signatures
-from hansa.deployment.worker.data.binding import COMPARISON, DECLARED_ONLY, REQUEST, read_serialized
+from hansa.deployment.worker.data import output_checks, signatures
+from hansa.deployment.worker.data.binding import (
+    COMPARISON,
+    DECLARED_LEVELS_ONLY,
+    DECLARED_ONLY,
+    REQUEST,
+    read_serialized,
+)
 from hansa.deployment.worker.data.bound_data import read_bound_data
 from hansa.deployment.worker.data.fingerprints import read_check
 from hansa.deployment.worker.review.definition_review import review_definitions
@@ -146,7 +152,7 @@ def _measure_for_training(site: PreparedSite, entries: Mapping[str, Any]) -> Mea
     people, most_rows = _count_people(shard)
 
     # The noise of a private run does not cover the schema.
-    names_inferred_levels = not request.dp_unit and not entries.get(schema_sharing.DECLARED_LEVELS_ONLY)
+    names_inferred_levels = not request.dp_unit and not entries.get(DECLARED_LEVELS_ONLY)
     min_people = output_checks.read_min_rows(entries) if names_inferred_levels else None
     shared = describe_shared(site.binding, data, aligned, min_people)
     if shared is not None:

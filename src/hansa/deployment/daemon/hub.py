@@ -1,31 +1,33 @@
-"""Entry points of the hub and node daemons: settings, startup and shutdown.
+"""The hub daemon: its settings, startup and shutdown.
 
-A daemon persists all its state, so it can be killed at any time. A signal triggers a graceful shutdown, which notifies
-peers and stops the workers. A storage failure ends the process with an error message, and the next start resumes from
-the last committed state.
-
-:func:`run_hub` and :func:`run_node` block until the daemon ends. Several hubs may share one database. One of them is
-then the *leader* and serves the federation, and the others *stand by* until they can take over.
+Several hubs may share one database. One of them is then the *leader* and serves the federation, and the others *stand by*
+until they can take over.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import secrets
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from importlib.util import find_spec
+from collections.abc import AsyncIterator, Callable, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final, final
+from typing import Any, Final
 
-from hansa.core.site import EXCHANGE_FOLDER
-from hansa.core.untrusted_folder import UntrustedFolder
 from hansa.deployment.audit_log.reader import LOG_FILE
 from hansa.deployment.client import ADDRESS, is_free, listens_at
-from hansa.deployment.guard.policy import describe_unbound, find_empty_allowlists
+from hansa.deployment.daemon.lifecycle import (
+    SHUTDOWN_TIMEOUT,
+    OnStart,
+    Started,
+    export_traces,
+    raise_result,
+    remove_ready_file,
+    run_until_either,
+    scrape_metrics,
+    serve_health,
+    write_address,
+)
 from hansa.deployment.hub.bootstrap import create, lock_bootstrap
 from hansa.deployment.hub.cosigning import PUBLISH_INTERVAL
 from hansa.deployment.hub.external_witnesses import WitnessClient
@@ -35,48 +37,30 @@ from hansa.deployment.hub.service import serving
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.files import private_folder, write_private
 from hansa.deployment.identity.names import party_name
-from hansa.deployment.machine.gpus import select_gpus
-from hansa.deployment.machine.reloading import Reload, SettingsReloader, list_secrets
+from hansa.deployment.machine.reloading import SettingsReloader, list_secrets
 from hansa.deployment.machine.settings import (
     HubSettings,
-    NodeSettings,
     load_hub,
-    load_node,
     parse,
-    template_gateway,
     template_hub,
-    template_node,
 )
 from hansa.deployment.machine.upgrade import upgrade_home
-from hansa.deployment.node import owner_socket
-from hansa.deployment.node.node import Node
 from hansa.deployment.operations.console_process import get_socket_path, require_console, supervise_console
-from hansa.deployment.operations.doctor.identity import check_pins
-from hansa.deployment.operations.health_reporter import report_periodically
-from hansa.deployment.operations.notifications.notifier import Notifier, sample_gauges
+from hansa.deployment.operations.notifications.notifier import Notifier
 from hansa.deployment.process.address import Address, parse_hub_address
 from hansa.deployment.process.cgroups import MemoryGroups, set_up_memory_groups
-from hansa.deployment.process.disk import reason
-from hansa.deployment.process.http_server import HttpServer
 from hansa.deployment.process.logs import Log, write_logs
 from hansa.deployment.process.malloc_tuning import tune_for_packets
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.process.signals import Ending, run_until_signal
 from hansa.deployment.process.tcp_proxy import Relay
-from hansa.deployment.transport.settings import make_proxy_environment
-from hansa.deployment.worker.data.binding import missing_files
-from hansa.deployment.worker.data.cache_folder import CacheFolder
 from hansa.deployment.worker.process import Workers
-from hansa.errors import ConfigError, HansaError, IdentityError, StoreError, Unavailable
-from hansa.fleet.gateway.metrics import scrape_gateway
-from hansa.fleet.gateway.supervision import prepare_gateway, supervise_gateway
-from hansa.monitoring.app import PATHS, App
-from hansa.monitoring.spans import AddSpan, SpanExporter
+from hansa.errors import ConfigError, HansaError, Unavailable
+from hansa.monitoring.app import PATHS
+from hansa.monitoring.spans import AddSpan
 
 HUB_FILE = "hub.toml"
-NODE_FILE = "node.toml"
-SHUTDOWN_TIMEOUT: Final = 20.0
-"""Timeout for a graceful shutdown, in seconds."""
+"""The name of the settings file in a hub's home."""
 REELECTION_DELAY: Final = 1.0
 """Seconds before a hub that lost its database tries to become the leader again."""
 HOUR: Final = 3600.0
@@ -85,32 +69,6 @@ RETRY_DELAY: Final = 60.0
 """Seconds before retrying a failed certificate renewal or checkpoint publication."""
 _ADDRESS_LINES: Final = {"listen": 'listen = "127.0.0.1:7400"', "address": 'address = ""', "tunnel": 'listen = ""'}
 """The line of the ``hub.toml`` template that holds each address."""
-_GATEWAY_ADDRESS_LINE: Final = 'listen = "127.0.0.1:7500"'
-_PRELOADS: Final = {"torch": "torch", "sklearn": "sklearn.linear_model"}
-"""The package that a worker preloads for each learner, before it is assigned a party."""
-
-
-@final
-@dataclass(frozen=True)
-class Started:
-    """A daemon that has started.
-
-    Args:
-        federation: the federation's name.
-        name: "hub", or the node's name.
-        address: for a hub, its listening address with the bound port; for a node, the hub that it connected to.
-        health: the address of the health and metrics endpoints; empty if they are disabled.
-        gateway: the URL at which a gateway serves devices; empty for any other daemon.
-    """
-
-    federation: str
-    name: str
-    address: str
-    health: str
-    gateway: str = field(default="", kw_only=True)
-
-
-OnStart = Callable[[Started], None]
 
 
 def hub_settings(home: Path, listen: str = "", address: str = "", *, tunnel: str = "") -> HubSettings:
@@ -246,9 +204,9 @@ def run_hub(
     log = Log("hub")
     reloader = SettingsReloader(home / HUB_FILE, settings, log)
     require_console(home, settings)
-    _remove_ready_file(ready)
+    remove_ready_file(ready)
 
-    with write_logs(settings.log_format), _export_traces(settings.otlp_endpoint, "hansa-hub") as add_span:
+    with write_logs(settings.log_format), export_traces(settings.otlp_endpoint, "hansa-hub") as add_span:
         daemon = _HubDaemon(
             home=home,
             settings=settings,
@@ -292,7 +250,7 @@ class _HubDaemon:
             relay = Relay(get_socket_path(self.home, health_address), PATHS, console_url)
 
         async with (
-            _serve_health(health_address, self._explain_unready, self._scrape, self.log, relay) as health,
+            serve_health(health_address, self._explain_unready, self._scrape, self.log, relay) as health,
             supervise_console(self.home, health_address, console_url, self.log),
         ):
             while True:
@@ -356,15 +314,15 @@ class _HubDaemon:
 
         listen_address = await asyncio.to_thread(_choose_listen_address, self.home, self.settings.listen)
         async with _run_maintenance(hub), serving(hub, listen_address) as address:
-            _write_address(self.home / ADDRESS, str(address))
+            write_address(self.home / ADDRESS, str(address))
             workers.warm()
             if self.ready_file is not None:
-                _write_address(self.ready_file, str(address))
+                write_address(self.ready_file, str(address))
             self.on_start(Started(hub.authority.federation, "hub", str(address), health))
 
-            await _run_until_either(
+            await run_until_either(
                 self.reloader.watch(hub.reload),  # never returns, so only a failure ends the serving
-                _raise_result(hub.disk_failure()),
+                raise_result(hub.disk_failure()),
                 notifier.run(),
             )
 
@@ -375,212 +333,7 @@ class _HubDaemon:
         return ["the hub is shutting down"] if self.hub.draining else []
 
     def _scrape(self) -> str:
-        return "" if self.hub is None else _scrape(self.hub)
-
-
-def node_settings(home: Path) -> NodeSettings:
-    """Read the settings of the node in ``home``.
-
-    Raises:
-        IdentityError: no node has joined there.
-        ConfigError: ``node.toml`` is invalid.
-    """
-    if not has_identity(home):
-        raise IdentityError(f"no node has joined a federation in {home}; join with: hansa join - --home {home}")
-    return load_node(home / NODE_FILE)
-
-
-def write_node_file(home: Path) -> Path:
-    """Write ``node.toml`` from the template unless it exists, and return its path."""
-    file = home / NODE_FILE
-    if not file.exists():
-        write_private(file, template_node().encode())
-    return file
-
-
-def gateway_settings(home: Path, listen: str = "") -> NodeSettings:
-    """Read the settings of the gateway in ``home``. If its owner has not edited ``node.toml``, first write a gateway's.
-
-    Args:
-        home: the home in which the node joined.
-        listen: overrides ``[gateway] listen``, and is written to a new file.
-
-    Raises:
-        IdentityError: no node has joined there.
-        ConfigError: ``node.toml`` or ``listen`` is invalid, or neither says where to listen.
-    """
-    address = Address.of(listen) if listen else None
-    file = home / NODE_FILE
-    if has_identity(home) and (not file.exists() or file.read_bytes() == template_node().encode()):
-        text = template_gateway()
-        if address is not None:
-            text = text.replace(_GATEWAY_ADDRESS_LINE, f'listen = "{address}"', 1)
-        write_private(file, text.encode(), replace=True)
-
-    settings = node_settings(home)
-    if address is not None:
-        return replace(settings, gateway=replace(settings.gateway, listen=address))
-    if settings.gateway.listen is None:
-        raise ConfigError(
-            f"{file} describes a node that is no gateway; set [gateway] {_GATEWAY_ADDRESS_LINE} there, or delete the "
-            "file to get a gateway's settings and policy"
-        )
-    return settings
-
-
-def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path | None = None) -> Ending:
-    """Run the node in ``home`` until it receives a signal or the hub rejects it permanently.
-
-    Args:
-        home: the home in which the node joined.
-        settings: see :func:`node_settings`.
-        on_start: called after the first connection to the hub.
-        ready: a file to which the hub's address is written at that point.
-
-    Raises:
-        HansaError: the node cannot start, the hub rejects it, or its storage failed.
-    """
-    _remove_ready_file(ready)
-    os.environ.update(make_proxy_environment(settings.route, os.environ))
-    with write_logs(settings.log_format), _export_traces(settings.otlp_endpoint, "hansa-node") as add_span:
-        tune_for_packets()
-        return asyncio.run(_serve_node(home, settings, on_start, ready, add_span))
-
-
-async def _serve_node(
-    home: Path, settings: NodeSettings, on_start: OnStart, ready: Path | None, add_span: AddSpan | None
-) -> Ending:
-    """Open the node, recover its runs, and serve until a signal or a failure."""
-    log = Log("node")
-    is_gateway = settings.gateway.listen is not None
-    reloader = SettingsReloader(home / NODE_FILE, settings, log)
-    table_cache = CacheFolder(home, settings.limits.table_cache)
-    workers = _create_node_workers(home, settings, table_cache, log)
-    _warn_of_settings(settings, log)
-    node = Node(home, settings, workers, log, Metrics(), add_span=add_span)
-    node.offers.settle_settings = reloader.settle
-    for finding in check_pins(node.credentials):
-        log.warning("check the pinned keys", reason=finding.text)
-
-    async def announce_start(health: str, gateway: str) -> None:
-        await node.connected.wait()
-        address = node.dialled
-        if ready is not None:
-            _write_address(ready, address)
-        on_start(Started(node.credentials.identity.federation, node.name, address, health, gateway=gateway))
-
-    def reload(change: Reload[NodeSettings]) -> None:
-        node.reload(change)
-        _warn_of_settings(change.settings, log)
-
-    def explain_unready() -> list[str]:
-        return [] if node.connected.is_set() else ["not connected to the hub"]
-
-    def scrape() -> str:
-        return _scrape(node) + (scrape_gateway(home, time.time()) if is_gateway else "")
-
-    async def work(notifier: Notifier) -> None:
-        async with (
-            owner_socket.listening(home, node, log),
-            _serve_health(settings.metrics_listen, explain_unready, scrape, log) as health,
-            supervise_gateway(home, settings, log) as gateway,
-        ):
-            await _run_until_either(
-                node.run(),
-                _raise_result(node.disk_failure()),
-                announce_start(health, gateway),
-                report_periodically(node, home),
-                table_cache.delete_idle_periodically(),
-                reloader.watch(reload),
-                notifier.run(),
-            )
-
-    try:
-        with contextlib.suppress(OSError):
-            UntrustedFolder(home / EXCHANGE_FOLDER).delete()  # left by a power failure
-        table_cache.clear()  # left by a crash, and unreadable without the key of that process
-        if is_gateway:
-            prepare_gateway(home, settings.gateway, log)
-        notifier = Notifier(node, home)
-        await node.start()
-        workers.warm()
-        return await run_until_signal(lambda: work(notifier), node.drain, within=SHUTDOWN_TIMEOUT, log=log)
-    finally:
-        await node.close()
-        table_cache.clear()
-
-
-def _create_node_workers(home: Path, settings: NodeSettings, table_cache: CacheFolder, log: Log) -> Workers:
-    """Return the pool of a node's workers, with the GPUs and the memory limit of its settings."""
-    gpus = select_gpus(settings.limits.gpus)
-    log.info("GPUs of the workers", gpus=str(gpus))
-    if gpus.warning:
-        log.warning("check the GPU settings", reason=gpus.warning)
-
-    return Workers(
-        modules=_modules_to_preload(settings),
-        environment=gpus.environment,
-        groups=set_up_memory_groups(home, settings.limits.memory, log),
-        inherit=settings.limits.inherit_env,
-        secrets=list_secrets(settings),
-        table_cache=table_cache,
-    )
-
-
-@contextlib.contextmanager
-def _export_traces(address: str, service: str) -> Iterator[AddSpan | None]:
-    """Export spans to the trace collector at ``address``, if any, for the duration of the context."""
-    if not address:
-        yield None
-        return
-
-    exporter = SpanExporter(address, service)
-    try:
-        yield exporter.add
-    finally:
-        exporter.close()
-
-
-def _warn_of_settings(settings: NodeSettings, log: Log) -> None:
-    """Warn if the policy allows no run or data are missing. The node starts anyway, since data may be mounted later."""
-    empty = find_empty_allowlists(settings.policy)
-    if empty:
-        log.warning("this node allows no run", reason=f"[policy] {', '.join(empty)} in {NODE_FILE} lists nothing")
-
-    for warning in describe_unbound(settings.policy, settings.data):
-        log.warning("check the policy", reason=warning)
-
-    for name, binding in settings.data.items():
-        missing = missing_files(binding)
-        if missing:
-            log.warning(
-                "data are missing; runs that need them are refused until they are there",
-                data=name,
-                files=", ".join(missing),
-            )
-
-
-async def _run_until_either(work: Awaitable[None], failure: Awaitable[None], *background: Awaitable[None]) -> None:
-    """Run all arguments concurrently until ``work`` or ``failure`` finishes, and then cancel the rest.
-
-    A ``background`` task may return without ending the others, but an exception from any task ends them all and propagates.
-    """
-    tasks = [asyncio.ensure_future(awaitable) for awaitable in (work, failure, *background)]
-    work_task, failure_task, *_ = tasks
-    try:
-        while not (work_task.done() or failure_task.done()):
-            done, _ = await asyncio.wait([task for task in tasks if not task.done()], return_when="FIRST_COMPLETED")
-            for task in done:
-                task.result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-
-async def _raise_result(failure: Awaitable[StoreError]) -> None:
-    """Wait for a storage failure, and raise it."""
-    raise await failure
+        return "" if self.hub is None else scrape_metrics(self.hub)
 
 
 @contextlib.asynccontextmanager
@@ -640,47 +393,6 @@ async def _publish_periodically(hub: Hub) -> None:
         await asyncio.sleep(delay)
 
 
-@contextlib.asynccontextmanager
-async def _serve_health(
-    address: Address | None,
-    explain_unready: Callable[[], list[str]],
-    scrape: Callable[[], str],
-    log: Log,
-    relay: Relay | None = None,
-) -> AsyncIterator[str]:
-    """Serve health and metrics at ``address``, if any, for the duration of the context. Yield the bound address."""
-    if address is None:
-        yield ""
-        return
-    async with HttpServer(str(address), App(explain_unready, scrape), log=log, relay=relay) as server:
-        yield server.address
-
-
-def _scrape(machine: Hub | Node) -> str:
-    """Return a machine's metrics as text, after updating the gauges that are sampled at scrape time."""
-    metrics = machine.metrics
-    sample_gauges(machine)
-    metrics.workers.set(machine.supervisor.programs())
-    metrics.waiting.set(machine.mailbox.count())
-    metrics.spool_bytes.set(machine.mailbox.spooled())
-    metrics.spool_limit.set(machine.settings.limits.spool)
-
-    if isinstance(machine, Node):
-        for data in machine.settings.data:
-            limit = machine.settings.policy.limit_of(data)
-            if limit is not None:
-                metrics.privacy_spent.set(machine.budgets.spent(data) / limit, data)
-
-    return metrics.text()
-
-
-def _modules_to_preload(settings: NodeSettings) -> Sequence[str]:
-    """Return the modules of the installed libraries whose learners the policy names."""
-    learners = {name for variant in settings.policy.variants for name in variant.learners}
-    modules = [module for learner, module in _PRELOADS.items() if learner in learners]
-    return [module for module in modules if find_spec(module.partition(".")[0]) is not None]
-
-
 def _choose_listen_address(home: Path, listen: Address) -> Address:
     """Return the address to bind. Port 0 reuses the last port if it is free, so that nodes can find the hub again."""
     last = listens_at(home)
@@ -689,20 +401,3 @@ def _choose_listen_address(home: Path, listen: Address) -> Address:
     if is_free(Address(listen.host, last.port)):
         return Address(listen.host, last.port)
     return listen
-
-
-def _write_address(path: Path, text: str) -> None:
-    """Write an address to a file, atomically, so that a process that waits for the file never reads a part of it."""
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    try:
-        temporary.write_text(f"{text}\n", encoding="ascii")
-        os.replace(temporary, path)
-    except OSError as error:
-        raise StoreError(f"{path} cannot be written: {reason(error)}") from None
-
-
-def _remove_ready_file(path: Path | None) -> None:
-    """Remove the ready file of an earlier start."""
-    if path is not None:
-        with contextlib.suppress(FileNotFoundError):
-            path.unlink()

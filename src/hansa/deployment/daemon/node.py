@@ -1,0 +1,244 @@
+"""The node daemon: its settings, startup and shutdown.
+
+This process holds the node's keys and runs its guard, so it imports no hub, reader or learner. Workers read the data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from hansa.core.site import EXCHANGE_FOLDER
+from hansa.core.untrusted_folder import UntrustedFolder
+from hansa.deployment.daemon.lifecycle import (
+    SHUTDOWN_TIMEOUT,
+    OnStart,
+    Started,
+    export_traces,
+    raise_result,
+    remove_ready_file,
+    run_until_either,
+    scrape_metrics,
+    serve_health,
+    write_address,
+)
+from hansa.deployment.guard.policy import describe_unbound, find_empty_allowlists
+from hansa.deployment.identity.credentials import has_identity
+from hansa.deployment.identity.files import write_private
+from hansa.deployment.machine.gpus import select_gpus
+from hansa.deployment.machine.reloading import Reload, SettingsReloader, list_secrets
+from hansa.deployment.machine.settings import (
+    NodeSettings,
+    load_node,
+    template_gateway,
+    template_node,
+)
+from hansa.deployment.node import owner_socket
+from hansa.deployment.node.node import Node
+from hansa.deployment.operations.doctor.identity import check_pins
+from hansa.deployment.operations.health_reporter import report_periodically
+from hansa.deployment.operations.notifications.notifier import Notifier
+from hansa.deployment.process.address import Address
+from hansa.deployment.process.cgroups import set_up_memory_groups
+from hansa.deployment.process.logs import Log, write_logs
+from hansa.deployment.process.malloc_tuning import tune_for_packets
+from hansa.deployment.process.metrics import Metrics
+from hansa.deployment.process.signals import Ending, run_until_signal
+from hansa.deployment.transport.settings import make_proxy_environment
+from hansa.deployment.worker.data.binding import missing_files
+from hansa.deployment.worker.data.cache_folder import CacheFolder
+from hansa.deployment.worker.process import Workers
+from hansa.errors import ConfigError, IdentityError
+from hansa.monitoring.spans import AddSpan
+
+NODE_FILE = "node.toml"
+"""The name of the settings file in a node's home."""
+_GATEWAY_ADDRESS_LINE: Final = 'listen = "127.0.0.1:7500"'
+_PRELOADS: Final = {"torch": "torch", "sklearn": "sklearn.linear_model"}
+"""The package that a worker preloads for each learner, before it is assigned a party."""
+
+
+def node_settings(home: Path) -> NodeSettings:
+    """Read the settings of the node in ``home``.
+
+    Raises:
+        IdentityError: no node has joined there.
+        ConfigError: ``node.toml`` is invalid.
+    """
+    if not has_identity(home):
+        raise IdentityError(f"no node has joined a federation in {home}; join with: hansa join - --home {home}")
+    return load_node(home / NODE_FILE)
+
+
+def write_node_file(home: Path) -> Path:
+    """Write ``node.toml`` from the template unless it exists, and return its path."""
+    file = home / NODE_FILE
+    if not file.exists():
+        write_private(file, template_node().encode())
+    return file
+
+
+def gateway_settings(home: Path, listen: str = "") -> NodeSettings:
+    """Read the settings of the gateway in ``home``. If its owner has not edited ``node.toml``, first write a gateway's.
+
+    Args:
+        home: the home in which the node joined.
+        listen: overrides ``[gateway] listen``, and is written to a new file.
+
+    Raises:
+        IdentityError: no node has joined there.
+        ConfigError: ``node.toml`` or ``listen`` is invalid, or neither says where to listen.
+    """
+    address = Address.of(listen) if listen else None
+    file = home / NODE_FILE
+    if has_identity(home) and (not file.exists() or file.read_bytes() == template_node().encode()):
+        text = template_gateway()
+        if address is not None:
+            text = text.replace(_GATEWAY_ADDRESS_LINE, f'listen = "{address}"', 1)
+        write_private(file, text.encode(), replace=True)
+
+    settings = node_settings(home)
+    if address is not None:
+        return replace(settings, gateway=replace(settings.gateway, listen=address))
+    if settings.gateway.listen is None:
+        raise ConfigError(
+            f"{file} describes a node that is no gateway; set [gateway] {_GATEWAY_ADDRESS_LINE} there, or delete the "
+            "file to get a gateway's settings and policy"
+        )
+    return settings
+
+
+def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path | None = None) -> Ending:
+    """Run the node in ``home`` until it receives a signal or the hub rejects it permanently.
+
+    Args:
+        home: the home in which the node joined.
+        settings: see :func:`node_settings`.
+        on_start: called after the first connection to the hub.
+        ready: a file to which the hub's address is written at that point.
+
+    Raises:
+        HansaError: the node cannot start, the hub rejects it, or its storage failed.
+    """
+    remove_ready_file(ready)
+    os.environ.update(make_proxy_environment(settings.route, os.environ))
+    with write_logs(settings.log_format), export_traces(settings.otlp_endpoint, "hansa-node") as add_span:
+        tune_for_packets()
+        return asyncio.run(_serve_node(home, settings, on_start, ready, add_span))
+
+
+async def _serve_node(
+    home: Path, settings: NodeSettings, on_start: OnStart, ready: Path | None, add_span: AddSpan | None
+) -> Ending:
+    """Open the node, recover its runs, and serve until a signal or a failure."""
+    log = Log("node")
+    is_gateway = settings.gateway.listen is not None
+    if is_gateway:
+        from hansa.fleet.gateway.metrics import scrape_gateway
+        from hansa.fleet.gateway.supervision import prepare_gateway, supervise_gateway
+
+    reloader = SettingsReloader(home / NODE_FILE, settings, log)
+    table_cache = CacheFolder(home, settings.limits.table_cache)
+    workers = _create_node_workers(home, settings, table_cache, log)
+    _warn_of_settings(settings, log)
+    node = Node(home, settings, workers, log, Metrics(), add_span=add_span)
+    node.offers.settle_settings = reloader.settle
+    for finding in check_pins(node.credentials):
+        log.warning("check the pinned keys", reason=finding.text)
+
+    async def announce_start(health: str, gateway: str) -> None:
+        await node.connected.wait()
+        address = node.dialled
+        if ready is not None:
+            write_address(ready, address)
+        on_start(Started(node.credentials.identity.federation, node.name, address, health, gateway=gateway))
+
+    def reload(change: Reload[NodeSettings]) -> None:
+        node.reload(change)
+        _warn_of_settings(change.settings, log)
+
+    def explain_unready() -> list[str]:
+        return [] if node.connected.is_set() else ["not connected to the hub"]
+
+    def scrape() -> str:
+        return scrape_metrics(node) + (scrape_gateway(home, time.time()) if is_gateway else "")
+
+    async def work(notifier: Notifier) -> None:
+        async with (
+            owner_socket.listening(home, node, log),
+            serve_health(settings.metrics_listen, explain_unready, scrape, log) as health,
+            supervise_gateway(home, settings, log) if is_gateway else contextlib.nullcontext("") as gateway,
+        ):
+            await run_until_either(
+                node.run(),
+                raise_result(node.disk_failure()),
+                announce_start(health, gateway),
+                report_periodically(node, home),
+                table_cache.delete_idle_periodically(),
+                reloader.watch(reload),
+                notifier.run(),
+            )
+
+    try:
+        with contextlib.suppress(OSError):
+            UntrustedFolder(home / EXCHANGE_FOLDER).delete()  # left by a power failure
+        table_cache.clear()  # left by a crash, and unreadable without the key of that process
+        if is_gateway:
+            prepare_gateway(home, settings.gateway, log)
+        notifier = Notifier(node, home)
+        await node.start()
+        workers.warm()
+        return await run_until_signal(lambda: work(notifier), node.drain, within=SHUTDOWN_TIMEOUT, log=log)
+    finally:
+        await node.close()
+        table_cache.clear()
+
+
+def _create_node_workers(home: Path, settings: NodeSettings, table_cache: CacheFolder, log: Log) -> Workers:
+    """Return the pool of a node's workers, with the GPUs and the memory limit of its settings."""
+    gpus = select_gpus(settings.limits.gpus)
+    log.info("GPUs of the workers", gpus=str(gpus))
+    if gpus.warning:
+        log.warning("check the GPU settings", reason=gpus.warning)
+
+    return Workers(
+        modules=_modules_to_preload(settings),
+        environment=gpus.environment,
+        groups=set_up_memory_groups(home, settings.limits.memory, log),
+        inherit=settings.limits.inherit_env,
+        secrets=list_secrets(settings),
+        table_cache=table_cache,
+    )
+
+
+def _warn_of_settings(settings: NodeSettings, log: Log) -> None:
+    """Warn if the policy allows no run or data are missing. The node starts anyway, since data may be mounted later."""
+    empty = find_empty_allowlists(settings.policy)
+    if empty:
+        log.warning("this node allows no run", reason=f"[policy] {', '.join(empty)} in {NODE_FILE} lists nothing")
+
+    for warning in describe_unbound(settings.policy, settings.data):
+        log.warning("check the policy", reason=warning)
+
+    for name, binding in settings.data.items():
+        missing = missing_files(binding)
+        if missing:
+            log.warning(
+                "data are missing; runs that need them are refused until they are there",
+                data=name,
+                files=", ".join(missing),
+            )
+
+
+def _modules_to_preload(settings: NodeSettings) -> Sequence[str]:
+    """Return the modules of the installed libraries whose learners the policy names."""
+    learners = {name for variant in settings.policy.variants for name in variant.learners}
+    modules = [module for learner, module in _PRELOADS.items() if learner in learners]
+    return [module for module in modules if find_spec(module.partition(".")[0]) is not None]
