@@ -204,7 +204,7 @@ def test_later_code_unknown_attributes_and_inert_config_are_reported(tmp_path):
 
     project = import_project(folder, None, {})
     assert {path: path.read_bytes() for path in folder.iterdir()} == before
-    for words in ("FedAdam.m_t", "FedAvg for 7 rounds", "write warm.npy, checkpoint.npy", "reads lr from", "5 parties"):
+    for words in ("FedAdam.m_t", "warm.arrays, 7));", "warm.npy", "np.save(", "reads lr from", "5 parties"):
         assert words in "\n".join(project.notes)
 
     learner = project.make_plan(None).learner
@@ -241,12 +241,60 @@ def test_untrained_result_reaches_no_file_outside_the_copy(tmp_path, save):
         ),
         ("grid.send_and_receive([Message(RecordDict(), 2, 'query.ages')])", "query.ages messages.*flower run"),
         ("while len(grid.get_node_ids()) < 4: time.sleep(60)", "more than 3 nodes"),
+        ("grid.push_messages([Message(RecordDict(), 2, 'query')]); FedAvg().start(grid, initial)", "query messages"),
         ("pass", "starts no strategy"),
     ],
 )
 def test_server_code_that_no_plan_can_hold_is_rejected(tmp_path, main, message):
     with pytest.raises(ConfigError, match=message):
         import_project(write_app(tmp_path, main), 3, {})
+
+
+@pytest.mark.parametrize(
+    ("main", "has_later_code", "starts_again"),
+    [
+        (
+            "if initial:\n  result = FedAvg().start(\n  grid, initial)\nelse:\n  FedAdam().start(grid, initial)",
+            False,
+            False,
+        ),
+        ("for rounds in (1, 2):\n  FedAvg().start(grid, initial, rounds)", True, True),
+        ("[FedAvg().start(grid, initial, rounds) for rounds in (1, 2)]", True, True),
+        ("def phase():\n  return FedAvg().start(grid, initial)\nphase()\nphase()", True, True),
+        ("FedAvg().start(grid, initial); finetune(grid)", True, True),
+        (
+            (
+                "import contextlib\n@contextlib.contextmanager\ndef saving():\n  yield\n  np.save('model', 1)\n"
+                "with saving():\n  FedAvg().start(grid, initial)"
+            ),
+            True,
+            False,
+        ),
+    ],
+)
+def test_code_after_the_start_is_noted_wherever_it_stands(tmp_path, main, has_later_code, starts_again):
+    notes = "\n".join(import_project(write_app(tmp_path, main), 2, {}).notes)
+    assert ("the code after" in notes, "only the first strategy" in notes) == (has_later_code, starts_again)
+
+
+def test_server_lists_the_node_ids_of_the_simulated_clients(tmp_path):
+    main = (
+        "FedAvg(fraction_evaluate=0.0).start(grid, initial, 1, train_config=ConfigRecord({'ids': grid.get_node_ids()}))"
+    )
+    source = write_app(tmp_path, main) / "tiny_app_whole.py"
+    source.write_text(source.read_text().replace("calls.append(round)", "calls.append(context.node_id)"))
+
+    project = import_project(tmp_path, 3, {})
+    run = hs.simulate(project.make_plan(None), progress=False).raise_if_failed()
+    assert sorted(run.plan.learner.train_config["ids"]) == sorted(sys.modules["tiny_app_whole"].calls)
+    assert any("node IDs" in note for note in project.notes)
+
+
+def test_app_cannot_overwrite_its_project_before_the_start(tmp_path):
+    (tmp_path / "model").write_text("trained")
+    with pytest.raises(ConfigError, match="it would change"):
+        import_project(write_app(tmp_path, f"open({str(tmp_path / 'model')!r}, 'w')"), 2, {})
+    assert (tmp_path / "model").read_text() == "trained"
 
 
 def test_app_that_never_starts_times_out(tmp_path):

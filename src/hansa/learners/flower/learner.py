@@ -23,6 +23,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.client.flower import CONTENT, ClientAppError, Reply, Request, call_app, seed_globals
+from hansa.client.flower_models import read_arrays, read_roles
 from hansa.config import registry
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.programs import read_program
@@ -39,7 +40,6 @@ from hansa.core.site import Site
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, RunError
-from hansa.learners.flower.probe import read_arrays, read_roles
 from hansa.learners.flower.project import DEFAULT_TIMEOUT, PROGRAM, import_project
 from hansa.learners.flower.signature import pack_arrays, read_signature, unpack_arrays
 from hansa.learners.flower.state import StateFolders, open_state
@@ -163,7 +163,7 @@ class Flower:
     ) -> Plan:
         """Return the plan of a Flower project, as ``hansa import flower`` writes it, and log what differs from Flower.
 
-        The ``ServerApp`` runs once, on a copy of the project and without training. If ``parties`` or
+        The ``ServerApp`` runs once, on a copy of the project, until it starts its strategy. If ``parties`` or
         ``num-supernodes`` states the number of parties, the cohort is a number, and otherwise a share of them.
 
         Args:

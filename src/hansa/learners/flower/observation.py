@@ -1,4 +1,4 @@
-"""What :mod:`~hansa.learners.flower.probe` has observed of a ``ServerApp``."""
+"""What :mod:`~hansa.client.driver.flower.conversion` has observed of a ``ServerApp``."""
 
 from __future__ import annotations
 
@@ -90,23 +90,18 @@ class Start(msgspec.Struct, frozen=True):
 
 
 class Observation(msgspec.Struct, frozen=True):
-    """The course of a ``ServerApp``.
+    """The course of a ``ServerApp`` up to its first start of a strategy.
 
     Args:
-        start: its first start of a strategy; None if it made none.
-        stopped: why the probe did not follow it to its end; empty if it did.
-        nodes: the number of nodes that it was last shown; 0 if it did not ask before the start.
+        start: that start.
+        nodes: the number of nodes that it was last shown; 0 if it did not ask.
         config_keys: the keys of the run config that it read.
-        later_starts: descriptions of the strategies that it started after the first.
-        starts_ahead: the places where its source seems to start further ones, in case it was stopped before them.
-        lines, files: the lines that it ran after the first start, by their places, and the files that it wrote.
+        remaining_code: the statements that would run after the start, each with its place.
+        further_starts: those of them that seem to start another strategy or to send messages.
     """
 
-    start: Start | None
-    stopped: str
+    start: Start
     nodes: int
     config_keys: list[str]
-    later_starts: list[str]
-    starts_ahead: list[str]
-    lines: dict[str, str]
-    files: list[str]
+    remaining_code: list[str]
+    further_starts: list[str]

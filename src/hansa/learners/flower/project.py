@@ -1,7 +1,7 @@
 """Import a Flower project: its ``pyproject.toml`` and ``ServerApp`` become a plan and an initial model.
 
-A ``ServerApp`` is code, so its strategy can only be learned by running it. :mod:`~hansa.learners.flower.probe` does
-that in a subprocess, and :mod:`~hansa.learners.flower.strategies` translates what it finds into the plan's tables.
+A ``ServerApp`` is code, so its strategy can only be learned by running it. :mod:`~hansa.learners.flower.server_process`
+does that, and :mod:`~hansa.learners.flower.strategies` translates what it finds into the plan's tables.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.learners.flower.observation import Start
-from hansa.learners.flower.probe_process import run_probe
 from hansa.learners.flower.pyproject import read_pyproject
 from hansa.learners.flower.server_code import list_program_notes
+from hansa.learners.flower.server_process import observe_server_app
 from hansa.learners.flower.signature import pack_arrays, unpack_arrays
 from hansa.learners.flower.strategies import map_strategy
 from hansa.plan import Plan, parse, to_toml
@@ -112,9 +112,8 @@ def import_project(
     else:
         validation.count("the number of parties", parties)
 
-    observation, arrays = run_probe(pyproject, parties, python or sys.executable, timeout)
+    observation, arrays = observe_server_app(pyproject, parties, python or sys.executable, timeout)
     start = observation.start
-    assert start is not None
 
     tables = map_strategy(start, parties, ignore_overrides, min_parties=observation.nodes)
     notes = list_program_notes(observation) + _list_array_notes(start, arrays)

@@ -6,13 +6,15 @@ here as irrelevant, or reported. An attribute that a later version of Flower add
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Mapping
 from typing import Final
 
 from hansa.errors import ConfigError
 from hansa.learners.flower.observation import RUN_WHOLE, Component, Observation
 
-_QUOTED_LINES: Final = 3
+_QUOTED_STATEMENTS: Final = 5
+_QUOTED_CHARS: Final = 160
 _IRRELEVANT: Final[Mapping[str, str]] = {
     "initial_parameters": "it becomes the model file",
     "current_weights": "it is a copy of the initial model",
@@ -89,20 +91,18 @@ def list_unused_attributes(component: Component) -> list[str]:
 def list_program_notes(observation: Observation) -> list[str]:
     """Return the notes on the code around the strategy: the values that it computes once, and what follows the start."""
     notes = []
-    if observation.start is not None and observation.start.evaluates_centrally:
+    if observation.start.evaluates_centrally:
         notes.append(_ATTRIBUTE_NOTES["evaluate_fn"])
-    if observation.later_starts:
+    if observation.further_starts:
         notes.append(
-            "the plan has only the first strategy, so its model will differ from Flower's: the ServerApp then starts"
-            f" {', '.join(observation.later_starts)}; {RUN_WHOLE}"
+            "the plan has only the first strategy, so its model may differ from Flower's: the ServerApp then seems to"
+            f" start another or to send messages ({_quote(observation.further_starts)}); {RUN_WHOLE}"
         )
-    elif observation.stopped and observation.starts_ahead:
+    if observation.remaining_code:
         notes.append(
-            "the plan has only the first strategy, but the ServerApp seems to start another at"
-            f" {', '.join(observation.starts_ahead)}; {RUN_WHOLE}"
+            f"the code after the strategy's start does not run ({_quote(observation.remaining_code)}), so the plan does"
+            f" not write its files or train any further. The trained model is in the run's folder; {RUN_WHOLE}"
         )
-    if observation.lines or observation.files or observation.stopped:
-        notes.append(_describe_later_code(observation))
     if observation.config_keys:
         notes.append(
             f"the ServerApp reads {', '.join(observation.config_keys)} from the run config, and the plan holds what it"
@@ -110,21 +110,13 @@ def list_program_notes(observation: Observation) -> list[str]:
         )
     if observation.nodes:
         notes.append(
-            f"the ServerApp lists its nodes, so any value that it derives from them is fixed for {observation.nodes} nodes"
+            f"the ServerApp lists its nodes, so any value that it derives from them is fixed for {observation.nodes} nodes."
+            " It saw the node IDs of the plan's simulation, which the nodes of a federation do not have"
         )
     return notes
 
 
-def _describe_later_code(observation: Observation) -> str:
-    text = "the code after the strategy's start does not run"
-    lines = [f"{place}: {source}" for place, source in observation.lines.items()]
-    if len(lines) > _QUOTED_LINES:
-        lines = [*lines[: _QUOTED_LINES - 1], "...", lines[-1]]
-    if lines:
-        text += f" ({'; '.join(lines)})"
-
-    if observation.files:
-        text += f", so the plan does not write {', '.join(dict.fromkeys(observation.files))}"
-    if observation.stopped:
-        text += f". The import did not follow that code to its end, because {observation.stopped}"
-    return f"{text}. The trained model is in the run's folder; {RUN_WHOLE}"
+def _quote(statements: list[str]) -> str:
+    if len(statements) > _QUOTED_STATEMENTS:
+        statements = [*statements[: _QUOTED_STATEMENTS - 1], "...", statements[-1]]
+    return "; ".join(textwrap.shorten(statement, _QUOTED_CHARS, placeholder=" ...") for statement in statements)

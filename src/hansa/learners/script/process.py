@@ -317,12 +317,7 @@ class ScriptProcess:
 
     def _copy_client(self) -> None:
         """Copy ``hansa.client`` into the exchange folder, so that the script's environment does not need Hansa."""
-        # A namespace package, so that a complete Hansa in the script's environment stays importable.
-        client = self._folder.path / "lib" / "hansa" / "client"
-        shutil.copytree(Path(exchange.__file__).parent, client, ignore=shutil.ignore_patterns("__pycache__"))
-        for folder in [client, *filter(Path.is_dir, client.rglob("*"))]:
-            folder.chmod(0o755)  # the source may be read-only, and the copy must be removable
-
+        copy_client(self._folder.path / "lib")
         if self._program.nvflare:
             source = "from hansa.client.nvflare_imports import install\n\ninstall()\n"
             (self._folder.path / "lib" / "nvflare.py").write_text(source, encoding="utf-8")
@@ -483,6 +478,15 @@ class ScriptProcess:
 
         # The lines that log() writes continue with the year.
         return [line for line in lines if not line.startswith("hansa: 2")]
+
+
+def copy_client(target: Path) -> None:
+    """Copy ``hansa.client`` into a folder for the ``PYTHONPATH`` of another process."""
+    # A namespace package, so that a complete Hansa in the script's environment stays importable.
+    client = target / "hansa" / "client"
+    shutil.copytree(Path(exchange.__file__).parent, client, ignore=shutil.ignore_patterns("__pycache__"))
+    for folder in [client, *filter(Path.is_dir, client.rglob("*"))]:
+        folder.chmod(0o755)  # the source may be read-only, and the copy must be removable
 
 
 def stop_processes(processes: dict[Any, ScriptProcess]) -> None:

@@ -5,14 +5,12 @@ from __future__ import annotations
 import copy
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Protocol
 
 from flwr.app import Error, Message
 from flwr.common.constant import ErrorCode
 from flwr.serverapp import Grid
-
-from hansa.client.driver.flower.results import ResultWatcher
 
 try:
     from flwr.supercore.run import Run
@@ -45,11 +43,13 @@ class HansaGrid(Grid):  # type: ignore[misc]
     Pushed messages wait until the app next pulls or sends, or ends. Their replies then become available together.
     """
 
-    def __init__(self, run_id: int, node_ids: Sequence[int], exchange: Exchange, watcher: ResultWatcher) -> None:
+    def __init__(
+        self, run_id: int, node_ids: Sequence[int], exchange: Exchange, before_send: Callable[[], None]
+    ) -> None:
         self._run = Run.create_empty(run_id)
         self._node_ids = node_ids
         self._exchange = exchange
-        self._watcher = watcher
+        self._before_send = before_send
 
         self._lock = threading.RLock()
         self._message_count = 0
@@ -120,7 +120,7 @@ class HansaGrid(Grid):  # type: ignore[misc]
         if not messages:
             return []
 
-        self._watcher.report()
+        self._before_send()
         return self._exchange.send(messages, timeout)
 
     def _assign_ids(self, messages: Iterable[Any]) -> list[Any]:

@@ -21,8 +21,6 @@ def serve(reference: str) -> None:
 def _run_app(reference: str, channel: Channel, start: Mapping[str, Any]) -> dict[str, Any] | None:
     """Run the app to its end, and return the arrays of its final model, if it has one."""
     # These import flwr. If that is missing, the error reaches the user as the run's cause.
-    from flwr.app import Context, RecordDict
-
     from hansa.client.driver.flower.aggregates import AggregateExchange
     from hansa.client.driver.flower.grid import HansaGrid
     from hansa.client.driver.flower.legacy import adapt_legacy_server
@@ -30,14 +28,13 @@ def _run_app(reference: str, channel: Channel, start: Mapping[str, Any]) -> dict
     from hansa.client.driver.flower.results import ResultWatcher
 
     run_id = derive_run_id(start["run"])
-    _set_task_identity(run_id)
-    context = Context(run_id, SERVER_NODE_ID, {}, RecordDict(), dict(start["run_config"]))
+    context = make_context(run_id, dict(start["run_config"]))
     parties = {derive_node_id(name): name for name in start["parties"]}
 
     watcher = ResultWatcher(channel)
     is_relayed = start["visibility"] == "replies"
     exchange = RelayExchange(channel, parties) if is_relayed else AggregateExchange(channel, parties, start)
-    grid = HansaGrid(run_id, list(parties), exchange, watcher)
+    grid = HansaGrid(run_id, list(parties), exchange, before_send=watcher.report)
     adapt_legacy_server(grid)
 
     seed_generators(start["seed"])
@@ -50,11 +47,15 @@ def _run_app(reference: str, channel: Channel, start: Mapping[str, Any]) -> dict
     return watcher.find_model(context)
 
 
-def _set_task_identity(run_id: int) -> None:
-    """Set the IDs that flwr puts into each new message. Its earlier versions have no such setting."""
-    with suppress(ImportError):
+def make_context(run_id: int, run_config: dict[str, Any]) -> Any:
+    """Return a ``ServerApp``'s context, and set the IDs that flwr puts into each new message."""
+    from flwr.app import Context, RecordDict
+
+    with suppress(ImportError):  # earlier versions have no such setting
         from flwr.supercore.task_identity import TaskIdentity
 
         TaskIdentity.run_id = run_id
         TaskIdentity.node_id = SERVER_NODE_ID
         TaskIdentity.task_id = 1
+
+    return Context(run_id, SERVER_NODE_ID, {}, RecordDict(), run_config)

@@ -1,4 +1,7 @@
-"""Run :mod:`~hansa.learners.flower.probe` in a subprocess, on a temporary copy of the project."""
+"""Run :mod:`~hansa.client.driver.flower.conversion` in a subprocess, on a temporary copy of the project.
+
+A conversion also works on Windows, so it does without the guardian and the exchange folder of other drivers.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +22,16 @@ import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
-from hansa.learners.flower import probe
 from hansa.learners.flower.observation import RUN_WHOLE, Observation
 from hansa.learners.flower.pyproject import Pyproject
+from hansa.learners.script.process import copy_client
 
 _QUOTED_LINES: Final = 8
 _MAX_COPIED_BYTES: Final = 10**9
 _MAX_COPIED_FILES: Final = 20_000
 
 
-def run_probe(
+def observe_server_app(
     project: Pyproject, parties: int | None, python: str, timeout: float
 ) -> tuple[Observation, dict[str, Array]]:
     """Return what the project's ``ServerApp`` does, and its initial arrays.
@@ -52,6 +55,9 @@ def run_probe(
         has_ended = _run_script(python, copy, scratch, timeout)
 
         subject = f"the ServerApp {project.server_app}"
+        if (scratch / "rejection.txt").exists():
+            reason = (scratch / "rejection.txt").read_text(encoding="utf-8")
+            raise ConfigError(f"{subject} cannot be converted to a plan: {reason}; {RUN_WHOLE}")
         if not (scratch / "result.json").exists():
             output = _summarize_output(scratch / "output.log").replace(str(copy), str(original))
             if has_ended:
@@ -65,9 +71,6 @@ def run_probe(
         text = (scratch / "result.json").read_text(encoding="utf-8")
         text = text.replace(_escape(copy.parent), _escape(original.parent))
         observation = msgspec.convert(json.loads(text), Observation)
-        if observation.start is None:
-            reason = observation.stopped or "it starts no strategy"
-            raise ConfigError(f"{subject} cannot be converted to a plan: {reason}; {RUN_WHOLE}")
 
         with np.load(scratch / "arrays.npz", allow_pickle=False) as file:
             return observation, {name: file[f"arr_{index}"] for index, name in enumerate(observation.start.names)}
@@ -118,20 +121,19 @@ def _is_project_folder(path: Path) -> bool:
 
 
 def _run_script(python: str, copy: Path, scratch: Path, timeout: float) -> bool:
-    """Run the probe in the copy, and return whether it ended in time. No process that the app started outlives it."""
-    environment = {"FLWR_TELEMETRY_ENABLED": "0", **os.environ}
+    """Run the app in the copy, and return whether it ended in time. No process that the app started outlives it."""
+    copy_client(scratch / "lib")
 
     # Relative paths would break in the copy. Path.resolve() would follow a venv's link to its base.
     if os.sep in python:
         python = os.path.abspath(python)
-    paths = environment.get("PYTHONPATH")
-    if paths:
-        environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
+    paths = [str(copy), str(scratch / "lib"), *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, paths))}
 
     try:
         with (scratch / "output.log").open("wb") as log:
             process = subprocess.Popen(  # noqa: S603 - the user's own interpreter and project
-                [python, "-u", "-B", probe.__file__, str(scratch)],
+                [python, "-u", "-B", "-m", "hansa.client.driver.flower.conversion", str(scratch)],
                 cwd=copy,
                 env=environment,
                 stdin=subprocess.DEVNULL,
@@ -156,9 +158,9 @@ def _run_script(python: str, copy: Path, scratch: Path, timeout: float) -> bool:
 
 
 def _summarize_output(log: Path) -> str:
-    """Return the end of the probe's output, with advice if a module is missing."""
+    """Return the end of the app's output, with advice if a module is missing."""
     with log.open(encoding="utf-8", errors="replace") as lines:
         summary = "".join(deque(lines, _QUOTED_LINES)).strip()
     if "ModuleNotFoundError" in summary:
-        summary += "\nInstall the app's dependencies and flwr 1.21 or later, or name its interpreter with --python"
+        summary += "\nInstall the app's dependencies, flwr 1.21 or later and safetensors, or name its interpreter with --python"
     return summary
