@@ -303,7 +303,6 @@ def test_resumed_run_skips_possibly_released_round(tmp_path: Path) -> None:
     drive(scenario())
 
 
-@pytest.mark.slow
 def test_exhausted_budget_withholds_answer(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=NAMES) as fed:
