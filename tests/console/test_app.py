@@ -147,7 +147,7 @@ def test_detail_sections_match_static_report(browser: Browser, tmp_path: Path) -
     assert len(linked) == static_report.count("<details>")
     for at in linked:
         status, _, part = browser.ask(at)
-        content = part.partition('<div id="detail">')[2].removesuffix("</div></section></main>\n</body></html>\n")
+        content = part.partition('<div id="detail">')[2].removesuffix("</div></section></main></body></html>")
         assert status == 200 and content and content in static_report, at
     assert browser.ask("/runs/run/details/nothing")[0] == 404
 

@@ -15,7 +15,7 @@ from hansa.console.app import Console
 from hansa.console.hub_runs import HubRuns
 from hansa.console.member import Member
 from hansa.console.member_logins import MemberLogins
-from hansa.console.operations.members_page import render_member
+from hansa.console.operations.members_page import render_members
 from hansa.console.sessions import Principal, Sessions
 from hansa.deployment import client
 from hansa.deployment.audit_log.reader import records
@@ -44,7 +44,7 @@ def test_certificate_warning_is_relative_to_lifetime(
     lifetime: float, kind: str, state: str, age: float, warning: str
 ) -> None:
     member = api.MemberView("<img src=x>", kind, state, "ab-cd", 0.0, lifetime, None)
-    row = "".join(render_member(member, 2 / 3 * lifetime, age * lifetime))
+    row = render_members("", "", [member], api.CredentialList({member.name: 2 / 3 * lifetime}, ()), age * lifetime)
     assert warning in row and "<img" not in row
     assert any(mark in row for mark in ("wrong", "caution", "bad")) == bool(warning)
 

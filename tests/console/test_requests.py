@@ -41,7 +41,7 @@ def test_owner_approves_and_refuses(tmp_path: Path) -> None:
     async def trial() -> None:
         async with running(tmp_path) as fake_node:
             _, _, page = await asyncio.to_thread(owner.ask, "/requests")
-            assert "name = &#x27;trial&#x27;" in page and "ada" in page
+            assert "name = &#39;trial&#39;" in page and "ada" in page
             assert 'href="/members"' not in page  # which the hub shows to operators only
             for method, body, headers in (
                 ("GET", b"", {}),

@@ -137,4 +137,4 @@ def test_networked_run_matches_scikit_learn(tmp_path: Path) -> None:
         hs.read_run(tmp_path / "peers").metrics["party_accuracy"]
     )
     # The scores of a node's test set stay on that node.
-    assert not read_results(hs.read_run(tmp_path / "node").status) and "server&#x27;s node" in report(tmp_path / "node")
+    assert not read_results(hs.read_run(tmp_path / "node").status) and "server&#39;s node" in report(tmp_path / "node")

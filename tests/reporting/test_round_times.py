@@ -11,9 +11,9 @@ import pytest
 import hansa as hs
 from hansa.artifacts.round_timing import OWN, RoundClock
 from hansa.artifacts.saved_run import read_run
-from hansa.reporting.html import duration
 from hansa.reporting.report import report
 from hansa.reporting.round_times import render_timing
+from hansa.reporting.units import duration
 from hansa.simulation import Device, Devices
 from hansa.testing import LeastSquares, regression
 from tests.monitoring.folders import record, write

@@ -350,7 +350,7 @@ INTERNAL: Final = {
     "hansa.monitoring.lineage": "hansa.reporting.lineage",
     "hansa.monitoring.model_file": "hansa.artifacts.model_file",
     "hansa.monitoring.pace": "hansa.artifacts.round_timing",
-    "hansa.monitoring.page": "hansa.reporting.html",
+    "hansa.monitoring.page": "hansa.reporting.units",
     "hansa.monitoring.part_file": "hansa.artifacts.part_file",
     "hansa.monitoring.participation": "hansa.reporting.participation",
     "hansa.monitoring.party_states": "hansa.artifacts.party_states",

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final, TextIO, final
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
-from hansa.reporting.html import duration
+from hansa.reporting.units import duration
 
 _INTERVAL_SECONDS: Final = 30.0
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from hansa.benchmarks.setting import TEST_SET, Benchmark
 from hansa.data.public import DATA_SETS
-from hansa.reporting.html import duration
+from hansa.reporting.units import duration
 from hansa.simulation.run import Run
 
 _WIDTH: Final = 110

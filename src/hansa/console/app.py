@@ -62,7 +62,7 @@ from hansa.errors import (
     Unavailable,
     Unreachable,
 )
-from hansa.reporting.style_sheet import STYLE
+from hansa.presentation.templating import render_page
 
 if TYPE_CHECKING:
     from hansa.console.member_logins import MemberLogins
@@ -281,9 +281,14 @@ class Console:
         self._offer_link()
 
         provider = "" if self._oidc is None else urlsplit(self._oidc.settings.issuer).netloc
-        admits_guests = self._guests is not None
-        federation = self._owner_view.federation
-        return HTMLResponse(pages.login(admits_guests, federation, provider=provider, exclusive=self._is_sso_only))
+        page = render_page(
+            "console/login/start.html",
+            top=pages.header({}, self._owner_view.federation),
+            admits_guests=self._guests is not None,
+            provider=provider,
+            is_sso_only=self._is_sso_only,
+        )
+        return HTMLResponse(page)
 
     def _confirm_login(self, request: Request, session_token: str) -> Response:
         """Return the reply to a successful login, which sets the session's cookie."""
@@ -404,7 +409,7 @@ def _load_static() -> Mapping[str, bytes]:
     """Return the files of ``static/``, and the reports' style sheet, which the console's own builds on."""
     files = (resources.files("hansa.console") / "static").iterdir()
     contents = {file.name: file.read_bytes() for file in files if PurePath(file.name).suffix in _MEDIA_TYPES}
-    return {**contents, "report.css": STYLE.encode()}
+    return {**contents, "report.css": render_page("report/style.css").encode()}
 
 
 async def _read_body(request: Request) -> bytes:

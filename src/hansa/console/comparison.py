@@ -8,40 +8,40 @@ from itertools import zip_longest
 
 from hansa.artifacts import metric_series
 from hansa.artifacts.saved_run import SavedRun
-from hansa.console.pages import badge, frame, make_run_url, panel
+from hansa.console.pages import make_run_url
 from hansa.console.run_rows import display_name
 from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import collapsible, paragraph, table
+from hansa.presentation.html_blocks import captioned
 from hansa.presentation.metric_text import format_metric
-from hansa.presentation.svg_charts import Series, text
+from hansa.presentation.svg_charts import Series
 from hansa.presentation.svg_plots import draw_probabilities
+from hansa.presentation.templating import render_page
 from hansa.reporting import facts
 from hansa.reporting.classification import ROC_AXES, select_result
 from hansa.reporting.compare import SETTINGS_HEADING, compare_runs
 from hansa.reporting.headline import strip_split
-from hansa.reporting.html import join_blocks
 
 
 def render_comparison(header: str, runs: Sequence[SavedRun]) -> str:
     """Render the comparison page: overlaid curves and the tables of ``hansa compare``."""
     names = _name_runs(runs)
-    links = ""
-    for run, name in zip(runs, names, strict=True):
-        status = facts.get_status(run)
-        status_badge = badge(status, facts.STATUS_CLASSES.get(status, "open"))
-        links += f'<li><a href="{make_run_url(run.folder.name)}">{text(name)}</a> {status_badge}</li>'
+    plotted = runs[: svg_charts.STYLES]  # as many as there are distinct line styles
+    in_view, folded = _draw_charts(plotted, names)
+    tables, notes = _tabulate(runs, names)
 
-    # The tables of a few runs are narrow enough to stand side by side.
-    layout = "grid" if len(runs) <= 3 else ""
-    tables = "".join(_render_tables(runs, names))
-    content = [
-        header,
-        f'<main><h1>Comparison</h1><ul class="compared">{links}</ul>',
-        _render_charts(runs[: svg_charts.STYLES], names, len(runs)),
-        f'<div class="{layout} tables">{tables}</div></main>',
-    ]
-
-    return frame("Comparison", content, styles=["runs.css"])
+    return render_page(
+        "console/run/comparison.html",
+        top=header,
+        runs=[
+            (name, make_run_url(run.folder.name), facts.get_status(run)) for run, name in zip(runs, names, strict=True)
+        ],
+        tones=facts.STATUS_CLASSES,
+        n_plotted=len(plotted),
+        in_view=[captioned(chart) for chart in in_view],
+        folded=[captioned(chart) for chart in folded],
+        tables=tables,
+        notes=notes,
+    )
 
 
 def _name_runs(runs: Sequence[SavedRun]) -> list[str]:
@@ -53,8 +53,8 @@ def _name_runs(runs: Sequence[SavedRun]) -> list[str]:
     return names
 
 
-def _render_tables(runs: Sequence[SavedRun], names: Sequence[str]) -> list[str]:
-    """Return a panel for each section of the comparison, the differing settings first."""
+def _tabulate(runs: Sequence[SavedRun], names: Sequence[str]) -> tuple[dict[str, Sequence[Sequence[str]]], list[str]]:
+    """Return the lines of each table by its title, the differing settings first, and the notes."""
     comparison = compare_runs(runs, names=names)
     head, *rows = comparison.lines()
     sections, sentences = _split_sections(rows, len(head))
@@ -63,14 +63,12 @@ def _render_tables(runs: Sequence[SavedRun], names: Sequence[str]) -> list[str]:
         sentences.append("For a networked run, messages and bytes count only what passed through the hub.")
 
     titles = sorted(sections, key=lambda title: title != SETTINGS_HEADING.capitalize())
-    panels = [panel(title, table(head, sections[title])) for title in titles]
+    tables: dict[str, Sequence[Sequence[str]]] = {title: [head, *sections[title]] for title in titles}
 
     experiment_lines = comparison.experiment_lines()
     if experiment_lines:
-        experiment_head, *experiment_rows = experiment_lines
-        panels.append(panel("Across seeds", table(experiment_head, experiment_rows)))
-    panels.append(panel("Notes", *map(paragraph, sentences)))
-    return panels
+        tables["Across seeds"] = experiment_lines
+    return tables, sentences
 
 
 def _split_sections(rows: Sequence[Sequence[str]], width: int) -> tuple[dict[str, list[list[str]]], list[str]]:
@@ -102,11 +100,8 @@ def _split_sections(rows: Sequence[Sequence[str]], width: int) -> tuple[dict[str
     return sections, sentences
 
 
-def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -> str:
-    """Render a chart of each metric: the quality metrics and epsilon in view, the rest folded.
-
-    ``runs`` are the first of ``total`` runs, as many as there are distinct line styles.
-    """
+def _draw_charts(runs: Sequence[SavedRun], names: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Draw each metric. Return the charts of the quality metrics and epsilon, and then those that are folded away."""
     curves = []
     evaluated_once = []
     others = []
@@ -126,10 +121,7 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
         else:
             evaluated_once.append(chart)
 
-    note = f"Only the first {len(runs)} of {total} runs are plotted." if total > len(runs) else ""
-    in_view = _arrange([*curves, *_draw_roc(runs, names), *evaluated_once])
-    folded = collapsible(f"{len(others)} other metrics", _arrange(others))
-    return panel("Metrics", paragraph(note, "faint"), in_view, folded)
+    return [*curves, *_draw_roc(runs, names), *evaluated_once], others
 
 
 def _list_metrics(runs: Sequence[SavedRun]) -> list[str]:
@@ -180,9 +172,3 @@ def _draw_roc(runs: Sequence[SavedRun], names: Sequence[str]) -> list[str]:
     if not series:
         return []
     return [draw_probabilities("ROC curve, each on its run's test data", series, ROC_AXES, diagonal=True)]
-
-
-def _arrange(charts: Sequence[str]) -> str:
-    if charts:
-        return f'<div class="charts">{join_blocks(charts)}</div>'
-    return ""

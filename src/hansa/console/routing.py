@@ -11,12 +11,14 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, final
 
+from markupsafe import Markup
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from hansa.console import pages
 from hansa.console.member_view import MemberView
 from hansa.console.sessions import Principal
+from hansa.presentation.templating import render_page
 
 PAGE_SIZE: Final = 50
 """The number of runs or audit records per page."""
@@ -31,7 +33,7 @@ class Context:
         request: the HTTP request.
         view: the runs and pages that the user may see.
         principal: the user.
-        csrf_token: the session's token, which every POST form must contain; see :func:`~hansa.console.pages.form`.
+        csrf_token: the session's token, which every POST form must contain. The macro ``form`` adds it.
         reauthenticate: raises a ``HansaError`` if the session has ended or its member was revoked. For long responses.
         is_cached: returns whether ``reauthenticate`` can answer without asking the hub. It raises if the session has ended.
         form: the fields of a POST request.
@@ -46,7 +48,7 @@ class Context:
     form: Mapping[str, str] = field(default_factory=dict)
 
     @property
-    def top(self) -> str:
+    def top(self) -> Markup:
         """The page header: the federation, the navigation and the user."""
         return pages.header(
             self.view.links, self.view.federation, self.principal, self.csrf_token, self.request.url.path
@@ -68,6 +70,10 @@ class Context:
     def query(self, name: str) -> str:
         """Return a query parameter, or "" if it is absent."""
         return self.request.query_params.get(name, "")
+
+    def render(self, template: str, /, **values: object) -> str:
+        """Render a page with this user's header and CSRF token."""
+        return render_page(template, top=self.top, csrf_token=self.csrf_token, **values)
 
     def error(self, message: str, status: int) -> Response:
         """Return an error page."""

@@ -7,10 +7,8 @@ from datetime import UTC, datetime
 from typing import Final
 
 from hansa.console.feed import RunEvent
-from hansa.console.pages import frame, make_run_url, option, panel, table
-from hansa.core.plurals import format_count
-from hansa.presentation.html_blocks import paragraph
-from hansa.presentation.svg_charts import text
+from hansa.console.pages import make_run_url
+from hansa.presentation.templating import render_page
 
 MAX_EVENTS: Final = 500
 """Maximum number of events on the page. The newest are shown."""
@@ -29,32 +27,23 @@ def render_log(header: str, name: str, events: Sequence[RunEvent], kind: str, qu
     matches = [
         event for event in events if kind in ("", event.kind) and query.lower() in f"{event.party} {event.text}".lower()
     ]
-    rows = [_render_cells(event) for event in reversed(matches[-MAX_EVENTS:])]
-
-    summary = f"{format_count(len(matches), 'event')} of {len(events):,}"
-    if len(matches) > MAX_EVENTS:
-        summary += f"; showing the newest {MAX_EVENTS}"
-
-    kinds = ["", *sorted({event.kind for event in events})]
-    choices = "".join(option(choice, choice or "all", kind) for choice in kinds)
-    run_url = make_run_url(name)
-
-    content = [
-        header,
-        f'<main><h1>Events of {text(name)}</h1><p><a href="{run_url}">Back to the run</a></p>',
-        f'<form action="{run_url}/log" class="toolbar"><label>Kind <select name="kind" aria-label="Kind">{choices}</select></label>',
-        f'<label>Text <input name="text" value="{text(query)}"></label> <button>Filter</button></form>',
-        paragraph(f"{summary}.", "faint"),
-        panel("", table(["time, UTC", "kind", "round", "party", "message"], rows, "log")),
-        "</main>",
-    ]
-    return frame(f"Events of {name}", content, styles=["runs.css"])
+    return render_page(
+        "console/run/log.html",
+        top=header,
+        name=name,
+        url=make_run_url(name),
+        kinds=["", *sorted({event.kind for event in events})],
+        kind=kind,
+        query=query,
+        rows=[_list_cells(event) for event in reversed(matches[-MAX_EVENTS:])],
+        n_matches=len(matches),
+        n_events=len(events),
+    )
 
 
-def _render_cells(event: RunEvent) -> list[str]:
+def _list_cells(event: RunEvent) -> list[str]:
     round_number = "" if event.round is None else f"{event.round:,}"
-    cells = [_format_time(event.time) or "–", event.kind, round_number, event.party, event.text]
-    return [text(cell) for cell in cells]
+    return [_format_time(event.time) or "–", event.kind, round_number, event.party, event.text]
 
 
 def _format_time(seconds: float | None) -> str:

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from time import monotonic
 from typing import Any, Final, TypeAlias, final
 
+from markupsafe import Markup
+
 from hansa.artifacts import metric_series
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, Tracker
 from hansa.artifacts.saved_run import SavedRun
-from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import paragraph
-from hansa.presentation.svg_charts import text
+from hansa.presentation.html_blocks import EMPTY, hero, paragraph
+from hansa.presentation.templating import render_page
 from hansa.reporting import details, headline
 
 Show: TypeAlias = Callable[[str], Callable[[str], Any]]
@@ -23,38 +24,15 @@ Show: TypeAlias = Callable[[str], Callable[[str], Any]]
 REDRAW_INTERVAL: Final = 0.2
 """Minimum seconds between redraws of a notebook progress bar."""
 
-_STYLE: Final = """
-.hansa-run { max-width: 60rem; font: 13px/1.5 system-ui, sans-serif; }
-.hansa-run .charts { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 19rem), 1fr)); gap: 1rem 1.5rem; }
-.hansa-run table { border-collapse: collapse; font-variant-numeric: tabular-nums; margin: 0.8rem 0; }
-.hansa-run td, .hansa-run th { text-align: right; padding: 0.15rem 0.7rem; }
-.hansa-run td:first-child, .hansa-run th:first-child { text-align: left; padding-left: 0; }
-"""
 
-
-def render_summary(run: SavedRun) -> str:
-    """Render a run's status, learning curves and metrics as an HTML fragment for a notebook."""
-    return (
-        f'<div class="hansa-run"><style>{svg_charts.STYLE}{_STYLE}</style>'
-        f"<p>{_render_status(run)}</p>{_render_baselines(run)}{details.curves(run)}{details.metrics(run)}</div>"
-    )
-
-
-def _render_status(run: SavedRun) -> str:
-    """Render how a run ended, followed by a line each for its cause and its privacy guarantees."""
+def render_summary(run: SavedRun, remarks: Sequence[str] = ()) -> str:
+    """Render a run's status, learning curves and metrics, and then ``remarks``, as an HTML fragment for a notebook."""
     status = metric_series.describe_status(str(run.status.get("status", "")), run.records)
-    seconds = run.number("seconds")
-    head = f"<strong>{text(run.name)}</strong>: {text(status)}"
-    if seconds is not None:
-        head += f" in {seconds:,.1f} s"
-
-    notes = [str(run.status.get("cause") or "")]
-    if run.statement:
-        notes += run.statement.summarize()
-    return head + "".join(f"<br>{text(note)}" for note in notes if note)
+    results = _render_baselines(run) + details.curves(run) + details.metrics(run)
+    return render_page("notebook/run.html", run=run, status=status, results=results, remarks=remarks)
 
 
-def _render_baselines(run: SavedRun) -> str:
+def _render_baselines(run: SavedRun) -> Markup:
     """Render what the parties gain, or else the baselines on the central test set; empty if the run has neither."""
     gains = run.gains
     if gains:
@@ -64,11 +42,11 @@ def _render_baselines(run: SavedRun) -> str:
     baselines = headline.get_baselines(metric, run.table("baselines"))
     points = [(record.round, value) for record, value in metric_series.series(run.records, metric)]
     if not baselines:
-        return ""
+        return EMPTY
 
     chart = headline.render_result_chart(metric, points, baselines, directions=run.directions)
     caveat = paragraph("" if gains is None else gains.verdict) + paragraph(headline.qualify_baselines(baselines))
-    return f'<div style="max-width: 34rem">{chart}</div>{caveat}'
+    return hero(chart) + caveat
 
 
 @final
@@ -111,19 +89,13 @@ class Notebook:
 
     def end(self, end: RunEnd) -> None:
         """Replace the bar with the run's final status."""
-        summary = f"{self._name}: {end.status} in {end.seconds:,.1f} s"
-        if end.cause:
-            summary += f"; {end.cause}"
-        self._redraw(f"<div>{text(summary)}</div>")
+        self._redraw(render_page("notebook/end.html", name=self._name, end=end))
 
     def _bar(self, done: int, caption: str) -> str:
         """Return the bar's HTML. If the number of rounds is unknown, the bar is indeterminate."""
-        attributes = ""
-        rounds = f"round {done}"
-        if self._rounds:
-            attributes = f' value="{done}" max="{self._rounds}"'
-            rounds += f" of {self._rounds}"
-        return f"<div>{text(self._name)} <progress{attributes}></progress> {rounds} &nbsp; {text(caption)}</div>"
+        return render_page(
+            "notebook/progress.html", title=self._name, unit="round", done=done, total=self._rounds, caption=caption
+        )
 
 
 @contextmanager

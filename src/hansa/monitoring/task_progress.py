@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from hansa.core.escaping import printable
 from hansa.monitoring.display import find_notebook_display, is_terminal
-from hansa.presentation.svg_charts import text
+from hansa.presentation.templating import render_page
 
 Advance: TypeAlias = Callable[[str], None]
 """Counts one task as done, given a short description of its outcome."""
@@ -50,8 +50,7 @@ def show_task_progress(enabled: bool | None, title: str, total: int, done: int =
 
 
 def _render_bar(title: str, done: int, total: int, outcome: str) -> str:
-    bar = f'<progress value="{done}" max="{total}"></progress>'
-    return f"<div>{text(title)} {bar} {done} of {total} &nbsp; {text(outcome)}</div>"
+    return render_page("notebook/progress.html", title=title, done=done, total=total, caption=outcome)
 
 
 @contextmanager

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
+
+from markupsafe import Markup
 
 from hansa.presentation.answer_view import AnswerView, TablePath, format_path
 from hansa.presentation.effects import make_model_table
 from hansa.presentation.figure import make_figure
-from hansa.presentation.html_blocks import collapsible, paragraph, table
+from hansa.presentation.html_blocks import EMPTY, paragraph, paragraphs, table
 from hansa.presentation.number_formats import DASH, explain_mark, format_cell
 from hansa.presentation.plots.choice import (
     COLLECTIONS,
@@ -18,36 +20,32 @@ from hansa.presentation.plots.choice import (
     has_plots,
     repeats_first_table,
 )
-from hansa.presentation.svg_charts import read_size, text
+from hansa.presentation.svg_charts import read_size
+from hansa.presentation.templating import render_macro, render_page
 
 MAX_ROWS: Final = 200
 """The maximum number of rows that a table shows."""
 _MAX_OPEN_ROWS: Final = 30
 """A longer table is collapsed if a plot shows it, as a survival curve does."""
 _FORMATTED: Final = "formatted"
-_NOTEBOOK_STYLE: Final = (
-    ".hansa-answer .wide { overflow-x: auto; } .hansa-answer th[scope=row] { text-align: left; }"
-    " .hansa-answer td { text-align: right; white-space: nowrap; } .hansa-answer svg { max-width: 100%; height: auto; }"
-    " .hansa-answer .faint { font-size: 0.9em; opacity: 0.8; }"
-)
 
 
-def render_for_notebook(answer: AnswerView) -> str:
-    """Render an answer as a fragment with its own styles."""
+def render_for_notebook(answer: AnswerView, remarks: Sequence[str] = ()) -> str:
+    """Render an answer as a fragment with its own styles, followed by ``remarks``."""
 
     def embed(chart: str) -> str:
         return make_figure([Plot((), chart)]).svg
 
     content = _render_answer(answer, {}, (), draw_table(answer, {}), embed)
-    return f'<div class="hansa-answer"><style>{_NOTEBOOK_STYLE}</style>{content}</div>'
+    return render_page("notebook/answer.html", content=content, remarks=remarks)
 
 
-def render_for_report(answer: AnswerView, query: Mapping[str, Any]) -> str:
+def render_for_report(answer: AnswerView, query: Mapping[str, Any]) -> Markup:
     """Render an answer for a page that has the report's style sheet. ``query`` has the name and settings of its query."""
     return _render_answer(answer, query, (), draw_table(answer, query), _embed_in_report)
 
 
-def render_further_tables(answer: AnswerView, query: Mapping[str, Any]) -> str:
+def render_further_tables(answer: AnswerView, query: Mapping[str, Any]) -> Markup:
     """Render what :func:`render_for_report` shows below the answer's own table."""
     return _render_further_tables(answer, query, (), _embed_in_report)
 
@@ -58,7 +56,7 @@ def _embed_in_report(chart: str) -> str:
     return chart.replace('<svg class="chart"', f'<svg class="chart sized" width="{1.2 * width:.0f}"', 1)
 
 
-def render_table(answer: AnswerView) -> str:
+def render_table(answer: AnswerView) -> Markup:
     """Render an answer's own table, with notes on suppressed cells and omitted rows."""
     columns = [[format_cell(cell) for cell in cells[:MAX_ROWS]] for cells in answer.list_cells()]
     rows = list(zip(answer.rows[:MAX_ROWS], *columns, strict=True))
@@ -75,30 +73,24 @@ def render_table(answer: AnswerView) -> str:
 
 def _render_answer(
     answer: AnswerView, query: Mapping[str, Any], path: TablePath, charts: list[str], embed: Callable[[str], str]
-) -> str:
+) -> Markup:
     """Render an answer's table, notes, remarks and ``charts``, and then its further tables."""
     if repeats_first_table(answer):
         return _render_further_tables(answer, query, path, embed)
 
-    full_table = render_table(answer)
     short_form = answer.tables.get(_FORMATTED) if answer.kind == "table_one" else make_model_table(answer)
-    if short_form is not None:
-        numbers = render_table(short_form) + collapsible("All numbers", full_table)
-    elif charts and (len(answer.rows) > _MAX_OPEN_ROWS or answer.kind == "meta_analysis"):
-        numbers = collapsible("All numbers", full_table)
-    else:
-        numbers = full_table
+    short_table = EMPTY if short_form is None else render_table(short_form)
+    plot_suffices = bool(charts) and (len(answer.rows) > _MAX_OPEN_ROWS or answer.kind == "meta_analysis")
+    is_folded = short_form is not None or plot_suffices
 
     notes = "; ".join(f"{name.replace('_', ' ')}: {format_cell(value)}" for name, value in answer.notes.items())
     remarks = answer.remarks if short_form is None else [*answer.remarks, *short_form.remarks]
-    paragraphs = [notes, _describe_accounting(answer), " ".join(dict.fromkeys(remarks))]
-    small_print = "".join(paragraph(content, "faint") for content in paragraphs)
+    small_print = paragraphs([notes, _describe_accounting(answer), " ".join(dict.fromkeys(remarks))], "faint")
 
-    figures = "".join(f"<div>{embed(chart)}</div>" for chart in charts)
-    own_content = f"<div>{numbers}{small_print}</div><div>{figures}</div>"
-    if not answer.rows:
-        own_content = f"<div>{figures}{small_print}</div>"
-    return f'<div class="analysis">{own_content}</div>{_render_further_tables(answer, query, path, embed)}'
+    html = render_macro(
+        "answer.html", "analysis", short_table, render_table(answer), is_folded, small_print, map(embed, charts)
+    )
+    return html + _render_further_tables(answer, query, path, embed)
 
 
 def _describe_accounting(answer: AnswerView) -> str:
@@ -109,7 +101,7 @@ def _describe_accounting(answer: AnswerView) -> str:
 
 def _render_further_tables(
     answer: AnswerView, query: Mapping[str, Any], path: TablePath, embed: Callable[[str], str]
-) -> str:
+) -> Markup:
     blocks = []
     for name, further in answer.tables.items():
         if answer.kind == "table_one" and name == _FORMATTED:
@@ -120,10 +112,8 @@ def _render_further_tables(
         content = _render_answer(further, further_query, (*path, name), charts, embed)
 
         title = format_path((*path, name))
-        if answer.is_covariance(name):
-            blocks.append(collapsible(title, content))
-        elif answer.kind in COLLECTIONS and not path:
-            blocks.append(f'<h3 class="analysis-name">{text(title)}</h3>{content}')
-        else:
-            blocks.append(f'<p class="table-name"><strong>{text(title)}</strong></p>{content}')
-    return "".join(blocks)
+        is_analysis = answer.kind in COLLECTIONS and not path
+        blocks.append(
+            render_macro("answer.html", "further_table", title, content, answer.is_covariance(name), is_analysis)
+        )
+    return EMPTY.join(blocks)

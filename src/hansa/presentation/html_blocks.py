@@ -1,38 +1,71 @@
-"""The HTML elements that reports and notebooks share. They escape all text, so untrusted names cannot inject markup."""
+"""The macros of ``templates/blocks.html``, for sections that are only a sequence of paragraphs, tables and charts.
+
+Each is empty if it has no content. An argument ``kind`` is a CSS class. An argument ``svg`` is not escaped, so it must
+come from a function that draws a chart.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Final
 
-from hansa.presentation.svg_charts import text
+from markupsafe import Markup
 
+from hansa.presentation.templating import render_macro
 
-def collapsible(title: str, *content: str) -> str:
-    """Render a collapsible ``<details>`` section; empty if it has no content."""
-    inside = "\n".join(filter(None, content))
-    if inside:
-        return f"<details><summary>{text(title)}</summary><div>\n{inside}\n</div></details>"
-    return ""
+EMPTY: Final = Markup()
 
-
-def paragraph(content: str, kind: str = "") -> str:
-    """Render escaped text as a paragraph; empty if there is no text."""
-    attribute = f' class="{kind}"' if kind else ""
-    return f"<p{attribute}>{text(content)}</p>" if content else ""
+_render_block: Final = partial(render_macro, "blocks.html")
 
 
-def table(head: Sequence[str], rows: Sequence[Sequence[str]], foot: Sequence[str] = (), kind: str = "numbers") -> str:
-    """Return a table; the first cell of each row is its heading."""
-    if not rows:
-        return ""
-
-    names = "".join(f'<th scope="col">{text(cell)}</th>' if cell else "<td></td>" for cell in head)
-    thead = f"<thead><tr>{names}</tr></thead>" if any(head) else ""
-    tbody = f"<tbody>{''.join(map(_row, rows))}</tbody>"
-    tfoot = f"<tfoot>{_row(foot)}</tfoot>" if foot else ""
-    return f'<div class="wide" tabindex="0"><table class="{kind}">{thead}{tbody}{tfoot}</table></div>'
+def paragraph(content: str, kind: str = "") -> Markup:
+    """Render a paragraph."""
+    return _render_block("paragraph", content, kind)
 
 
-def _row(cells: Sequence[str]) -> str:
-    values = "".join(f"<td>{text(cell)}</td>" for cell in cells[1:])
-    return f'<tr><th scope="row">{text(cells[0])}</th>{values}</tr>'
+def paragraphs(contents: Iterable[str], kind: str = "") -> Markup:
+    """Render a paragraph for each text."""
+    return EMPTY.join(paragraph(content, kind) for content in contents)
+
+
+def preformatted(content: str) -> Markup:
+    """Render text with its line breaks and spaces."""
+    return _render_block("preformatted", content)
+
+
+def table(
+    head: Sequence[str], rows: Sequence[Sequence[object]], kind: str = "numbers", foot: Sequence[str] = ()
+) -> Markup:
+    """Render a table; the first cell of each row is its heading."""
+    return _render_block("table", head, rows, kind, foot)
+
+
+def key_value_table(rows: Iterable[tuple[str, object]], head: Sequence[str] = ()) -> Markup:
+    """Render a left-aligned table of two columns."""
+    return table(head, list(rows), "words")
+
+
+def definition_list(values: Mapping[str, object]) -> Markup:
+    """Render the values that are not empty, each beside its label."""
+    return _render_block("definition_list", values)
+
+
+def figures(tiles: Iterable[tuple[str, str, str]]) -> Markup:
+    """Render a grid of (name, value, note) tiles."""
+    return _render_block("figures", list(tiles))
+
+
+def captioned(svg: str, caption: str = "") -> Markup:
+    """Render a chart, and its caption if it has one."""
+    return _render_block("captioned", svg, caption)
+
+
+def hero(svg: str) -> Markup:
+    """Render a chart that stands alone."""
+    return _render_block("hero", svg)
+
+
+def chart_grid(cells: Iterable[Markup]) -> Markup:
+    """Render :func:`captioned` charts side by side."""
+    return _render_block("chart_grid", list(cells))

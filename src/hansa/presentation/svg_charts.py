@@ -599,7 +599,12 @@ def _count_decimals(axis_ticks: Sequence[float]) -> int:
 
 def text(value: object) -> str:
     """Escape a value for HTML text or attributes, replacing forbidden characters with U+FFFD."""
-    return html.escape(_FORBIDDEN.sub("�", str(value)), quote=True)
+    return html.escape(replace_forbidden(str(value)), quote=True)
+
+
+def replace_forbidden(value: str) -> str:
+    """Replace the characters that XML cannot hold, or that reorder text, with U+FFFD."""
+    return _FORBIDDEN.sub("�", value)
 
 
 # Control characters, lone surrogates and bidirectional formatting characters.

@@ -27,7 +27,6 @@ from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.reasons import TooFewParties
 from hansa.errors import ConfigError, nearest
 from hansa.plan import Plan
-from hansa.presentation.svg_charts import text
 from hansa.remote import job as jobs
 from hansa.remote.job import Job, notify
 from hansa.remote.plan_source import PlanSource, Roles, read_source
@@ -57,12 +56,7 @@ class Nodes(list[NodeEntry]):
         return _format_table(listing.HEADS, listing.list_rows(self))
 
     def _repr_html_(self) -> str:
-        details = [
-            f"<details><summary>Columns of {text(printable(name))}</summary>"
-            f"{listing.render_table(*listing.compare_columns(datasets))}</details>"
-            for name, datasets in listing.group_by_name(self).items()
-        ]
-        return listing.render_table(listing.HEADS, listing.list_rows(self)) + "".join(details)
+        return listing.render_table(listing.HEADS, listing.list_rows(self), self)
 
 
 @final

@@ -31,7 +31,7 @@ from hansa.monitoring.display import render_summary
 from hansa.monitoring.run_folder import numbered
 from hansa.plan import Plan
 from hansa.presentation.answer_html import render_for_notebook
-from hansa.presentation.svg_charts import text
+from hansa.presentation.html_blocks import preformatted
 from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.statement import Statement
 from hansa.remote.download import Download
@@ -349,9 +349,9 @@ class RemoteRun(Run):
         if answer is not None:
             return render_for_notebook(answer)
         if result_table.get_answer(self.saved.status, "text"):
-            return f"<pre>{text(self.summary())}</pre>"
-        notes = "".join(f"<p>{text(sentence)}</p>" for sentence in self._elsewhere)
-        return render_summary(replace(self.saved, status={**self.saved.status, "name": self._view.name})) + notes
+            return str(preformatted(self.summary()))
+        named = replace(self.saved, status={**self.saved.status, "name": self._view.name})
+        return render_summary(named, self._elsewhere)
 
 
 def _read_provenance(saved: SavedRun) -> Provenance:

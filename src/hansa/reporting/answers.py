@@ -11,21 +11,23 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
+from markupsafe import Markup
+
 from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
 from hansa.presentation.answer_html import render_for_report, render_further_tables, render_table
-from hansa.presentation.html_blocks import paragraph
+from hansa.presentation.html_blocks import EMPTY, figures, key_value_table, paragraph, paragraphs, preformatted
 from hansa.presentation.number_formats import DASH, format_cell
 from hansa.presentation.plots.choice import COLLECTIONS, draw_table
-from hansa.presentation.svg_charts import text
+from hansa.presentation.templating import render_macro
 from hansa.reporting import answer_files, facts, fleet
 from hansa.reporting.facts import format_setting
-from hansa.reporting.html import figures, join_blocks, key_value_table
 from hansa.reporting.methods.paragraph import write_methods
 from hansa.reporting.methods.withheld import list_withheld
 
 CSV: Final = "answer.csv"
 """The name under which a browser downloads the answer."""
+_TEMPLATE: Final = "report/answers.html"
 _MAX_INLINE_CSV: Final = 1 << 20
 """The maximum length of a CSV file that a static page embeds."""
 _STACKED_KINDS: Final = (*COLLECTIONS, "table_one", "meta_analysis")
@@ -86,7 +88,7 @@ def _describe_fleet_question(run: SavedRun) -> str:
     return f"What values do the devices have for {format_setting(list(measurements))}?"
 
 
-def render_answer(run: SavedRun, at: str) -> str:
+def render_answer(run: SavedRun, at: str) -> Markup:
     """Render an analysis's question and, once it has one, its answer.
 
     Args:
@@ -100,44 +102,44 @@ def render_answer(run: SavedRun, at: str) -> str:
     if answer is None:
         printed = result_table.get_answer(run.status, "text")
         if printed:
-            return f"{question}<pre>{text(printed)}</pre>{_render_download(run, at)}"
+            return question + preformatted(printed) + _render_download(run, at)
         return question + paragraph(_explain_absence(run))
 
     query = {**settings, "name": name}
+    file_locations = render_macro(_TEMPLATE, "file_locations", at, answer_files.ARCHIVE, answer_files.FOLDER)
     if answer.kind in _STACKED_KINDS:
-        return question + render_for_report(answer, query) + _render_download(run, at) + _render_file_locations(at)
+        return question + render_for_report(answer, query) + _render_download(run, at) + file_locations
 
     notes = [(key.replace("_", " "), format_cell(value), "") for key, value in answer.notes.items()]
-    remarks = "".join(paragraph(remark, "faint") for remark in answer.remarks)
-    charts = f'<div class="charts">{join_blocks(draw_table(answer, query))}</div>'
-    numbers = f"<div>{render_table(answer)}{_render_download(run, at)}</div>"
-    main = f'{figures(notes)}{_render_accounting(run)}{remarks}<div class="answer">{charts}{numbers}</div>'
-    return question + main + render_further_tables(answer, query) + _render_file_locations(at)
+    summary = figures(notes) + _render_accounting(run) + paragraphs(answer.remarks, "faint")
+    numbers = render_table(answer) + _render_download(run, at)
+    main = render_macro(_TEMPLATE, "side_by_side", draw_table(answer, query), numbers)
+    return question + summary + main + render_further_tables(answer, query) + file_locations
 
 
-def render_withheld(run: SavedRun) -> str:
+def render_withheld(run: SavedRun) -> Markup:
     """Render what the answer lacks, and why; empty if the run has no answer."""
     answer = result_table.read_answer(run.status)
     if answer is None:
-        return ""
+        return EMPTY
 
     rows = list_withheld(answer, may_suppress=facts.get_min_rows(run) > 1)
     return key_value_table(rows) or paragraph("Nothing was withheld.")
 
 
-def render_methods(run: SavedRun) -> str:
+def render_methods(run: SavedRun) -> Markup:
     """Render the methods paragraph; empty if the run has no answer."""
-    return "".join(map(paragraph, write_methods(run)))
+    return paragraphs(write_methods(run))
 
 
-def _render_accounting(run: SavedRun) -> str:
+def _render_accounting(run: SavedRun) -> Markup:
     """Render the rows and sites behind the answer as tiles; empty if they were not counted."""
     lines = result_table.get_answer(run.status, "accounting").splitlines()
     counts = [row for row in csv.reader(lines[1:]) if len(row) == 2]
     return figures((step, count or DASH, "" if count else "withheld") for step, count in counts)
 
 
-def _render_download(run: SavedRun, at: str) -> str:
+def _render_download(run: SavedRun, at: str) -> Markup:
     """Render the link to the answer's CSV file; empty if a static page would have to embed too large a file."""
     content = result_table.get_answer(run.status, "csv")
     if at:
@@ -145,18 +147,9 @@ def _render_download(run: SavedRun, at: str) -> str:
     elif len(content) <= _MAX_INLINE_CSV:
         url = f"data:text/csv;charset=utf-8,{quote(content, errors='replace')}"
     else:
-        return ""
+        return EMPTY
 
-    return f'<p class="above screen"><a href="{text(url)}" download="{CSV}">Download as CSV</a></p>'
-
-
-def _render_file_locations(at: str) -> str:
-    """Render where to get all tables and figures: from the console, or from the folder beside a static page."""
-    if at:
-        return f'<p class="screen"><a href="{text(at + answer_files.ARCHIVE)}">Download all tables and figures</a></p>'
-    return paragraph(
-        f"The run's folder has all tables and figures as files, in {answer_files.FOLDER}/.", "faint screen"
-    )
+    return render_macro(_TEMPLATE, "download", url, CSV)
 
 
 def _explain_absence(run: SavedRun) -> str:

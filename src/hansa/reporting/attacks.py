@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from markupsafe import Markup
+
 from hansa.artifacts.saved_run import SavedRun
-from hansa.presentation.html_blocks import paragraph
+from hansa.presentation.html_blocks import EMPTY, paragraph
 
 
-def render_attacks(run: SavedRun) -> str:
+def render_attacks(run: SavedRun) -> Markup:
     """Render the warnings about the run's attacks, and then the notes on them; empty if it had no attacks."""
     if not run.table("settings").get("attacks"):
-        return ""
+        return EMPTY
 
     effect = run.table("attack_effect")
     if not effect:
@@ -17,7 +19,7 @@ def render_attacks(run: SavedRun) -> str:
 
     warnings = [paragraph(f"Warning: {warning}.") for warning in _get_sentences(effect.get("warnings"))]
     notes = [paragraph(_punctuate(note)) for note in _get_sentences(effect.get("notes"))]
-    return "".join([*warnings, *notes])
+    return EMPTY.join([*warnings, *notes])
 
 
 def _get_sentences(stored: object) -> list[str]:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from markupsafe import Markup
+
 from hansa.artifacts.classification import Classification, read_results
 from hansa.artifacts.saved_run import SavedRun
 from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import paragraph
+from hansa.presentation.html_blocks import captioned, paragraph
 from hansa.presentation.svg_charts import Series, number
 from hansa.presentation.svg_plots import draw_heatmap, draw_probabilities
 from hansa.reporting import facts
@@ -26,7 +28,7 @@ def select_result(run: SavedRun) -> Classification | None:
     return next((result for result in read_results(run.status) if result.confusion), None)
 
 
-def draw_classification(run: SavedRun) -> list[str]:
+def draw_classification(run: SavedRun) -> list[Markup]:
     """Return the ROC chart and the confusion matrix, each with its caption; nothing if the run has no counts."""
     result = select_result(run)
     if result is None:
@@ -47,7 +49,7 @@ def draw_classification(run: SavedRun) -> list[str]:
     )
     caption = f"{_describe_evaluation(run, result)} {_describe_rates(result, classes)}"
 
-    return [_draw_roc(result, classes), matrix + paragraph(caption, "faint")]
+    return [_draw_roc(result, classes), captioned(matrix, caption)]
 
 
 def _name_classes(run: SavedRun, n_classes: int) -> list[str]:
@@ -73,7 +75,7 @@ def _describe_evaluation(run: SavedRun, result: Classification) -> str:
     return f"The {model} on {number(n_examples)} examples of {where}."
 
 
-def _draw_roc(result: Classification, classes: Sequence[str]) -> str:
+def _draw_roc(result: Classification, classes: Sequence[str]) -> Markup:
     """Return the ROC chart with its caption. If there are more classes than line styles, it shows the worst."""
     if not result.curves:
         return paragraph("There is no ROC curve, because all test examples have the same class.", "faint")
@@ -93,7 +95,7 @@ def _draw_roc(result: Classification, classes: Sequence[str]) -> str:
         notes.append(f"The scores are binned, which changes an AUC by at most {error:.2g}.")
 
     title = "ROC curve" if len(classes) == 2 else "ROC curves, one class against the rest"
-    return draw_probabilities(title, series, ROC_AXES, diagonal=True) + paragraph(" ".join(notes), "faint")
+    return captioned(draw_probabilities(title, series, ROC_AXES, diagonal=True), " ".join(notes))
 
 
 def _describe_rates(result: Classification, classes: Sequence[str]) -> str:

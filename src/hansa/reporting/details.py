@@ -10,6 +10,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from markupsafe import Markup
+
 from hansa.artifacts import emulation_labels, metric_series
 from hansa.artifacts.credit import total_credits
 from hansa.artifacts.manifest import flatten
@@ -22,15 +24,24 @@ from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import collapsible, paragraph, table
+from hansa.presentation.html_blocks import (
+    EMPTY,
+    captioned,
+    chart_grid,
+    key_value_table,
+    paragraph,
+    paragraphs,
+    preformatted,
+    table,
+)
 from hansa.presentation.metric_text import format_metric
-from hansa.presentation.svg_charts import Series, number, text
+from hansa.presentation.svg_charts import Series, number
 from hansa.reporting import facts
 from hansa.reporting.headline import get_baselines, strip_split
-from hansa.reporting.html import join_blocks, key_value_table, size
 from hansa.reporting.participation import render_participation
 from hansa.reporting.robust_verdicts import summarize_verdicts
 from hansa.reporting.round_times import render_timing
+from hansa.reporting.units import size
 
 MAX_ROWS: Final = 200
 """The maximum number of rows in a table of notes, failures, verdicts or credits."""
@@ -57,24 +68,7 @@ class Detail:
 
     title: str
     has_content: Callable[[SavedRun], object]
-    render: Callable[[SavedRun], str]
-
-
-def render_details(run: SavedRun, at: str = "") -> list[str]:
-    """Render the collapsible sections, skipping those without content.
-
-    Args:
-        run: the run.
-        at: the URL prefix from which sections are loaded on demand; empty to inline them all.
-    """
-    if at:
-        link = '<p><a class="later" href="{}{}">Open this section</a></p>'
-        return [
-            collapsible(detail.title, link.format(at, name))
-            for name, detail in DETAILS.items()
-            if detail.has_content(run)
-        ]
-    return [collapsible(detail.title, detail.render(run)) for detail in DETAILS.values()]
+    render: Callable[[SavedRun], Markup]
 
 
 def render_party_charts(run: SavedRun, only: str = "", skip: str = "") -> list[str]:
@@ -126,7 +120,7 @@ def _badness(value: float, small_is_better: bool) -> float:
     return number_value if small_is_better else -number_value
 
 
-def metrics(run: SavedRun) -> str:
+def metrics(run: SavedRun) -> Markup:
     """Return a table of all metrics: the first value, the last and the best."""
     rows = []
     for metric in metric_series.list_metric_names(run.records):
@@ -150,10 +144,10 @@ def _number(value: float | None) -> str:
     return "not finite" if value is None else number(value)
 
 
-def _render_verdicts(run: SavedRun) -> str:
+def _render_verdicts(run: SavedRun) -> Markup:
     summaries = summarize_verdicts(run.records)
     if not summaries:
-        return ""
+        return EMPTY
     rows = [
         [
             summary.party,
@@ -170,10 +164,10 @@ def _render_verdicts(run: SavedRun) -> str:
     return paragraph(caption, "faint") + html + _truncation_note(len(summaries), len(rows), "metrics.jsonl")
 
 
-def _render_credits(run: SavedRun) -> str:
+def _render_credits(run: SavedRun) -> Markup:
     totals = total_credits(run.records)
     if not totals:
-        return ""
+        return EMPTY
     rows = [
         [total.party, f"{total.rounds:,}", number(total.value), number(total.error) if total.error else "none"]
         for total in totals[:MAX_ROWS]
@@ -186,10 +180,10 @@ def _render_credits(run: SavedRun) -> str:
     return paragraph(caption, "faint") + html + _truncation_note(len(totals), len(rows), "metrics.jsonl")
 
 
-def _render_baselines(run: SavedRun) -> str:
+def _render_baselines(run: SavedRun) -> Markup:
     baselines = {name: values for name, values in run.table("baselines").items() if isinstance(values, Mapping)}
     if not baselines:
-        return ""
+        return EMPTY
 
     metric_names = list(dict.fromkeys(metric for values in baselines.values() for metric in values))
     final = {}
@@ -210,12 +204,12 @@ def _render_baselines(run: SavedRun) -> str:
     )
 
 
-def curves(run: SavedRun) -> str:
+def curves(run: SavedRun) -> Markup:
     """Return a chart of each metric over the rounds, and over virtual time where there is one."""
     records = run.records
     groups = curve_groups(run)
     if not groups:
-        return ""
+        return EMPTY
 
     charts = [_render_curve(run, chart, metric_by_line, virtual=False) for chart, metric_by_line in groups.items()]
 
@@ -227,7 +221,7 @@ def curves(run: SavedRun) -> str:
             ):
                 charts.append(_render_curve(run, chart, metric_by_line, virtual=True))
 
-    return f'<div class="charts">{"".join(charts)}</div>'
+    return chart_grid(charts)
 
 
 def curve_groups(run: SavedRun) -> dict[str, dict[str, str]]:
@@ -265,7 +259,7 @@ def baseline_levels(run: SavedRun, metrics: Mapping[str, str]) -> dict[str, floa
     return get_baselines(tested, run.table("baselines"))
 
 
-def _render_curve(run: SavedRun, stem: str, metrics: Mapping[str, str], *, virtual: bool) -> str:
+def _render_curve(run: SavedRun, stem: str, metrics: Mapping[str, str], *, virtual: bool) -> Markup:
     """Render the chart named ``stem``, with a line for each of ``metrics``, over virtual time or else over rounds."""
 
     def get_x(record: RoundRecord) -> float:
@@ -293,7 +287,7 @@ def _render_curve(run: SavedRun, stem: str, metrics: Mapping[str, str], *, virtu
     else:
         chart = svg_charts.lines(f"{name} over rounds", series, "round", whole=True)
 
-    return f"<div>{chart}{paragraph(remark, 'faint')}</div>"
+    return captioned(chart, remark)
 
 
 def _chart_and_line(metric: str) -> tuple[str, str]:
@@ -324,15 +318,15 @@ def _chart_and_line(metric: str) -> tuple[str, str]:
     return metric, metric
 
 
-def _render_emulation(run: SavedRun) -> str:
+def _render_emulation(run: SavedRun) -> Markup:
     """Render the remark above the messages of a run that emulated its secure sums; empty for any other run."""
     remark = emulation_labels.qualify_traffic(run.secure_sum_emulation)
-    return paragraph(f"The messages of this simulation{remark}:") if remark else ""
+    return paragraph(f"The messages of this simulation{remark}:") if remark else EMPTY
 
 
-def _render_traffic(traffic: Mapping[str, Mapping[str, int]]) -> str:
+def _render_traffic(traffic: Mapping[str, Mapping[str, int]]) -> Markup:
     if not traffic:
-        return ""
+        return EMPTY
 
     total_bytes = sum(counts["bytes"] for counts in traffic.values())
     largest_first = sorted(traffic.items(), key=lambda item: -item[1]["bytes"])
@@ -354,13 +348,13 @@ def _format_percentage(part: float, whole: float) -> str:
     return "< 1%" if 0 < part / whole < 0.005 else f"{part / whole:.0%}"
 
 
-def _render_failures(run: SavedRun) -> str:
+def _render_failures(run: SavedRun) -> Markup:
     failures = run.table("failures")
     rows = list(failures.items())[:MAX_ROWS]
     return key_value_table(rows, ("party", "error")) + _truncation_note(len(failures), len(rows), "status.json")
 
 
-def _render_notes(run: SavedRun) -> str:
+def _render_notes(run: SavedRun) -> Markup:
     notes = [(str(record.round), record.note) for record in run.records if record.note]
     parts = [
         key_value_table(notes[:MAX_ROWS], ("round", "note")),
@@ -370,13 +364,13 @@ def _render_notes(run: SavedRun) -> str:
         lines = "One line" if run.unread == 1 else f"{run.unread} lines"
         parts.append(paragraph(f"{lines} of metrics.jsonl could not be parsed.", "faint"))
 
-    return "".join(parts)
+    return EMPTY.join(parts)
 
 
-def _truncation_note(total: int, n_shown: int, file: str) -> str:
+def _truncation_note(total: int, n_shown: int, file: str) -> Markup:
     if total > n_shown:
         return paragraph(f"The first {n_shown} of {total:,}; all are in {file}.", "faint")
-    return ""
+    return EMPTY
 
 
 def _defaults(run: SavedRun) -> list[tuple[str, Any]]:
@@ -394,15 +388,15 @@ def _defaults(run: SavedRun) -> list[tuple[str, Any]]:
     return [(name, "none" if value is None else value) for name, value in effective.items() if name not in explicit]
 
 
-def _render_party_metrics(run: SavedRun) -> str:
+def _render_party_metrics(run: SavedRun) -> Markup:
     # The primary metric's chart is in the section on the participants.
     charts = render_party_charts(run, skip=metric_series.select_primary_metric(run.records, directions=run.directions))
-    return f'<div class="charts">{join_blocks(charts)}</div>' if charts else ""
+    return chart_grid(map(captioned, charts))
 
 
-def _render_plan(run: SavedRun) -> str:
+def _render_plan(run: SavedRun) -> Markup:
     digest = run.status.get("digest")
-    plan = f"<pre>{text(respell_text(run.plan, 'standard'))}</pre>" if run.plan.strip() else ""
+    plan = preformatted(respell_text(run.plan, "standard"))
 
     has_data_table = "data" in facts.get_table(run.table("statement"), "settings")
     if has_data_table and not facts.reads_plan_data(run):
@@ -412,17 +406,17 @@ def _render_plan(run: SavedRun) -> str:
     return plan
 
 
-def _render_environment(run: SavedRun) -> str:
+def _render_environment(run: SavedRun) -> Markup:
     rows = key_value_table(flatten(run.environment).items())
     if rows and not run.virtual:
         return paragraph("This is the hub's; the nodes' may differ.", "faint") + rows
     return rows
 
 
-def _render_threats(run: SavedRun) -> str:
+def _render_threats(run: SavedRun) -> Markup:
     if run.statement is None:
-        return ""
-    return "".join(paragraph(threat) for threat in run.statement.threats)
+        return EMPTY
+    return paragraphs(run.statement.threats)
 
 
 def _in_any_round(get_content: Callable[[RoundRecord], object]) -> Callable[[SavedRun], bool]:

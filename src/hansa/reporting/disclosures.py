@@ -11,25 +11,27 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from markupsafe import Markup
+
 from hansa.artifacts import emulation_labels
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.plurals import format_count
 from hansa.core.protocol import OBSERVER
-from hansa.presentation.html_blocks import paragraph
-from hansa.presentation.svg_charts import text
+from hansa.presentation.html_blocks import EMPTY, key_value_table, paragraph
+from hansa.presentation.templating import render
 from hansa.privacy.statement import Disclosure, Statement
 from hansa.reporting import facts
-from hansa.reporting.html import key_value_table, size
+from hansa.reporting.units import size
 
 _HUB: Final = "hub"
 _MAX_MACHINES: Final = 6
 
 
-def render_disclosures(run: SavedRun) -> str:
+def render_disclosures(run: SavedRun) -> Markup:
     """Render the protocol's declared disclosures, in the past tense only for messages that were counted."""
     statement = run.statement
     if statement is None:
-        return ""
+        return EMPTY
 
     started = facts.has_started(run)
     ended = facts.get_status(run) in facts.ENDED
@@ -40,16 +42,8 @@ def render_disclosures(run: SavedRun) -> str:
     possible = [disclosure for disclosure in statement.disclosures if _was_sent(run, disclosure) is None]
     lead, possible_verb = _introduce(run, any_sent=bool(sent), any_possible=bool(possible))
 
-    cards = _render_cards(run, sent, "received") + _render_cards(run, possible, possible_verb)
-    if cards:
-        html = paragraph(f"{lead} Each is described by what its receiver learns.") + f'<div class="cards">{cards}</div>'
-    else:
-        html = paragraph(lead)
-
-    effects = "".join(f"<li>{text(effect)}</li>" for _, effect in statement.protections)
-    if effects:
-        html += f'<h3>Aggregation pipeline</h3><ul class="effects">{effects}</ul>'
-
+    cards = _list_cards(run, sent, "received") + _list_cards(run, possible, possible_verb)
+    html = render("report/disclosures.html", lead=lead, cards=cards, protections=statement.protections)
     return html + _render_guarantee(statement, "Guarantee" if started else "Planned guarantee")
 
 
@@ -105,8 +99,8 @@ def _name_role(run: SavedRun, role: str) -> str:
     return role
 
 
-def _render_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -> str:
-    """Render a card for each receiving role, headed "The ROLE ``verb``", that lists its disclosures."""
+def _list_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -> list[tuple[str, list[tuple[str, str]]]]:
+    """Return a card for each receiving role: the heading "The ROLE ``verb``", and what it learns from whom."""
     n_receivers = Counter(disclosure.message for disclosure in disclosures)
     cards = []
     for receiver in dict.fromkeys(disclosure.receiver for disclosure in disclosures):
@@ -120,14 +114,16 @@ def _render_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -
             machines = name.removeprefix(receiver)
             name = f"{receiver}s{machines}"
 
-        items = "".join(_render_item(run, item, shared=n_receivers[item.message] > 1) for item in received)
-        cards.append(f"<div><h3>The {text(name)} {verb}</h3><ul>{items}</ul></div>")
+        items = [
+            (item.discloses, _describe_source(run, item, shared=n_receivers[item.message] > 1)) for item in received
+        ]
+        cards.append((f"The {name} {verb}", items))
 
-    return "".join(cards)
+    return cards
 
 
-def _render_item(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
-    """Render one disclosure; ``shared`` is whether other roles receive its message class too, and share its counts."""
+def _describe_source(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
+    """Return a message's senders and volume; ``shared`` is whether other roles receive it too, and share its counts."""
     volume = ""
     sent = run.traffic.get(disclosure.message)
     if sent and not run.secure_sum_emulation:
@@ -139,16 +135,17 @@ def _render_item(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
     machines = _list_machines(run, disclosure.senders)
     senders = f"{disclosure.senders} ({machines[0]})" if len(machines) == 1 else disclosure.senders
 
-    return f"<li>{text(disclosure.discloses)}<small>from {text(senders + volume)}</small></li>"
+    return senders + volume
 
 
-def _render_guarantee(statement: Statement, label: str) -> str:
+def _render_guarantee(statement: Statement, label: str) -> Markup:
     """Render the guarantee: as a table of its DP claims, or else as a sentence with its warnings."""
     rating = statement.rating
-    kind = "good" if rating.is_strong else "open"
-    if not statement.dp:
-        warnings = "".join(f" {text(warning)}" for warning in (*rating.warnings, *statement.warnings))
-        return f'<p class="guarantee {kind}"><strong>{label}:</strong> {text(statement.guarantee)}.{warnings}</p>'
-
-    rows = key_value_table([(name.strip(), value) for name, value in statement.rows()])
-    return f'<div class="guarantee {kind}"><h3>{label}</h3>{rows}</div>'
+    rows = [(name.strip(), value) for name, value in statement.rows()] if statement.dp else []
+    return render(
+        "report/guarantee.html",
+        label=label,
+        tone="good" if rating.is_strong else "open",
+        claims=key_value_table(rows),
+        sentences=[f"{statement.guarantee}.", *rating.warnings, *statement.warnings],
+    )

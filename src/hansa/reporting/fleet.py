@@ -10,16 +10,18 @@ from collections.abc import Sequence
 from statistics import median
 from typing import Final
 
+from markupsafe import Markup
+
 from hansa.artifacts import metric_series
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.plurals import format_count
 from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import paragraph, table
+from hansa.presentation.html_blocks import EMPTY, captioned, chart_grid, figures, paragraph, table
 from hansa.presentation.metric_text import format_metric
 from hansa.presentation.svg_charts import Series
 from hansa.reporting import facts
-from hansa.reporting.html import figures, short_duration
+from hansa.reporting.units import short_duration
 
 _PROTOCOLS: Final = ("fleet", "fleet_statistics")
 _REJECTED: Final = "reports_rejected_"
@@ -51,7 +53,7 @@ def describe_participants(run: SavedRun) -> str:
     return "Devices are anonymous, so the run records only how many reported. The helper and the gateways hold no data."
 
 
-def render_device_metrics(run: SavedRun) -> str:
+def render_device_metrics(run: SavedRun) -> Markup:
     """State the loss and accuracy that devices last reported; empty if they have reported none."""
     for record in reversed(run.records):
         measured = [
@@ -65,14 +67,14 @@ def render_device_metrics(run: SavedRun) -> str:
             )
             caveat = "The mean over devices includes DP noise, which dominates it in a small cohort."
             return paragraph(f"{sentence} {caveat}" if "epsilon" in record.metrics else sentence)
-    return ""
+    return EMPTY
 
 
-def render_fleet(run: SavedRun, *, with_charts: bool) -> str:
+def render_fleet(run: SavedRun, *, with_charts: bool) -> Markup:
     """Render the fleet section; empty for another protocol, and before the first round has ended."""
     rounds = [record for record in run.records if "reports_accepted" in record.metrics]
     if not rounds or not is_fleet(run):
-        return ""
+        return EMPTY
 
     totals = Counter[str]()
     for record in rounds:
@@ -91,7 +93,7 @@ def render_fleet(run: SavedRun, *, with_charts: bool) -> str:
 
     html = figures(tiles) + table(["cause of rejection", "reports", "meaning"], causes, kind="words")
     if with_charts and len(rounds) > 1:
-        html += f'<div class="charts">{_draw_rounds(rounds)}</div>'
+        html += _draw_rounds(rounds)
     return html
 
 
@@ -112,7 +114,7 @@ def _epsilon_figures(last: RoundRecord) -> list[tuple[str, str, str]]:
     return [("epsilon", f"{last.metrics['epsilon']:.3g}", f"of a budget of {limit:g} per device" if limit else "")]
 
 
-def _draw_rounds(rounds: Sequence[RoundRecord]) -> str:
+def _draw_rounds(rounds: Sequence[RoundRecord]) -> Markup:
     """Draw the check-ins, the reports by outcome, and the duration of each round."""
 
     def add_up(label: str, prefix: str) -> Series:
@@ -127,4 +129,6 @@ def _draw_rounds(rounds: Sequence[RoundRecord]) -> str:
         "reports": [add_up(outcome, f"reports_{outcome}") for outcome in ("accepted", "late", "rejected")],
         "seconds": [add_up("seconds", "round_seconds")],
     }
-    return "".join(svg_charts.lines(f"{name} per round", lines, "round", whole=True) for name, lines in charts.items())
+    return chart_grid(
+        captioned(svg_charts.lines(f"{name} per round", lines, "round", whole=True)) for name, lines in charts.items()
+    )

@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from markupsafe import Markup
+
 from hansa.artifacts.gains import Gains
 from hansa.artifacts.strict_json import finite
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Better
 from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import paragraph, table
+from hansa.presentation.html_blocks import EMPTY, captioned, chart_grid, paragraph, table
 from hansa.presentation.metric_text import describe_metric, format_metric, is_fraction
 from hansa.presentation.svg_charts import Series
 
@@ -110,15 +112,15 @@ def get_party_baselines(metric: str, metrics: Mapping[str, float]) -> dict[str, 
     return by_label
 
 
-def render_gains(gains: Gains) -> str:
+def render_gains(gains: Gains) -> Markup:
     """Render the comparison on the parties' own test rows as HTML: the verdict, the charts, the table and its remarks."""
     scores = gains.primary
-    html = ""
+    html = EMPTY
     for model in scores.outcomes:
         html += paragraph(f"{scores.judge(model)}.", "lead") + paragraph(scores.explain(model))
 
     head, *rows = gains.tabulate()
-    html += f'<div class="charts">{"".join(gains.draw())}</div>'
+    html += chart_grid(map(captioned, gains.draw()))
     return html + table(head, rows) + paragraph(" ".join(gains.list_remarks()), "faint")
 
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 import numpy as np
+from markupsafe import Markup
 
 from hansa.artifacts.prediction import read_schema
 from hansa.artifacts.saved_run import SavedRun
@@ -18,7 +19,7 @@ from hansa.core.params import Params
 from hansa.data.signature.affine import Affine, add_scaling, list_columns
 from hansa.errors import HansaError
 from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import paragraph
+from hansa.presentation.html_blocks import EMPTY, captioned
 from hansa.reporting import facts
 
 _MAX_COLUMNS: Final = 15
@@ -31,7 +32,7 @@ _EFFECT: Final = (
 )
 
 
-def render_importance(run: SavedRun) -> str:
+def render_importance(run: SavedRun) -> Markup:
     """Render the most important columns; empty unless the folder has trees or a standardized linear model, and
     their feature schema.
 
@@ -39,18 +40,18 @@ def render_importance(run: SavedRun) -> str:
     """
     learner = facts.get_table(facts.read_settings(run), "learner").get("name")
     if learner not in (*_TREES, *_LINEAR):
-        return ""
+        return EMPTY
 
     measure, method = (measure_gains, _GAIN) if learner in _TREES else (measure_effects, _EFFECT)
     try:
         recipe = read_schema(run.folder).get("recipe", {})
         by_column = measure(run.params, recipe) if recipe.get("columns") else {}
     except (HansaError, LookupError, TypeError, ValueError):  # the folder has no whole model, or is damaged
-        return ""
+        return EMPTY
 
     total = sum(by_column.values())
     if not 0 < total < np.inf:
-        return ""
+        return EMPTY
 
     ranked = sorted(by_column, key=by_column.__getitem__, reverse=True)
     shares = {name: by_column[name] / total for name in ranked[:_MAX_COLUMNS]}
@@ -58,7 +59,7 @@ def render_importance(run: SavedRun) -> str:
         method += f" These are the first {len(shares)} of {len(ranked):,} columns."
     if run.statement is not None and run.statement.dp:
         method += " DP noise gives every column some share, so the order is rough."
-    return svg_charts.bars("Feature importance", shares, format_value="{:.1%}".format) + paragraph(method, "faint")
+    return captioned(svg_charts.bars("Feature importance", shares, format_value="{:.1%}".format), method)
 
 
 def measure_gains(params: Params, recipe: Mapping[str, Any]) -> dict[str, float]:

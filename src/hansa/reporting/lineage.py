@@ -7,6 +7,7 @@ from typing import Final
 from urllib.parse import quote
 
 import msgspec
+from markupsafe import Markup
 
 from hansa.artifacts import model_file
 from hansa.artifacts.prediction import read_schema
@@ -16,10 +17,10 @@ from hansa.core.initial_model import SCHEME
 from hansa.core.plurals import format_count
 from hansa.data.signature.signature import Signature
 from hansa.errors import ConfigError, join_names
-from hansa.presentation.html_blocks import paragraph
-from hansa.presentation.svg_charts import text
+from hansa.presentation.html_blocks import definition_list, paragraph
+from hansa.presentation.templating import render_macro
 from hansa.reporting import facts
-from hansa.reporting.html import size
+from hansa.reporting.units import size
 
 _FILES: Final[Mapping[str, str]] = {model_file.FILE: "last round", model_file.BEST: "best round"}
 _MAX_NAMES: Final = 50
@@ -65,31 +66,20 @@ def describe_signature(signature: Signature) -> dict[str, str]:
     return {label: value for label, value in rows.items() if value}
 
 
-def render_models(run: SavedRun, at: str = "") -> str:
+def render_models(run: SavedRun, at: str = "") -> Markup:
     """Render links to the run's model files and their lineage; empty if there is neither.
 
     Args:
         run: the run.
         at: the run folder's URL, with a trailing slash; empty for a page stored in that folder.
     """
-    links = _render_links(run, at)
-    html = f"<ul>{links}</ul>" if links else paragraph(_explain_absence(run))
-
-    lineage = _describe_lineage(run, at, has_model=bool(links))
-    listed = "".join(f"<dt>{name}</dt><dd>{value}</dd>" for name, value in lineage.items() if value)
-    if listed:
-        html += f'<dl class="asked">{listed}</dl>'
-    return html
-
-
-def _render_links(run: SavedRun, folder_url: str) -> str:
-    """Return a list item with a download link for each of the run's model files."""
-    links = ""
+    files = {}
     for name, description in _FILES.items():
         if name in run.models:
-            file_size = f", {size(run.models[name])}" if run.models[name] else ""
-            links += f'<li><a href="{text(folder_url + name)}" download>{name}</a>, {description}{file_size}</li>'
-    return links
+            files[name] = f"{description}, {size(run.models[name])}" if run.models[name] else description
+
+    html = render_macro("report/models.html", "downloads", at, files) if files else paragraph(_explain_absence(run))
+    return html + definition_list(_describe_lineage(run, at, has_model=bool(files)))
 
 
 def _explain_absence(run: SavedRun) -> str:
@@ -103,38 +93,31 @@ def _explain_absence(run: SavedRun) -> str:
 
 
 def _describe_lineage(run: SavedRun, folder_url: str, has_model: bool) -> dict[str, str]:
-    """Return the HTML of each fact by its label. A run without a model file has only its inputs."""
+    """Return each fact by its label. A run without a model file has only its inputs."""
     inputs_label = "Initialized from" if facts.has_started(run) else "Planned inputs"
-    inputs = ", ".join(
-        _describe_input(name, str(reference), folder_url) for name, reference in run.table("inputs").items()
-    )
+    sources = [_describe_input(name, str(reference), folder_url) for name, reference in run.table("inputs").items()]
+    inputs = render_macro("report/models.html", "inputs", sources)
     if not has_model:
         return {inputs_label: inputs}
 
-    lineage = {}
     signature = read_signature(run)
-    if signature:
-        lineage = {label: text(value) for label, value in describe_signature(signature).items()}
-
+    lineage = describe_signature(signature) if signature else {}
     lineage[inputs_label] = inputs
     if run.statement:
-        lineage["Derived from"] = text("; ".join(ancestor.describe() for ancestor in run.statement.ancestors))
+        lineage["Derived from"] = "; ".join(ancestor.describe() for ancestor in run.statement.ancestors)
 
     parameters = run.number("parameters")
     if parameters:
         lineage["Parameters"] = f"{parameters:,.0f}"
     lineage["Trained for"] = format_count(facts.count_rounds(run), "round")
-    lineage["Plan"] = text(run.status.get("digest") or "")
+    lineage["Plan"] = str(run.status.get("digest") or "")
     return lineage
 
 
-def _describe_input(name: str, reference: str, folder_url: str) -> str:
-    """Describe a run input: an earlier run, linked when shown in the console, or a model file's digest."""
+def _describe_input(name: str, reference: str, folder_url: str) -> tuple[str, str, str]:
+    """Return an input's name, source and URL. Only an earlier run has a URL, and only in the console."""
     if reference.startswith(SCHEME):
-        return f"the {text(name)} of a file, SHA-256 {text(reference.removeprefix(SCHEME))}"
+        return name, f"a file, SHA-256 {reference.removeprefix(SCHEME)}", ""
 
-    html = text(reference)
-    if folder_url:
-        url = "/runs/" + quote(reference, safe="", errors="replace")
-        html = f'<a href="{url}">{html}</a>'
-    return f"the {text(name)} of {html}"
+    url = "/runs/" + quote(reference, safe="", errors="replace") if folder_url else ""
+    return name, reference, url

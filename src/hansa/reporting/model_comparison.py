@@ -6,8 +6,10 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
+from markupsafe import Markup
+
 from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import paragraph, table
+from hansa.presentation.html_blocks import EMPTY, hero, paragraph, table
 from hansa.presentation.metric_text import format_metric, is_fraction
 
 # A metric is named party_{group}{model}{metric}_{statistic}. These tables label its group and its model.
@@ -22,11 +24,11 @@ _MODELS: Final = {
 }
 
 
-def render_model_comparison(metrics: Mapping[str, float]) -> str:
+def render_model_comparison(metrics: Mapping[str, float]) -> Markup:
     """Render the chart and table from each metric's last value; empty if the parties compared no models.
 
     >>> render_model_comparison({"party_accuracy_mean": 0.9, "party_accuracy_worst_decile": 0.5})
-    ''
+    Markup('')
     """
     # The label of each combination of group and model, by its part of the metrics' names.
     labels = {}
@@ -36,7 +38,7 @@ def render_model_comparison(metrics: Mapping[str, float]) -> str:
 
     metric = _select_metric(metrics, labels)
     if metric is None:
-        return ""
+        return EMPTY
 
     rows = []
     ranges = dict[str, tuple[float, float]]()
@@ -69,11 +71,7 @@ def render_model_comparison(metrics: Mapping[str, float]) -> str:
     )
     head = ["Model", f"{label}, mean over parties", "worst decile", "parties improved over global model"]
 
-    return (
-        paragraph(f"Models compared on the parties' local test sets{unseen}:")
-        + f'<div class="hero">{chart}</div>'
-        + table(head, rows)
-    )
+    return paragraph(f"Models compared on the parties' local test sets{unseen}:") + hero(chart) + table(head, rows)
 
 
 def _select_metric(metrics: Mapping[str, float], models: Mapping[str, str]) -> str | None:

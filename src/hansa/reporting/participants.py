@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from markupsafe import Markup
+
 from hansa.artifacts import metric_series
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.plurals import format_count
 from hansa.errors import join_names
-from hansa.presentation.html_blocks import paragraph, table
-from hansa.presentation.svg_charts import text
+from hansa.presentation.html_blocks import EMPTY, paragraph, table
+from hansa.presentation.templating import render_macro
 from hansa.reporting import facts, fleet
 from hansa.reporting.details import render_party_charts
 from hansa.reporting.robust_verdicts import OUTLIER_SCORE, summarize_verdicts
@@ -24,7 +26,7 @@ _MAX_OUTLIERS: Final = 8
 """The maximum number of outlying or excluded parties named in the summary."""
 
 
-def render_participants(run: SavedRun, recent: int | None) -> str:
+def render_participants(run: SavedRun, recent: int | None) -> Markup:
     """Render the section; ``recent`` limits the rounds that are scanned, and None scans all."""
     # Each invited party has its reason for not taking part, which is empty if it does.
     members = {str(name): str(reason or "") for name, reason in run.table("members").items()}
@@ -50,7 +52,7 @@ def render_participants(run: SavedRun, recent: int | None) -> str:
     chart = _render_quality(run)
     is_networked = bool(facts.get_placement(run, "hosts"))
     if is_networked:
-        return "".join([*parts, _render_placement(run, members, contributors), chart])
+        return EMPTY.join([*parts, _render_placement(run, members, contributors), chart])
 
     if not (is_fleet and run.virtual):
         parts.append(chart or _render_present(run, members, contributors))
@@ -58,10 +60,10 @@ def render_participants(run: SavedRun, recent: int | None) -> str:
     if absent:
         parts += [paragraph("Invited, but not participating:", "above"), _render_names(absent[:MAX_NAMES])]
 
-    return "".join(parts)
+    return EMPTY.join(parts)
 
 
-def _render_present(run: SavedRun, members: dict[str, str], contributors: list[str] | None) -> str:
+def _render_present(run: SavedRun, members: dict[str, str], contributors: list[str] | None) -> Markup:
     """List the parties that contributed or, if the rounds do not record them, those that joined."""
     if contributors is None:
         present = [name for name, reason in members.items() if not reason]
@@ -121,7 +123,7 @@ def _summarize_before_start(run: SavedRun, n_joined: float) -> str:
     return f"{subject} accepted the run so far. It has not started."
 
 
-def _render_placement(run: SavedRun, members: dict[str, str], contributors: list[str] | None) -> str:
+def _render_placement(run: SavedRun, members: dict[str, str], contributors: list[str] | None) -> Markup:
     """Render each party's machine, role, dataset and state in a networked run."""
     hosts = facts.get_placement(run, "hosts")
     roles = facts.get_placement(run, "roles")
@@ -150,7 +152,7 @@ def _render_placement(run: SavedRun, members: dict[str, str], contributors: list
     return table(["machine", "role", "data", "state"], rows, kind="words placement") + more
 
 
-def _render_outliers(run: SavedRun, recent: int | None) -> str:
+def _render_outliers(run: SavedRun, recent: int | None) -> Markup:
     """Name the parties whose updates were usually far from the aggregate."""
     judged = run.records if recent is None else run.records[-recent:]
     outliers = [
@@ -159,7 +161,7 @@ def _render_outliers(run: SavedRun, recent: int | None) -> str:
         if entry.median_score >= OUTLIER_SCORE
     ]
     if not outliers:
-        return ""
+        return EMPTY
 
     listed = join_names(outliers, _MAX_OUTLIERS)
     period = f" in the last {format_count(len(judged), 'round')}" if len(judged) < len(run.records) else ""
@@ -169,15 +171,15 @@ def _render_outliers(run: SavedRun, recent: int | None) -> str:
     )
 
 
-def _render_exclusions(run: SavedRun) -> str:
+def _render_exclusions(run: SavedRun) -> Markup:
     """List the parties that a stage excluded from the last round with verdicts."""
     last = next((record for record in reversed(run.records) if record.verdicts), None)
     if last is None:
-        return ""
+        return EMPTY
 
     excluded = [f"{party}: {verdict.reason}" for party, verdict in last.verdicts.items() if verdict.reason]
     if not excluded:
-        return ""
+        return EMPTY
 
     names = excluded[:_MAX_OUTLIERS]
     if len(excluded) > _MAX_OUTLIERS:
@@ -185,25 +187,19 @@ def _render_exclusions(run: SavedRun) -> str:
     return paragraph(f"Excluded from round {last.round}:", "above") + _render_names(names)
 
 
-def _render_quality(run: SavedRun) -> str:
+def _render_quality(run: SavedRun) -> Markup:
     """Render the chart of the primary metric by party; empty if the parties did not report it."""
     metric = metric_series.select_primary_metric(run.records, directions=run.directions)
     charts = render_party_charts(run, only=metric) if metric else []
     if not charts:
-        return ""
+        return EMPTY
 
     n_tested = next(len(record.parties) for record in reversed(run.records) if record.parties)
     who = "each party" if n_tested == run.number("parties") else format_count(n_tested, "party", "parties")
     worst = "worst decile" if n_tested > 10 else "worst party"
 
-    return (
-        f'<p class="faint above">Model quality for {who}, on local test data. <span class="swatch"></span> {worst}</p>'
-        f'<div class="hero">{charts[0]}</div>'
-    )
+    return render_macro("report/parts.html", "party_quality", who, worst, charts[0])
 
 
-def _render_names(names: list[str]) -> str:
-    if not names:
-        return ""
-    items = "".join(f"<li>{text(name)}</li>" for name in names)
-    return f'<ul class="names">{items}</ul>'
+def _render_names(names: list[str]) -> Markup:
+    return render_macro("report/parts.html", "names", names)

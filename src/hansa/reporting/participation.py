@@ -6,11 +6,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from markupsafe import Markup
+
 from hansa.artifacts.records import RoundRecord
 from hansa.core.plurals import format_count
 from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import paragraph
-from hansa.reporting.html import key_value_table
+from hansa.presentation.html_blocks import EMPTY, hero, key_value_table, paragraph
 
 MAX_ROUNDS: Final = 50
 """The number of most recent rounds shown."""
@@ -19,7 +20,7 @@ MAX_PARTIES: Final = 30
 _MAX_REASONS: Final = 10
 
 
-def render_participation(records: Sequence[RoundRecord]) -> str:
+def render_participation(records: Sequence[RoundRecord]) -> Markup:
     """Render the matrix and the dropout reasons; empty if no round records its invited parties.
 
     >>> records = [RoundRecord(n, {}, {}, "", 0.0, 0.1, invited={"north": "", "south": "no answer in time"}) for n in (1, 2)]
@@ -28,7 +29,7 @@ def render_participation(records: Sequence[RoundRecord]) -> str:
     """
     with_cohort = [record for record in records if record.invited]
     if not with_cohort:
-        return ""
+        return EMPTY
 
     reasons = _count_dropout_reasons(with_cohort)
     missed = Counter({party: party_reasons.total() for party, party_reasons in reasons.items()})
@@ -45,11 +46,7 @@ def render_participation(records: Sequence[RoundRecord]) -> str:
 
     explanations = [(party, _summarize(reasons[party])) for party, times in missed.most_common(_MAX_REASONS) if times]
     caption = "Square: update aggregated. Cross: sampled, but no update aggregated. Blank: not sampled."
-    return (
-        paragraph(caption, "faint")
-        + f'<div class="hero">{chart}</div>'
-        + key_value_table(explanations, ("party", "dropout reason"))
-    )
+    return paragraph(caption, "faint") + hero(chart) + key_value_table(explanations, ("party", "dropout reason"))
 
 
 def _count_dropout_reasons(records: Sequence[RoundRecord]) -> dict[str, Counter[str]]:

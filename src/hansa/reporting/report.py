@@ -14,8 +14,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
+
+from markupsafe import Markup
 
 from hansa.artifacts import emulation_labels, metric_series, result_table, saved_run
 from hansa.artifacts.gains import Gains
@@ -27,13 +30,14 @@ from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.presentation import svg_charts
 from hansa.presentation.figure import make_figure
-from hansa.presentation.html_blocks import paragraph
+from hansa.presentation.html_blocks import EMPTY, captioned, chart_grid, definition_list, figures, paragraph
 from hansa.presentation.metric_text import describe_metric, format_metric
-from hansa.presentation.svg_charts import number, text
+from hansa.presentation.svg_charts import number
+from hansa.presentation.templating import render, render_macro, render_page
 from hansa.privacy.query_text import format_study
 from hansa.reporting import answer_files, answers, classification, facts, fleet, quality
 from hansa.reporting.attacks import render_attacks
-from hansa.reporting.details import render_details
+from hansa.reporting.details import DETAILS
 from hansa.reporting.disclosures import render_disclosures
 from hansa.reporting.facts import get_table
 from hansa.reporting.headline import (
@@ -47,11 +51,11 @@ from hansa.reporting.headline import (
     render_result_chart,
     strip_split,
 )
-from hansa.reporting.html import duration, figures, join_blocks, page, progress, section, short_duration, size
 from hansa.reporting.importance import render_importance
 from hansa.reporting.lineage import render_models
 from hansa.reporting.model_comparison import render_model_comparison
 from hansa.reporting.participants import render_participants
+from hansa.reporting.units import duration, short_duration, size
 
 RECENT_ROUNDS: Final = 500
 """The number of recent rounds that a live report scans for outlying updates; the verdicts section covers all rounds."""
@@ -111,29 +115,22 @@ def result_picture(folder: Path) -> str:
 
 def render_report(run: SavedRun) -> str:
     """Render the report of a loaded run."""
-    sections = [wrap_section(name, html) for name, html in render_sections(run).items()]
-    return page(f"{run.name}: run report", sections)
+    return render_page("report/page.html", name=run.name, sections=render_sections(run))
 
 
-def wrap_section(name: str, html: str) -> str:
-    """Wrap a section in the element by which the style sheet places it, and the console replaces it."""
-    return f'<div data-part="{name}" id="{name}">{html}</div>'
-
-
-def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
+def render_sections(run: SavedRun, at: str = "") -> dict[str, Markup]:
     """Render the report's sections by name, in display order; sections without content are empty.
 
     Args:
         run: the run.
         at: the URL prefix of its files and detail sections; empty for a static page stored in the run folder.
     """
-    details_url = f"{at}details/" if at else ""
-    details = "".join(render_details(run, details_url))
-    about = paragraph("Click a section to expand it. Only expanded sections are printed.", "faint screen")
+    section = partial(render_macro, "report/parts.html", "section")
+    result = _render_result(run, at) + render_attacks(run) + render_model_comparison(run.metrics)
 
     return {
         "head": _render_header(run, live=bool(at)),
-        "result": section("Result", _render_result(run, at), render_attacks(run), render_model_comparison(run.metrics)),
+        "result": section("Result", result),
         "withheld": section("Withheld results", answers.render_withheld(run)),
         "methods": section("Methods", answers.render_methods(run)),
         "fleet": section("Fleet", fleet.render_fleet(run, with_charts=not at)),
@@ -142,11 +139,11 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
         "views": section("Data flows and privacy", render_disclosures(run)),
         "cost": section("Cost", _render_cost(run)),
         "models": section("Model", render_models(run, at)),
-        "engineers": section("Technical details", about, details, kind="engineers") if details else "",
+        "engineers": render("report/details.html", details=DETAILS, run=run, at=at),
     }
 
 
-def _render_header(run: SavedRun, live: bool) -> str:
+def _render_header(run: SavedRun, live: bool) -> Markup:
     """Render the run's name and status; ``live`` is whether the console shows it, and keeps it up to date."""
     status = facts.get_status(run)
     if run.secure_sum_emulation:
@@ -159,39 +156,40 @@ def _render_header(run: SavedRun, live: bool) -> str:
         origin = "submitted"
 
     date = _format_date(finite(run.status.get("began")))
-    html = f'<p class="faint">{facts.get_kind(run).title}, {origin}{text(date)}</p>\n<h1>{text(run.name)}</h1>\n'
-
     in_progress = live and status == "running"
-    html += _render_status(run, status, in_progress)
-    if in_progress:
-        html += _render_progress(run, facts.count_rounds(run), _get_planned_rounds(run))
+    done = facts.count_rounds(run)
+    planned = _get_planned_rounds(run)
+    line, cause = _describe_status(run, status, done, in_progress)
 
-    remedy = run.status.get("remedy")
-    if remedy:
-        html += paragraph(f"Hint: {remedy}")
-    is_snapshot_of_deployed_run = not (live or run.virtual or status in facts.ENDED)
-    if is_snapshot_of_deployed_run:
-        html += paragraph("This report shows the run as it was when it was fetched.", "faint")
-    return html
+    return render(
+        "report/header.html",
+        name=run.name,
+        subtitle=f"{facts.get_kind(run).title}, {origin}{date}",
+        status=status,
+        tone=facts.STATUS_CLASSES.get(status, "open"),
+        line=line,
+        cause=cause,
+        in_progress=in_progress,
+        done=done,
+        planned=planned,
+        estimate=_estimate_remaining_time(run, done, planned) if in_progress else "",
+        remedy=run.status.get("remedy"),
+        is_snapshot=not (live or run.virtual or status in facts.ENDED),
+    )
 
 
-def _render_status(run: SavedRun, status: str, in_progress: bool) -> str:
-    """Render how far the run has come, and why it ended or what it waits for."""
+def _describe_status(run: SavedRun, status: str, done: int, in_progress: bool) -> tuple[str, str]:
+    """Return how far the run has come, and why it ended or what it waits for."""
     waiting = str(run.table("deployment").get("waiting") or "")
     if status in ("queued", "waiting"):
-        line = waiting or status
-        cause = ""
-    else:
-        line = _describe_progress(run, status, facts.count_rounds(run))
-        cause = str(run.status.get("cause") or "")
-        # A simulation that was killed could not record it, so its folder looks like that of a running one.
-        may_be_killed = run.virtual and status in ("running", "unknown") and not in_progress
-        if not cause:
-            cause = _NO_END_RECORDED if may_be_killed else waiting
+        return waiting or status, ""
 
-    css_class = facts.STATUS_CLASSES.get(status, "open")
-    ending = f": <span>{text(cause)}</span>" if cause else "."
-    return f'<p class="status {css_class}" data-status="{text(status)}">{text(line)}{ending}</p>'
+    cause = str(run.status.get("cause") or "")
+    # A simulation that was killed could not record it, so its folder looks like that of a running one.
+    may_be_killed = run.virtual and status in ("running", "unknown") and not in_progress
+    if not cause:
+        cause = _NO_END_RECORDED if may_be_killed else waiting
+    return _describe_progress(run, status, done), cause
 
 
 def _get_planned_rounds(run: SavedRun) -> float | None:
@@ -217,8 +215,8 @@ def _describe_progress(run: SavedRun, status: str, done: int) -> str:
     return f"{status}, with no round completed"
 
 
-def _render_progress(run: SavedRun, done: int, planned: float | None) -> str:
-    """Render the progress bar and estimated remaining time of a run in progress."""
+def _estimate_remaining_time(run: SavedRun, done: int, planned: float | None) -> str:
+    """Return the sentences below the progress bar."""
     sentences = []
     recent = [record.seconds for record in run.records[-_ETA_WINDOW:] if record.round and record.seconds > 0]
     if recent:
@@ -232,7 +230,7 @@ def _render_progress(run: SavedRun, done: int, planned: float | None) -> str:
     if run.virtual:
         sentences.append("If progress stalls, the process was killed and the run can be resumed.")
 
-    return progress(done, planned, "rounds done") + paragraph(" ".join(sentences), "faint")
+    return " ".join(sentences)
 
 
 def _format_date(began: float | None) -> str:
@@ -267,13 +265,13 @@ def _get_primary_metric(run: SavedRun) -> tuple[str, _Points, Mapping[str, float
     return metric, points, baselines | get_party_baselines(metric, run.metrics)
 
 
-def _render_result(run: SavedRun, at: str) -> str:
+def _render_result(run: SavedRun, at: str) -> Markup:
     """Render a query's answer, or else what the parties gain on their own test rows and then the primary metric."""
     if facts.get_kind(run).output == "answer" or result_table.get_answer(run.status, "text"):
         return answers.render_answer(run, at)
 
     lines = quality.summarize_saved(run)
-    html = "".join(paragraph(f"{line}.", "" if index else "lead") for index, line in enumerate(lines))
+    html = EMPTY.join(paragraph(f"{line}.", "" if index else "lead") for index, line in enumerate(lines))
 
     gains = run.gains
     if gains is not None:
@@ -281,7 +279,7 @@ def _render_result(run: SavedRun, at: str) -> str:
     return html + _render_primary_metric(run, at, gains, is_stated=bool(lines) and quality.has_short_summary(run))
 
 
-def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None, is_stated: bool) -> str:
+def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None, is_stated: bool) -> Markup:
     """Render the primary metric with its charts and baselines. Its value is not repeated if it ``is_stated``."""
     kind = facts.get_kind(run)
     status = facts.get_status(run)
@@ -297,14 +295,14 @@ def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None, is_state
     device_metrics = fleet.render_device_metrics(run)
     charts = [chart] if (chart := render_importance(run)) else []
     if not metric:
-        explanation = "" if gains or is_stated else paragraph(_explain_no_result(run))
-        return (counters + device_metrics or explanation) + _render_charts(charts)
+        explanation = EMPTY if gains or is_stated else paragraph(_explain_no_result(run))
+        return (counters + device_metrics or explanation) + chart_grid(charts)
 
     # The console draws the learning curves itself.
     needs_curve = len(points) > 1 and not at
     if baselines or needs_curve:
         vertical = kind.layout == "vertical"
-        charts.append(render_result_chart(metric, points, baselines, vertical, directions=run.directions))
+        charts.append(captioned(render_result_chart(metric, points, baselines, vertical, directions=run.directions)))
     charts += classification.draw_classification(run)
 
     caveats = paragraph(classification.explain_absence(run), "faint")
@@ -321,16 +319,12 @@ def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None, is_state
 
     # Where the gains have judged the local models, a second verdict from other parties' rows would only mislead.
     judged = {label: value for label, value in baselines.items() if not (gains and label == LOCAL_ONLY)}
-    lead = "" if is_stated else _render_lead(run, metric, points, judged)
+    lead = EMPTY if is_stated else _render_lead(run, metric, points, judged)
     lead += paragraph(qualify_baselines(baselines))
-    return lead + device_metrics + counters + _render_charts(charts) + caveats
+    return lead + device_metrics + counters + chart_grid(charts) + caveats
 
 
-def _render_charts(charts: list[str]) -> str:
-    return f'<div class="charts">{join_blocks(charts)}</div>' if charts else ""
-
-
-def _render_lead(run: SavedRun, metric: str, points: _Points, baselines: Mapping[str, float]) -> str:
+def _render_lead(run: SavedRun, metric: str, points: _Points, baselines: Mapping[str, float]) -> Markup:
     """State the last value of the primary metric, and how it compares with the baselines."""
     stem = strip_split(metric)
     name = describe_metric(stem)
@@ -340,9 +334,9 @@ def _render_lead(run: SavedRun, metric: str, points: _Points, baselines: Mapping
 
     subject = _choose_subject(run, last_round)
     article = "an" if name[:1] in "aeiouR" else "a"
-    value = f"<strong>{text(format_metric(stem, final))}</strong>"
+    value = format_metric(stem, final)
     split = describe_split(metric, vertical=facts.get_kind(run).layout == "vertical")
-    lead = f'<p class="lead">{subject} {article} {text(name)} of {value} {text(split)}.</p>'
+    lead = render_macro("report/parts.html", "lead", f"{subject} {article} {name} of", value, split)
 
     first_round, first = points[0]
     initial = first if first_round == 0 else None
@@ -385,7 +379,7 @@ def _explain_no_result(run: SavedRun) -> str:
     return explanation
 
 
-def _render_configuration(run: SavedRun) -> str:
+def _render_configuration(run: SavedRun) -> Markup:
     """Render the plan's main settings: the method and the model, or the query, and then the data and the rounds."""
     plan = facts.read_settings(run)
     protocol = get_table(plan, "protocol")
@@ -413,8 +407,7 @@ def _render_configuration(run: SavedRun) -> str:
     rows["Submitted by"] = run.table("settings").get("owner")
     rows["Run ID"] = run.table("settings").get("run")
 
-    listed = "".join(f"<dt>{text(name)}</dt><dd>{text(value)}</dd>" for name, value in rows.items() if value)
-    return f'<dl class="asked">{listed}</dl>' if listed else ""
+    return definition_list(rows)
 
 
 def _describe_model(run: SavedRun, learner: Mapping[str, Any]) -> str:
@@ -455,10 +448,10 @@ def _describe_rounds(run: SavedRun, protocol: Mapping[str, Any], query_settings:
     return ", ".join(parts)
 
 
-def _render_cost(run: SavedRun) -> str:
+def _render_cost(run: SavedRun) -> Markup:
     """Render the figures for time, rounds, privacy loss and traffic."""
     if facts.has_started(run) is False:
-        return ""
+        return EMPTY
 
     rounds = facts.count_rounds(run)
     rows = _time_figures(run, rounds)

@@ -7,12 +7,14 @@ from collections.abc import Sequence
 from statistics import median
 from typing import Final
 
+from markupsafe import Markup
+
 from hansa.artifacts.records import RoundRecord
 from hansa.core.plurals import format_count
 from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import paragraph, table
+from hansa.presentation.html_blocks import EMPTY, hero, paragraph, table
 from hansa.presentation.svg_charts import Series
-from hansa.reporting.html import duration, short_duration
+from hansa.reporting.units import duration, short_duration
 
 MAX_PHASES: Final = 5
 """The maximum number of phases plotted, longest first."""
@@ -20,7 +22,7 @@ MAX_STRAGGLERS: Final = 20
 """The maximum number of stragglers listed."""
 
 
-def render_timing(records: Sequence[RoundRecord], virtual: bool) -> str:
+def render_timing(records: Sequence[RoundRecord], virtual: bool) -> Markup:
     """Render the phase breakdown and the stragglers; empty if no round has timing data.
 
     >>> from hansa.artifacts.round_timing import RoundTiming
@@ -37,10 +39,10 @@ def render_timing(records: Sequence[RoundRecord], virtual: bool) -> str:
     return _render_phases(with_phases) + _render_stragglers(with_latencies, virtual)
 
 
-def _render_phases(timed: Sequence[RoundRecord]) -> str:
+def _render_phases(timed: Sequence[RoundRecord]) -> Markup:
     """Render a table of the time spent in each phase, and a chart of the longest phases by round."""
     if not timed:
-        return ""
+        return EMPTY
 
     total_seconds = sum(record.seconds for record in timed)
     totals = dict[str, float]()
@@ -62,7 +64,7 @@ def _render_phases(timed: Sequence[RoundRecord]) -> str:
     html = table(["phase", "total", "per round", "fraction"], rows)
 
     if len(timed) > 1:
-        html += f'<div class="hero">{_draw_phases(timed, longest)}</div>'
+        html += hero(_draw_phases(timed, longest))
     return html
 
 
@@ -74,10 +76,10 @@ def _draw_phases(timed: Sequence[RoundRecord], phases: Sequence[str]) -> str:
     return svg_charts.lines("seconds per round", lines, "round", whole=True)
 
 
-def _render_stragglers(records: Sequence[RoundRecord], virtual: bool) -> str:
+def _render_stragglers(records: Sequence[RoundRecord], virtual: bool) -> Markup:
     """Render the parties with the largest total latency. A round records only the latencies of its slowest parties."""
     if not records:
-        return ""
+        return EMPTY
 
     latencies: dict[str, list[float]] = defaultdict(list)
     for record in records:

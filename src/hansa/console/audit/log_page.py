@@ -11,22 +11,18 @@ disk, but not a malicious console.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from starlette.responses import Response
 
-from hansa.console import pages
-from hansa.console.audit.filters import make_url, read_filter, render_filter, render_integrity
+from hansa.console.audit.filters import make_url, read_filter
 from hansa.console.routing import PAGE_SIZE, Context, Route
 from hansa.core.escaping import printable
-from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
-from hansa.presentation.html_blocks import paragraph
-from hansa.presentation.svg_charts import text
 
 if TYPE_CHECKING:
     from hansa.console.audit_files import LogView
-    from hansa.deployment.audit_log.activity import Filter
 
 
 def _show_log(context: Context) -> str | Response:
@@ -39,55 +35,29 @@ def _show_log(context: Context) -> str | Response:
         return context.error(str(error), 400)
 
     log = files.view(wanted)
-    head = log.head
     newest_first = log.positions[::-1]
-    rows = ""
+    records = []
     for position in newest_first[(page - 1) * PAGE_SIZE : page * PAGE_SIZE].tolist():
-        for line in files.records(position, 1):  # A truncated log lacks the line.
-            rows += _render_record(position + 1, line, log, wanted)
+        lines = files.records(position, 1)  # A truncated log lacks the line.
+        records += [_describe_line(position + 1, line, log) for line in lines]
 
-    # The page's script reads the signed head from these attributes.
-    attributes = f'data-size="{head.size}" data-root="{head.root.hex()}" data-origin="{text(head.origin)}"'
-    cells = "".join(f'<th scope="col">{name}</th>' for name in ("record", "time (UTC)", "run", "event", "proof"))
-    table = (
-        f'<table class="words" id="records" {attributes}><thead><tr>{cells}</tr></thead><tbody>{rows}</tbody></table>'
+    return context.render(
+        "console/audit/log.html",
+        log=log,
+        wanted=wanted,
+        records=records,
+        page=page,
+        n_older=len(log.positions) - page * PAGE_SIZE,
+        make_url=partial(make_url, "/audit", wanted),
     )
-
-    links = []
-    if page > 1:
-        links.append(f'<a class="button" href="{make_url("/audit", wanted, page=page - 1)}">Newer</a>')
-    older = len(log.positions) - page * PAGE_SIZE
-    if older > 0:
-        links.append(f'<a class="button" href="{make_url("/audit", wanted, page=page + 1)}">{older:,} older</a>')
-
-    about = (
-        f"The signed head is {head.size}:{head.root.hex()}. This page comes from the console; if you do not trust its"
-        " owner, ask for an export of the log, and check it with hansa audit verify --log FOLDER --key KEY."
-    )
-    content = [
-        context.top,
-        "<main><h1>Audit log</h1>",
-        render_integrity(log),
-        '<p id="live" class="notice" role="status">Verifying the inclusion proofs requires JavaScript.</p>',
-        render_filter("/audit", wanted, log, [*log.record_kinds, *log.message_kinds]),
-        pages.panel(
-            "",
-            paragraph(f"{len(log.positions):,} of {format_count(head.size, 'record')}, newest first.", "faint"),
-            table,
-        ),
-        f'<nav class="actions" aria-label="Pages">{"".join(links)}</nav>' if links else "",
-        paragraph(about, "faint above"),
-        "</main>",
-    ]
-    return pages.frame("Audit log", content, ["audit.js"], styles=["audit.css"])
 
 
 def _get_tile(context: Context) -> Response:
     return Response(context.view.member.audit().tile(context.path["path"]), media_type="application/octet-stream")
 
 
-def _render_record(number: int, line: bytes, log: LogView, wanted: Filter) -> str:
-    """Render a record as a sentence that unfolds to the stored line, which the script compares with the proven one."""
+def _describe_line(number: int, line: bytes, log: LogView) -> dict[str, object]:
+    """Return what the table shows of a record: a sentence, which unfolds to the stored line."""
     from hansa.console.audit_files import parse_record
     from hansa.deployment.audit_log.activity import RunLabel
     from hansa.deployment.audit_log.sentences import describe_record
@@ -97,16 +67,14 @@ def _render_record(number: int, line: bytes, log: LogView, wanted: Filter) -> st
     label = log.runs.get(run, RunLabel())
     sentence = describe_record(record.kind, record.fields, label) if record.kind else "This line is not a valid record."
 
-    link = ""
-    if run:
-        run_name = printable(label.name or run[:8], 40)
-        link = f'<a href="{make_url("/audit", wanted, run=run)}">{text(run_name)}</a>'
-
-    time = text(record.time[:19].replace("T", " "))
-    stored_line = text(line.decode("utf-8", "replace"))
-    event = f"<details><summary>{text(sentence)}</summary><code>{stored_line}</code></details>"
-    cells = "".join(f"<td>{cell}</td>" for cell in (time, link, event, "not checked"))
-    return f'<tr data-record="{number}"><th scope="row">{number:,}</th>{cells}</tr>'
+    return {
+        "number": number,
+        "time": record.time[:19].replace("T", " "),
+        "run": run,
+        "run_name": printable(label.name or run[:8], 40),
+        "sentence": sentence,
+        "line": line.decode("utf-8", "replace"),
+    }
 
 
 ROUTES: Final = (

@@ -26,7 +26,7 @@ from hansa.console.routing import redirect
 from hansa.console.sessions import Principal
 from hansa.deployment.oidc.settings import CALLBACK_PATH
 from hansa.errors import HansaError, NotAuthorized, TrustError
-from hansa.presentation.html_blocks import paragraph
+from hansa.presentation.templating import render_page
 
 StartSession = Callable[[Request, Response, Principal, float], None]
 
@@ -80,7 +80,7 @@ class OidcRoutes:
             return self._refuse(error)
 
         # A redirect would continue the cross-site navigation, in which browsers withhold the SameSite=Strict cookie.
-        page = self._render("Logged in", '<p><a href="/">Continue to the console</a></p>')
+        page = render_page("console/login/done.html", top=self._top)
         response = HTMLResponse(page, headers={"refresh": "0; url=/"})
         principal = Principal(user.name, user.role, "oidc", user=user)
         self._start_session(request, response, principal, self._logins.settings.session)
@@ -91,20 +91,6 @@ class OidcRoutes:
         return f"{'https' if self._secure else 'http'}://{request.headers['host']}"  # the Host is on the allowlist
 
     def _refuse(self, error: HansaError) -> Response:
-        title = "Login failed"
-        advice = "If this persists, the console's administrator can run: hansa doctor"
-        if isinstance(error, NotAuthorized):
-            title = "No access"
-            advice = "If you need access, send this message to the console's administrator."
-
-        reason = str(error)
-        content = (
-            paragraph(f"{reason[:1].upper()}{reason[1:].removesuffix('.')}.", "notice bad"),
-            paragraph(advice),
-            pages.render_oidc_buttons("Try again"),
-        )
-        return HTMLResponse(self._render(title, *content), 403 if isinstance(error, TrustError) else 502)
-
-    def _render(self, title: str, *content: str) -> str:
-        body = f'<main class="narrow"><h1>{title}</h1>{pages.panel("", *content)}</main>'
-        return pages.frame(title, [self._top, body])
+        lacks_access = isinstance(error, NotAuthorized)
+        page = render_page("console/login/refused.html", top=self._top, reason=str(error), lacks_access=lacks_access)
+        return HTMLResponse(page, 403 if isinstance(error, TrustError) else 502)

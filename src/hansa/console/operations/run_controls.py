@@ -11,17 +11,20 @@ from __future__ import annotations
 
 from typing import Final
 
+from markupsafe import Markup
 from starlette.responses import Response
 
 from hansa.console import pages
 from hansa.console.routing import Context, Route, redirect
 from hansa.errors import ConfigError
+from hansa.presentation.html_blocks import EMPTY
+from hansa.presentation.templating import render
 
 _ACTIONS: Final = {"queued": "stop", "joining": "stop", "running": "stop", "stopped": "resume", "failed": "resume"}
 """What can be done with a run, by its status."""
 
 
-def render_run_controls(context: Context, run: str, status: str, owner: str) -> str:
+def render_run_controls(context: Context, run: str, status: str, owner: str) -> Markup:
     """Render the Stop or Resume button of a run, if the user may press it.
 
     Args:
@@ -32,30 +35,18 @@ def render_run_controls(context: Context, run: str, status: str, owner: str) -> 
     verb = _ACTIONS.get(status)
     is_hub_run = bool(owner and context.view.federation)
     if verb is None or not is_hub_run or not context.view.member.may(verb, "run", owner):
-        return ""
+        return EMPTY
 
-    url = pages.make_run_url(run)
-    if verb == "stop":
-        return f'<a class="button danger" href="{url}/stop">Stop</a>'
-    return pages.form(f"{url}/resume", context.csrf_token, '<button class="primary">Resume</button>')
+    return render(
+        "console/operations/run_controls.html", verb=verb, url=pages.make_run_url(run), csrf_token=context.csrf_token
+    )
 
 
 def _confirm_stop(context: Context) -> str:
     from hansa.deployment import client
 
     view = client.find_run(context.view.member.credentials, context.path["run"])
-    url = pages.make_run_url(view.run)
-
-    return pages.render_confirmation(
-        context.top,
-        f"Stop {view.name or view.run}?",
-        [
-            f"Run {view.run}, submitted by {view.owner}, stops at every site. The round in progress is lost.",
-            "It can be resumed from its last saved round. The hub's audit log records that you stopped it.",
-        ],
-        pages.form(f"{url}/stop", context.csrf_token, '<button class="primary danger">Stop the run</button>'),
-        url,
-    )
+    return context.render("console/operations/stop.html", view=view, url=pages.make_run_url(view.run))
 
 
 def _stop(context: Context) -> Response:

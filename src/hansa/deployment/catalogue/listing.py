@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from hansa.core.escaping import printable
 from hansa.core.table.run_schema import MAX_DESCRIPTION_CHARS
 from hansa.deployment.wire.catalogue import MAX_LABEL_CHARS, ColumnEntry, DatasetEntry, NodeEntry
-from hansa.presentation.svg_charts import text
+from hansa.presentation.templating import render_page
 
 HEADS = ("node", "state", "dataset", "columns", "target", "ids", "description")
 
@@ -71,13 +71,11 @@ def _escape(labels: Sequence[str]) -> tuple[str, ...]:
     return tuple(printable(label, MAX_LABEL_CHARS) for label in labels)
 
 
-def render_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Render a plain HTML table for a notebook."""
-    head = "".join(f'<th style="text-align: left">{text(cell)}</th>' for cell in heads)
-    body = ""
-    for row in rows:
-        cells = "".join(f'<td style="text-align: left">{text(cell)}</td>' for cell in row)
-        body += f"<tr>{cells}</tr>"
+def compare_datasets(nodes: Sequence[NodeEntry]) -> dict[str, tuple[tuple[str, ...], list[tuple[str, ...]]]]:
+    """Return the table of :func:`compare_columns` for each dataset, by its name."""
+    return {name: compare_columns(datasets) for name, datasets in group_by_name(nodes).items()}
 
-    # These classes stop Jupyter from typesetting the text between two dollar signs.
-    return f'<table class="tex2jax_ignore mathjax_ignore"><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>'
+
+def render_table(heads: Sequence[str], rows: Sequence[Sequence[str]], nodes: Sequence[NodeEntry] = ()) -> str:
+    """Render a table for a notebook, and below it the columns of the datasets of ``nodes``."""
+    return render_page("notebook/listing.html", heads=heads, rows=rows, datasets=compare_datasets(nodes))

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, final
 
 from hansa.core.message import Message, encode
 from hansa.core.protocol import OBSERVER, Progress, View
-from hansa.reporting.html import size
+from hansa.reporting.units import size
 
 DEFAULT_MAX_ENTRIES: Final = 5_000
 """The default entry limit: enough to draw a few rounds of a small federation."""
