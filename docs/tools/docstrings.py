@@ -70,3 +70,10 @@ class Docstrings(griffe.Extension):
         """Rewrite one object's docstring, before it is parsed."""
         if obj.docstring is not None:
             obj.docstring.value = markdown(obj.docstring.value)
+
+    def on_attribute_instance(self, *, attr: griffe.Attribute, **kwargs: Any) -> None:
+        """Show a policy's setting with its default, which is the first argument of its declaration."""
+        if isinstance(attr.value, griffe.ExprCall) and str(attr.value.function) == "setting":
+            default = attr.value.arguments[0]
+            is_factory = isinstance(default, griffe.ExprName)
+            attr.value = f"{default}()" if is_factory else default

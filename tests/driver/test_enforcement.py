@@ -20,7 +20,7 @@ from hansa.core.protocol import Withdraw
 from hansa.core.rng import Key
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.guard.policy import RunRequest, check
-from hansa.deployment.guard.policy.rules import Required
+from hansa.deployment.guard.policy.table import Required
 from hansa.driver.base import make_roles
 from hansa.driver.client import SETTINGS
 from hansa.driver.flower import FlowerServer

@@ -21,7 +21,7 @@ from hansa.deployment.guard.ledger.copies import Ledger
 from hansa.deployment.guard.ledger.freezing import require_not_frozen
 from hansa.deployment.guard.policy import Policy, RunRequest, check
 from hansa.deployment.guard.policy.query_checks import count_queries
-from hansa.deployment.guard.policy.rules import PolicyRule
+from hansa.deployment.guard.policy.table import PolicyRule
 from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.hub.resuming.constraints import find_constraint
 from hansa.deployment.store import Database

@@ -118,7 +118,7 @@ RENAMED: Final = {
     "hansa.decentralized.d_psgd": {"DPSGD": "DecentralizedSGD"},
     "hansa.decentralized.mixing": {"agreement": "consensus_error", "Meeting": "RoundGraph"},
     "hansa.deployment.guard.policy": {"Rule": "PolicyRule"},
-    "hansa.deployment.guard.policy.rules": {"Rule": "PolicyRule"},
+    "hansa.deployment.guard.policy.table": {"Rule": "PolicyRule"},
     "hansa.deployment.transport.leader_discovery": {"answering": "find_leader"},
     "hansa.export.protection.rate_limited_model": {"RationedModel": "RateLimitedModel"},
     "hansa.export.protection.trigger_set": {"FALSE_CLAIM": "P_VALUE_THRESHOLD"},

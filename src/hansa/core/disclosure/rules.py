@@ -8,6 +8,13 @@ from typing import Final, Literal, final
 
 import numpy as np
 
+from hansa.core.disclosure.declarations import (
+    comes_later_in,
+    is_lower,
+    lifts_restriction,
+    raises_limit,
+    setting,
+)
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import CRITERIA
 from hansa.core.tensor import Array
@@ -40,17 +47,60 @@ class DisclosureRules:
         ConfigError: a limit is negative or not finite.
     """
 
-    scope: Literal["pooled", "site"] = "pooled"
-    min_site_rows: int = 5
-    max_parameters_per_row: float = 0.1
-    max_levels: int = 40
-    max_levels_per_row: float = 0.33
-    hide_empty_cells: bool = True
-    check_complements: bool = True
-    check_dominance: bool = True
-    check_training: bool = True
-    require_declarations: bool = True
-    columns: tuple[str, ...] = ()
+    scope: Literal["pooled", "site"] = setting(
+        "pooled",
+        comes_later_in("site", "pooled"),
+        'count the rows of all sites, which trusts the server; or "site", which counts only this one\'s',
+    )
+    min_site_rows: int = setting(
+        5,
+        is_lower,
+        "with fewer rows, this site answers no exact query",
+        risk="this site answers queries even if it has very few rows",
+    )
+    max_parameters_per_row: float = setting(
+        0.1,
+        raises_limit,
+        "of a regression or another fitted model",
+        risk="a fitted model may have enough parameters to reveal rows",
+    )
+    max_levels: int = setting(
+        40, raises_limit, "of a categorical column", risk="a query may group by a column that identifies rows"
+    )
+    max_levels_per_row: float = setting(
+        0.33, raises_limit, "levels or bins", risk="a query may have almost as many levels or bins as rows"
+    )
+    hide_empty_cells: bool = setting(
+        True,
+        is_lower,
+        "an empty cell looks like a small one",
+        risk="a query can test whether any row has a given value",
+    )
+    check_complements: bool = setting(
+        True,
+        is_lower,
+        "a query's levels or groups leave out no rows, or at least min_rows",
+        risk="a query may leave out a few rows, which a total then reveals",
+    )
+    check_dominance: bool = setting(
+        True,
+        is_lower,
+        "suppress a value in which one row may hold more than half of the sample weight",
+        risk="one row with a large sample weight may determine a value",
+    )
+    check_training: bool = setting(
+        True,
+        is_lower,
+        "check test metrics and boosting histograms too",
+        risk="test metrics and boosting histograms leave unchecked",
+    )
+    require_declarations: bool = setting(
+        True,
+        is_lower,
+        "a query of another package must declare the rows behind its sums",
+        risk="a query of another package may leave unchecked",
+    )
+    columns: tuple[str, ...] = setting((), lifts_restriction, "if not empty, the only columns that a query may read")
 
     def __post_init__(self) -> None:
         for name in ("min_site_rows", "max_parameters_per_row", "max_levels", "max_levels_per_row"):

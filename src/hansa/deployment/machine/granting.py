@@ -19,7 +19,7 @@ from hansa.config.source_strings import add_scheme, redact, split_source
 from hansa.config.toml import read_toml_text
 from hansa.data.site.binding import Binding
 from hansa.deployment.guard.policy import ANY, PARTY, Policy
-from hansa.deployment.guard.policy.rules import is_listed
+from hansa.deployment.guard.policy.table import is_listed
 from hansa.deployment.machine.settings import BINDING_NAME, NodeSettings, parse, template_node
 from hansa.deployment.worker.data.binding import missing_files, resolve_paths
 from hansa.errors import ConfigError

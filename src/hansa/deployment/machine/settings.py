@@ -12,6 +12,7 @@ import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import MISSING, dataclass, field, fields, replace
 from pathlib import Path
+from string import Template
 from typing import Annotated, Any, Final, Literal, TypeVar, final
 from urllib.parse import urlsplit
 
@@ -24,10 +25,11 @@ from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.guard.policy import ANY, HubPolicy, Policy
-from hansa.deployment.guard.policy.defaults import EDITIONS, fill_defaults
+from hansa.deployment.guard.policy.defaults import EDITIONS, SAFE_POLICY, fill_defaults
 from hansa.deployment.guard.policy.registered_names import (
     check_policy_table,
 )
+from hansa.deployment.guard.policy.template import format_settings
 from hansa.deployment.identity.credentials import has_identity, read_defaults_edition
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.gpus import check_gpus
@@ -475,12 +477,13 @@ def load_hub(path: str | Path) -> HubSettings:
 
 def template_node() -> str:
     """Return a node's file with every setting and its meaning, for its owner to edit."""
-    return Path(__file__).with_name("node.toml").read_text(encoding="utf-8")
+    template = Template(Path(__file__).with_name("node.toml.in").read_text(encoding="utf-8"))
+    return template.substitute(policy=format_settings(SAFE_POLICY), disclosure=format_settings(SAFE_POLICY.disclosure))
 
 
 def load_new_node_policy() -> Policy:
     """Return the policy that a node gets when it joins, once its owner has allowed a run's submitter and dataset."""
-    policy = load_node(Path(__file__).with_name("node.toml")).policy
+    policy = parse(NodeSettings, template_node(), Path(__file__).with_name("node.toml")).policy
     return replace(policy, submitters=(ANY,), data=(ANY,))
 
 

@@ -123,7 +123,7 @@ def test_every_setting_is_compared():
     names = {renames_of(Policy).standard(field.name) for field in fields(Policy)}
     names -= {"lines", "edition", "rules", "disclosure"}
     names |= {f"disclosure.{field.name}" for field in fields(DisclosureRules)}
-    assert names == comparison._GUARDS.keys() | comparison._OTHER_SETTINGS.keys()
+    assert names == comparison._SETTINGS.keys()
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from typing import Final
 
 from hansa.deployment.guard.policy import ANY, Policy
 from hansa.deployment.guard.policy.query_checks import is_exact
-from hansa.deployment.guard.policy.rules import is_listed
+from hansa.deployment.guard.policy.table import is_listed
 from hansa.deployment.store.tables.ledger_gaps import Gap, GapCause
 from hansa.deployment.store.tables.served_rows import WINDOW_SECONDS
 from hansa.deployment.wire.charges import describe_queries

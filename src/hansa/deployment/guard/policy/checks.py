@@ -26,8 +26,7 @@ from hansa.deployment.guard.policy.budget_checks import check_privacy
 from hansa.deployment.guard.policy.definition_checks import check_definitions
 from hansa.deployment.guard.policy.noise_checks import check_delta, check_noise, replaces_output_checker
 from hansa.deployment.guard.policy.refusal import Violations, cite, collect_into, refuse, refuse_if_any
-from hansa.deployment.guard.policy.rules import Required, is_listed
-from hansa.deployment.guard.policy.table import ANY, HUB, STABLE, Policy, abbreviate
+from hansa.deployment.guard.policy.table import ANY, HUB, STABLE, Policy, Required, abbreviate, is_listed
 from hansa.deployment.identity.coordinator_names import POLICY_PREFIX, is_coordinator_of, to_policy_name
 from hansa.deployment.wire.plan_summary import PlanSummary, StageSummary, summary_of
 from hansa.deployment.wire.reasons import Obstacle

@@ -11,8 +11,7 @@ from typing import Any
 
 from hansa.config import registry, schema
 from hansa.config.spellings import renames_of
-from hansa.deployment.guard.policy.rules import NODE_WIDE, Required
-from hansa.deployment.guard.policy.table import ANY, STABLE, Policy
+from hansa.deployment.guard.policy.table import ANY, NODE_WIDE, STABLE, Policy, Required
 
 
 def check_policy_table(policy: Mapping[str, Any], note: schema.Note) -> None:

@@ -11,47 +11,63 @@ rule gives another :class:`Policy`, called a *variant*. The variants for one sub
 
 from __future__ import annotations
 
+import operator
 import re
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from itertools import product
 from math import isfinite
-from typing import Annotated, Final, Literal, final
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar, final
 
 from hansa.config import registry, schema
 from hansa.config.aliases import accepts_former_spellings
-from hansa.config.built_in_entries import ENTRIES
+from hansa.config.spellings import renames_of
 from hansa.config.stability import list_stable
 from hansa.config.toml import Lines
 from hansa.core.disclosure import DisclosureRules, OutputChecker
+from hansa.core.disclosure.declarations import (
+    DECLARATION,
+    Declaration,
+    Topic,
+    comes_later_in,
+    drops_requirement,
+    extends_allowlist,
+    is_higher,
+    is_lower,
+    lifts_restriction,
+    raises_any_limit,
+    raises_limit,
+    replaces_requirement,
+    setting,
+)
 from hansa.core.disclosure.rules import MIN_ROWS_ONLY
 from hansa.core.initial_model import SCHEME
-from hansa.core.privacy.construction import KeyLevel
+from hansa.core.privacy.construction import KEY_LEVELS, KeyLevel
 from hansa.core.privacy.relation import Relation
 from hansa.crypto.primitives.ssh_signature import read_key
 from hansa.deployment.audit_log.witness_quorum import RequiredWitnesses
 from hansa.deployment.guard.policy import floors
 from hansa.deployment.guard.policy.attestation import RequiredEvidence
-from hansa.deployment.guard.policy.rules import PolicyRule, Required, is_listed
 from hansa.deployment.identity.coordinator_names import POLICY_PREFIX
-from hansa.errors import ConfigError, TrustError, nearest
+from hansa.errors import ConfigError, TrustError
 from hansa.privacy.renyi_filter import RELATIONS
+
+T = TypeVar("T")
 
 ANY: Final = registry.ANY
 STABLE: Final = "stable"
 """The entry of ``protocols`` and ``learners`` for every stable built-in one. It counts only under manual approval."""
 HUB: Final = "hub"
-_WITHOUT_LEARNER: Final = (
-    "hansa.analytics",
-    "hansa.driver.protocol",
-    "hansa.fleet.protocols.analytics",
-    "hansa.vertical",
-)
-"""The modules whose protocols can run without a learner."""
-_WITHOUT_SERVER: Final = ("hansa.decentralized", "hansa.vertical")
-"""The modules whose protocols can run without a server."""
+_COMMON_PROTOCOLS: Final = (
+    "fedsgd", "fedavg", "fedprox", "fedavgm", "fedadagrad", "fedadam", "fedyogi", "scaffold", "fednova", "fedbuff", "analysis",
+)  # fmt: skip
 PARTY: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 """The form of a member's name, which is that of a DNS label."""
+
+
+def is_listed(name: str, allowlist: Sequence[str]) -> bool:
+    """Return whether an allowlist has the name or ``"*"``."""
+    return name in allowlist or ANY in allowlist
 
 
 def submitter_name(kind: str, name: str) -> str:
@@ -61,6 +77,22 @@ def submitter_name(kind: str, name: str) -> str:
     ('ada', 'operator/ada')
     """
     return name if kind == "submitter" else f"{kind}/{name}"
+
+
+@final
+@accepts_former_spellings
+@dataclass(frozen=True)
+class Required:
+    """A stage that the aggregation must contain, with bounds on its settings.
+
+    Args:
+        stage: its registered name, such as ``"clip"``.
+        min, max: inclusive lower and upper bounds by setting name, such as ``max = { clip_norm = 10.0 }``.
+    """
+
+    stage: str
+    min: Mapping[str, float] = field(default_factory=dict)
+    max: Mapping[str, float] = field(default_factory=dict)
 
 
 @final
@@ -135,47 +167,228 @@ class Policy:
             dataset, the first that lists its protocol applies. Only without such rules do the other settings decide alone.
     """
 
-    protocols: tuple[str, ...] = ()
-    learners: tuple[str, ...] = ()
-    submitters: tuple[str, ...] = ()
-    data: tuple[str, ...] = ()
-    allowed_imports: tuple[str, ...] = ()
-    aggregators: tuple[str, ...] = (HUB,)
-    require_stages: tuple[Annotated[Required, schema.Text(Required)], ...] = ()
-    forbid_stages: tuple[str, ...] = ()
-    plan_digests: tuple[str, ...] = ()
-    min_parties: int = 2
-    min_rows: int = 5
-    min_intersection: int = 0
-    max_rounds: int = 10_000
-    max_deadline: float = 3600.0
-    max_epsilon: Mapping[str, float] = field(default_factory=dict)
-    max_delta: float = 1e-5
-    max_queries: Mapping[str, int] = field(default_factory=dict)
-    max_rows_per_day: Mapping[str, int] = field(default_factory=dict)
-    approval: Literal["automatic", "manual"] = "manual"
-    approvers: Mapping[str, str] = field(default_factory=dict)
-    require_attestation: RequiredEvidence = field(default_factory=RequiredEvidence)
-    require_witnesses: RequiredWitnesses = field(default_factory=RequiredWitnesses)
-    epsilon_unit: Literal["auto", "client", "example"] = field(default="auto", kw_only=True)
-    epsilon_adjacency: Literal["auto", "add/remove", "replace-one"] = field(default="auto", kw_only=True)
+    protocols: tuple[str, ...] = setting(
+        (),
+        extends_allowlist,
+        '"stable" lets every stable built-in method (`hansa list`) reach you. Under automatic approval, only the '
+        "named ones count.",
+        topic=Topic.METHODS,
+        example=(*_COMMON_PROTOCOLS, STABLE),
+    )
+    learners: tuple[str, ...] = setting(
+        (), extends_allowlist, "", topic=Topic.METHODS, example=("linear", "softmax", "mlp", "sklearn", STABLE)
+    )
+    submitters: tuple[str, ...] = setting(
+        (),
+        extends_allowlist,
+        'who may submit runs, such as ["ada"], or "operator/ada" for an operator',
+        topic=Topic.ACCESS,
+    )
+    data: tuple[str, ...] = setting(
+        (), extends_allowlist, 'which of the datasets above, such as ["hearts"]', topic=Topic.ACCESS
+    )
+    allowed_imports: tuple[str, ...] = setting(
+        (),
+        extends_allowlist,
+        'objects that a plan may import and call, such as ["hospital.models:Net"]',
+        topic=Topic.METHODS,
+    )
+    aggregators: tuple[str, ...] = setting(
+        (HUB,),
+        extends_allowlist,
+        'who may aggregate the updates: the hub, nodes by name, or "coordinator/ada" for a driver on ada\'s machine',
+        topic=Topic.AGGREGATION,
+    )
+    require_stages: tuple[Annotated[Required, schema.Text(Required)], ...] = setting(
+        (),
+        drops_requirement,
+        'required aggregation stages, such as ["clip"] or [{ stage = "clip", max = { clip_norm = 10.0 } }]',
+        topic=Topic.AGGREGATION,
+    )
+    forbid_stages: tuple[str, ...] = setting(
+        (), drops_requirement, "forbidden aggregation stages", topic=Topic.AGGREGATION
+    )
+    plan_digests: tuple[str, ...] = setting(
+        (), lifts_restriction, "if not empty, only plans with these digests are allowed", topic=Topic.AGGREGATION
+    )
+    min_parties: int = setting(
+        2,
+        is_lower,
+        "minimum number of parties in an aggregate, after dropouts",
+        topic=Topic.OUTPUT,
+        risk="an aggregate may be this site's contribution alone",
+    )
+    min_rows: int = setting(
+        5,
+        is_lower,
+        "an exact query's answer omits values that rest on fewer rows; only max_epsilon bounds differencing",
+        topic=Topic.OUTPUT,
+        risk="a released value may rest on very few rows",
+    )
+    min_intersection: int = setting(
+        0,
+        is_lower,
+        "minimum size of the PSI intersection in vertical training; predictions and unbalanced_psi are exempt",
+        topic=Topic.FLOORS,
+    )
+    max_rounds: int = setting(10_000, raises_limit, "maximum number of rounds; 0 for no limit", topic=Topic.LIMITS)
+    max_deadline: float = setting(3600.0, raises_limit, "maximum round timeout, in seconds", topic=Topic.LIMITS)
+    max_epsilon: Mapping[str, float] = setting(
+        dict,
+        raises_any_limit,
+        "lifetime privacy budget per dataset, across all runs, such as { hearts = 8.0 }",
+        topic=Topic.LIMITS,
+        is_node_wide=True,
+    )
+    max_delta: float = setting(
+        1e-5,
+        is_higher,
+        "maximum delta of a plan; keep it well below 1 / number of individuals",
+        topic=Topic.ACCOUNTING,
+        risk="a guarantee may fail with a higher probability",
+        is_node_wide=True,
+    )
+    max_queries: Mapping[str, int] = setting(
+        dict,
+        raises_any_limit,
+        "lifetime limit on analytics queries per dataset, such as { hearts = 100 }",
+        topic=Topic.QUOTAS,
+        is_node_wide=True,
+    )
+    max_rows_per_day: Mapping[str, int] = setting(
+        dict,
+        raises_any_limit,
+        "rows served to prediction services per 24 hours, such as { hearts = 1000 }",
+        topic=Topic.QUOTAS,
+        is_node_wide=True,
+    )
+    approval: Literal["automatic", "manual"] = setting(
+        "manual",
+        comes_later_in("manual", "automatic"),
+        'runs that the policy allows wait for approval (`hansa pending`); or "automatic"',
+        topic=Topic.APPROVAL,
+    )
+    approvers: Mapping[str, str] = setting(
+        dict,
+        drops_requirement,
+        'two or more users who must all approve: { ines = "ssh-ed25519 AAAA...", jan = "ssh-ed25519 AAAA..." }',
+        topic=Topic.APPROVAL,
+    )
+    require_attestation: RequiredEvidence = setting(
+        RequiredEvidence,
+        replaces_requirement,
+        'remote attestation that the hub must pass, such as { platform = "tdx", measurements = ["..."], registers ='
+        ' { 1 = ["..."], 2 = ["..."] } }',
+        topic=Topic.HUB,
+        is_node_wide=True,
+    )
+    require_witnesses: RequiredWitnesses = setting(
+        RequiredWitnesses,
+        replaces_requirement,
+        "witnesses that must cosign the hub's audit log, such as { quorum = 2, keys = "
+        '["witness.example.org+5f1c09d2+BA...", ...] }',
+        topic=Topic.HUB,
+        is_node_wide=True,
+    )
     lines: Lines = field(default=Lines("policy"), compare=False, repr=False, metadata={schema.ASIDE: True})
-    edition: str = field(default="", kw_only=True, compare=False, repr=False, metadata={schema.ASIDE: True})
-    min_key_level: KeyLevel = field(default="112-bit", kw_only=True)
-    min_quorum: float = field(default=0.0, kw_only=True)
-    min_batch_size: int = field(default=1, kw_only=True)
-    max_label_epsilon: Mapping[str, float] = field(default_factory=dict, kw_only=True)
-    published_constructions_only: bool = field(default=False, kw_only=True)
-    peers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
-    trust_hub: bool = field(default=True, kw_only=True)
-    rules: tuple[PolicyRule, ...] = field(default=(), kw_only=True)
-    allowed_models: tuple[str, ...] = field(default=(), kw_only=True)
-    disclosure: DisclosureRules = field(default=MIN_ROWS_ONLY, kw_only=True)
-    check_every_delta: bool = field(default=False, kw_only=True)
-    release: Literal["automatic", "manual"] = field(default="automatic", kw_only=True)
-    expressions: Literal["none", "approved", "any"] = field(default="approved", kw_only=True)
-    share_reasons: bool = field(default=False, kw_only=True)
-    per_site_output: bool = field(default=False, kw_only=True)
+
+    _: KW_ONLY
+    release: Literal["automatic", "manual"] = setting(
+        "automatic",
+        comes_later_in("manual", "automatic"),
+        'or "manual": the hub holds each result until you have seen and released it (`hansa release`)',
+        topic=Topic.APPROVAL,
+    )
+    expressions: Literal["none", "approved", "any"] = setting(
+        "approved",
+        comes_later_in("none", "approved", "any"),
+        'you approve a plan\'s cohort and variables, once or per run (`hansa definitions`); or "none", "any"',
+        topic=Topic.APPROVAL,
+        risk="a plan may filter rows and derive variables in ways that nobody at this site has read",
+    )
+    allowed_models: tuple[str, ...] = setting(
+        (),
+        extends_allowlist,
+        'pretrained and uploaded initial models, such as ["hf:distilbert/distilbert-base-uncased", "sha256:..."]',
+        topic=Topic.METHODS,
+    )
+    per_site_output: bool = setting(
+        False,
+        is_higher,
+        "whether a query may show this site's share on its own, as a table by site or a meta-analysis does",
+        topic=Topic.OUTPUT,
+        risk="a result may show this site's share on its own",
+    )
+    min_quorum: float = setting(0.0, is_lower, "minimum quorum, as a fraction of the cohort", topic=Topic.FLOORS)
+    min_batch_size: int = setting(1, is_lower, "minimum number of rows in a training batch", topic=Topic.FLOORS)
+    min_key_level: KeyLevel = setting(
+        "112-bit",
+        comes_later_in(*reversed(KEY_LEVELS)),
+        'minimum strength of homomorphic keys; or "128-bit", or "toy" for tests',
+        topic=Topic.FLOORS,
+        risk="encryption keys may be too short to protect",
+    )
+    max_label_epsilon: Mapping[str, float] = setting(
+        dict,
+        raises_any_limit,
+        "label DP that each vertical run must apply, per dataset, such as { hearts = 2.0 }",
+        topic=Topic.FLOORS,
+        is_node_wide=True,
+    )
+    share_reasons: bool = setting(
+        False,
+        is_higher,
+        "whether a scorecard's predictions may name this node's features as reason codes",
+        topic=Topic.FLOORS,
+    )
+    published_constructions_only: bool = setting(
+        False,
+        is_lower,
+        "rejects plans that use Hansa's own, unreviewed constructions",
+        topic=Topic.FLOORS,
+        risk="plans may use constructions that no cryptographer has reviewed",
+    )
+    peers: Mapping[str, str] = setting(
+        dict,
+        lifts_restriction,
+        'if not empty, the only nodes to share a secure sum or messages with, by key fingerprint: { clinic = "3f1a '
+        '9c02 ..." }',
+        topic=Topic.FLOORS,
+        is_node_wide=True,
+    )
+    trust_hub: bool = setting(
+        True,
+        is_higher,
+        "max_epsilon credits no noise that the hub could remove or omit; see `peers`",
+        topic=Topic.LIMITS,
+        risk="max_epsilon counts noise that the hub could remove or omit",
+        is_node_wide=True,
+    )
+    check_every_delta: bool = setting(
+        False,
+        is_lower,
+        "if false, max_delta holds only under max_epsilon, and for noise that replaces min_rows",
+        topic=Topic.ACCOUNTING,
+        risk="a training plan may have any delta, unless its dataset has a max_epsilon",
+        is_node_wide=True,
+    )
+    epsilon_unit: Literal["auto", "client", "example"] = setting(
+        "auto",
+        operator.ne,
+        'privacy unit of max_epsilon: "client", "example", or "auto" for that of the dataset\'s first run',
+        topic=Topic.ACCOUNTING,
+        is_node_wide=True,
+    )
+    epsilon_adjacency: Literal["auto", "add/remove", "replace-one"] = setting(
+        "auto",
+        operator.ne,
+        'its adjacency: "add/remove", "replace-one" or "auto"',
+        topic=Topic.ACCOUNTING,
+        is_node_wide=True,
+    )
+    disclosure: DisclosureRules = MIN_ROWS_ONLY
+    rules: tuple[PolicyRule, ...] = ()
+    edition: str = field(default="", compare=False, repr=False, metadata={schema.ASIDE: True})
 
     def __post_init__(self) -> None:
         errors = [
@@ -219,10 +432,10 @@ class Policy:
             if not (isfinite(limit) and limit > 0):
                 yield f"max_epsilon of {name!r} must be a positive number, not {limit:g}"
 
-        for setting, limits in (("max_queries", self.max_queries), ("max_rows_per_day", self.max_rows_per_day)):
+        for key, limits in (("max_queries", self.max_queries), ("max_rows_per_day", self.max_rows_per_day)):
             for name, max_count in limits.items():
                 if max_count < 0:
-                    yield f"{setting} of {name!r} must be 0 or more, not {max_count}"
+                    yield f"{key} of {name!r} must be 0 or more, not {max_count}"
 
         if not 0 < self.max_delta < 1:
             yield f"max_delta must be between 0 and 1, not {self.max_delta:g}"
@@ -244,13 +457,13 @@ class Policy:
 
             earlier.append(variant)
 
-    def list_methods(self, setting: str) -> list[str]:
+    def list_methods(self, group: str) -> list[str]:
         """Return the standard names that ``protocols`` or ``learners`` allows, with :data:`STABLE` spelled out."""
-        entries = getattr(self, setting)
+        entries = getattr(self, group)
         names = [name for name in entries if name != STABLE]
         if STABLE in entries and self.approval == "manual":
-            names += list_stable(setting)
-        return [registry.standard_name(setting, name) for name in names]
+            names += list_stable(group)
+        return [registry.standard_name(group, name) for name in names]
 
     def covers(self, data: str, submitter: str, protocol: str) -> bool:
         """Return whether the allowlists contain a run's dataset, submitter and protocol."""
@@ -342,6 +555,65 @@ class Policy:
             for relation in RELATIONS
             if self.epsilon_unit in ("auto", relation.unit) and self.epsilon_adjacency in ("auto", relation.adjacency)
         ]
+
+
+def list_declarations(table: type[Policy | DisclosureRules]) -> dict[str, Declaration]:
+    """Return the declarations of a table's settings, by name."""
+    declared = [item for item in fields(table) if DECLARATION in item.metadata]
+    return {renames_of(table).standard(item.name): item.metadata[DECLARATION] for item in declared}
+
+
+NODE_WIDE: Final = frozenset(name for name, declared in list_declarations(Policy).items() if declared.is_node_wide)
+"""The policy's settings that no rule may replace."""
+
+
+def _add_policy_settings(rule: type[T]) -> type[T]:
+    """Give a class an optional field for each setting that a rule may replace."""
+    for name in (*list_declarations(Policy), "disclosure"):
+        if name not in NODE_WIDE and name not in rule.__annotations__:
+            rule.__annotations__[name] = f"{Policy.__annotations__[name]} | None"
+            setattr(rule, name, None)
+    return rule
+
+
+@final
+@accepts_former_spellings
+@dataclass(frozen=True, kw_only=True)
+@_add_policy_settings
+class PolicyRule:
+    """A grant of datasets to submitters. Each setting that it gives replaces that of ``[policy]`` for their runs.
+
+    A rule takes the settings of :class:`Policy` as keywords, and None inherits. Lifetime budgets and trust in the hub are no
+    part of a rule: they hold across all submitters. ``disclosure`` replaces the policy's whole table, so an entry that it
+    omits has its safe default.
+
+    Args:
+        submitters, data: the runs to which the rule applies; ``"*"`` matches any name.
+    """
+
+    submitters: tuple[str, ...]
+    data: tuple[str, ...]
+
+    if TYPE_CHECKING:  # a type checker does not see the added fields
+
+        def __init__(self, *, submitters: tuple[str, ...], data: tuple[str, ...], **settings: Any) -> None: ...
+
+        def __getattr__(self, name: str) -> Any: ...
+
+    def __post_init__(self) -> None:
+        for key, names in (("submitters", self.submitters), ("data", self.data)):
+            if isinstance(names, str) or not names:
+                raise ConfigError(f'{key} must list the names to which the rule applies, or be ["*"]')
+
+    @property
+    def overrides(self) -> dict[str, Any]:
+        """The settings that the rule gives, by name."""
+        names = [renames_of(type(self)).standard(item.name) for item in fields(self)]
+        return {name: getattr(self, name) for name in names if getattr(self, name) is not None}
+
+    def matches(self, data: str, submitter: str) -> bool:
+        """Return whether the rule applies to a submitter's run on a dataset."""
+        return is_listed(data, self.data) and is_listed(submitter, self.submitters)
 
 
 @final
@@ -445,65 +717,6 @@ def _validate_models(models: Collection[str]) -> list[str]:
 def importable(policy: Policy) -> tuple[str, ...]:
     """Return what a plan may import on a node: the allowlisted code, and the registered components of installed packages."""
     return (*policy.allowlist, *registry.installed())
-
-
-def find_empty_allowlists(policy: Policy) -> list[str]:
-    """Return the empty allowlists that need an entry before the policy can allow any run.
-
-    >>> find_empty_allowlists(Policy(submitters=("ada",), data=("hearts",)))
-    ['protocols', 'learners']
-
-    A query has no learner, so this policy is complete:
-
-    >>> find_empty_allowlists(Policy(submitters=("ada",), data=("hearts",), protocols=("analysis",)))
-    []
-    """
-    empty_by_variant = []
-    for variant in policy.variants:
-        required = ["submitters", "data", "protocols"]
-        if all(_always_has(protocol, _WITHOUT_LEARNER) for protocol in variant.protocols):
-            required.append("learners")
-        if all(_always_has(protocol, _WITHOUT_SERVER) for protocol in variant.protocols):
-            required.append("aggregators")
-
-        methods = {setting: variant.list_methods(setting) for setting in ("protocols", "learners")}
-        empty_by_variant.append([name for name in required if not methods.get(name, getattr(variant, name))])
-
-    # One complete variant is enough to allow a run, so the one that lacks least is reported.
-    return min(empty_by_variant, key=len)
-
-
-def _always_has(protocol: str, modules_without: tuple[str, ...]) -> bool:
-    """Return whether every run of ``protocol`` has the part that the protocols in ``modules_without`` may lack.
-
-    Nothing is known of ``"*"`` or of another package's protocol, since the node's own process imports no protocol.
-    """
-    import_path = ENTRIES["protocols"].get(registry.standard_name("protocols", protocol))
-    return import_path is not None and not import_path.startswith(modules_without)
-
-
-def describe_unbound(policy: Policy, bound: Collection[str]) -> Iterator[str]:
-    """Yield a warning for each dataset that the policy names and the node does not bind.
-
-    It is no error, because a consortium's nodes may share one policy. But a misspelt budget or rule protects nothing.
-    """
-    settings = ("data", "max_epsilon", "max_queries", "max_rows_per_day", "max_label_epsilon")
-    datasets_by_setting = {setting: getattr(policy, setting) for setting in settings}
-    for index, rule in enumerate(policy.rules):
-        datasets_by_setting[f"rules[{index}].data"] = rule.data
-
-    # A helper or a gateway binds nothing, and names a fleet's populations in the place of datasets.
-    protocols = {protocol for variant in policy.variants for protocol in variant.protocols}
-    if not bound and protocols & {"fleet", "fleet_statistics"}:
-        return
-
-    for setting, datasets in datasets_by_setting.items():
-        for name in datasets:
-            if name == ANY or name in bound:
-                continue
-            location = policy.lines.place(f"policy.{setting}")
-            hint = nearest(name, bound) if bound else "it binds no dataset"
-            yield f"{location}: [policy] {setting} has no effect for {name!r}, which this node does not bind; {hint}"
 
 
 def abbreviate(text: str) -> str:
