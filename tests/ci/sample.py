@@ -19,6 +19,19 @@ ALL_CASES = (
     "tests/releases/test_releases.py",
 )
 """The tests whose cases all run. There, each case stands for a tutorial, a family of protocols or a release."""
+GUARD = (
+    "tests/core/disclosure/",
+    "tests/core/test_message.py",
+    "tests/deployment/audit_log/test_writer.py",
+    "tests/deployment/bundles/test_runs.py",
+    "tests/deployment/guard/",
+    "tests/deployment/hub/test_result_holds.py",
+    "tests/deployment/identity/",
+    "tests/deployment/test_catalogue.py",
+    "tests/deployment/wire/test_plan_summary.py",
+    "tests/deployment/wire/test_sealing.py",
+)
+"""The tests of the code that decides what leaves a node. They all run, even if they are ``extended`` or in a family."""
 
 
 def select_sample(node_ids: Iterable[str], extended: Collection[str], seed: str) -> set[str]:
@@ -34,8 +47,13 @@ def select_sample(node_ids: Iterable[str], extended: Collection[str], seed: str)
     """
     left_out = _find_unchosen_family_members(seed)
 
+    sample = set()
     cases_by_function = defaultdict(list)
     for node_id in node_ids:
+        if node_id.startswith(GUARD):
+            sample.add(node_id)
+            continue
+
         function = node_id.partition("[")[0]
         if function in left_out:
             continue
@@ -43,7 +61,6 @@ def select_sample(node_ids: Iterable[str], extended: Collection[str], seed: str)
         if is_due or node_id not in extended:
             cases_by_function[function].append(node_id)
 
-    sample = set()
     for function, cases in cases_by_function.items():
         if function.startswith(ALL_CASES):
             sample.update(cases)

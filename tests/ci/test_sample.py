@@ -7,7 +7,7 @@ import pytest
 
 from tests.ci import seed
 from tests.ci.families import FAMILIES
-from tests.ci.sample import EXTENDED_PERIOD, select_sample
+from tests.ci.sample import EXTENDED_PERIOD, GUARD, select_sample
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS = [str(number) for number in range(200)]
@@ -20,6 +20,14 @@ def list_cases(function, count):
 @pytest.mark.parametrize(("count", "chosen"), [(1, 1), (8, 1), (9, 2), (40, 5)])
 def test_sample_has_an_eighth_of_each_function(count, chosen):
     assert len(select_sample(list_cases("tests/test_a.py::test_a", count), (), "seed")) == chosen
+
+
+@pytest.mark.parametrize("path", GUARD)
+def test_no_test_of_the_guard_is_left_out(path):
+    cases = list_cases(f"{path}::test_a", 40)
+
+    assert (ROOT / path).exists()
+    assert select_sample(cases, cases[:20], "seed") == set(cases)
 
 
 def test_every_case_has_a_turn():

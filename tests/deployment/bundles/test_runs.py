@@ -180,7 +180,6 @@ def test_settings_refuse_or_allow_a_bundle(tmp_path):
     drive(scenario())
 
 
-@pytest.mark.extended
 def test_largest_bundle_survives_restart_resume_and_backup(tmp_path):
     project = write(write_project(tmp_path), {f"table{n}.py": "#" * (MAX_FILE_BYTES - 500) for n in range(4)})
 
@@ -293,7 +292,6 @@ for task in client.rounds({"w": weight}):
 """
 
 
-@pytest.mark.extended
 def test_script_applies_scaffold_over_a_hub(tmp_path):
     pytest.importorskip("torch")
     project = write(write_project(tmp_path, plan=PLAN.replace("fedavg", "scaffold")), {"train.py": QUADRATIC})
