@@ -34,6 +34,7 @@ from hansa.core.capabilities import (
     check_components,
     list_run_notes,
 )
+from hansa.core.disclosure import Released
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count, decode, encode
@@ -48,7 +49,7 @@ from hansa.decentralized.latency import PeerLinks, PeerPlaces, PeerProbe, place_
 from hansa.decentralized.mixing import RoundGraph, describe_consensus_rate, get_meeting
 from hansa.decentralized.topology import Ring, Topology
 from hansa.errors import ConfigError, DeadlineExpired, MessageError, NonFinite
-from hansa.learners.evaluation.metric_checks import check_metrics, check_training_metrics, note_withheld
+from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics, note_withheld
 from hansa.learners.evaluation.metric_distribution import add_total_weight, distribution, select_measured
 from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
 from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
@@ -74,7 +75,7 @@ class PeerScores(Message, frozen=True):
     discloses = "one peer's metrics and counts on its own test examples, to the first peer"
 
     round: int
-    metrics: dict[str, float]
+    metrics: Released
     examples: int
 
 
@@ -508,7 +509,7 @@ def waive_scores(
     """Return the buffered metrics with an empty entry for an absent peer, so that the round's report does not wait for it."""
     is_awaited = _is_first_peer(me) and _is_evaluated(protocol, round)
     if is_awaited:
-        return {f"{round}/{peer}": PeerScores(round, {}, 0), **scores}
+        return {f"{round}/{peer}": PeerScores(round, NO_METRICS, 0), **scores}
     return dict(scores)
 
 
@@ -599,8 +600,8 @@ async def _score_local_model(learner: Learner, me: Party, state: PeerState) -> P
     """Evaluate the state's model on this peer's test data, which must not be empty."""
     result = await me.compute(learner.evaluate, state.params, me.data.test.after_round(state.round))
     test_metrics, examples = split_count(add_total_weight(result, me.data.test), me.data.test)
-    test_metrics, examples = check_metrics(me.data.output_checker, test_metrics, me.data.test, examples)
-    return PeerScores(state.round, test_metrics, examples)
+    released, examples = check_metrics(me.data.output_checker, test_metrics, me.data.test, examples)
+    return PeerScores(state.round, released, examples)
 
 
 async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metrics: dict[str, float], note: str) -> S:
@@ -612,7 +613,7 @@ async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metri
     round = state.round
     names = me.roster["peer"]
     due = _is_evaluated(protocol, round)
-    local_scores = PeerScores(round, {}, 0)
+    local_scores = PeerScores(round, NO_METRICS, 0)
     if due and me.data.test.total:
         local_scores = await _score_local_model(learner, me, state)
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 import numpy as np
 
 from hansa.aggregation.dp.failures import conceal_failure
+from hansa.core.disclosure import Released
 from hansa.core.learner import Learner, LocalWork, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -27,7 +28,7 @@ from hansa.core.update import Update
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, distil
 from hansa.errors import DataError
-from hansa.learners.evaluation.metric_checks import check_metrics, check_training_metrics
+from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics
 from hansa.learners.evaluation.metric_distribution import add_total_weight
 from hansa.learners.metrics import split_count
 
@@ -66,7 +67,7 @@ class Examined(Numbered, frozen=True):
     tag = "hansa.examined/1"
     discloses = "one party's metrics on its local test set, and its size or total weight"
 
-    metrics: dict[str, float]
+    metrics: Released
     examples: int
 
 
@@ -146,7 +147,7 @@ async def _handle_task(
 
     # Under DP, an error must not show, so a failure within these blocks leaves the neutral answer in place.
     if task.round > method.rounds:
-        examined = Examined(task.round, metrics={}, examples=0)
+        examined = Examined(task.round, metrics=NO_METRICS, examples=0)
         with conceal_failure(aggregation, me):
             examined = await _evaluate_final_model(method, local_learner, me, saved, task, x)
         await me.send(server, examined)
@@ -181,8 +182,8 @@ async def _evaluate_final_model(
     if test.total:
         metrics, examples = split_count(await me.compute(learner.evaluate, params, test), test)
 
-    metrics, examples = check_metrics(me.data.output_checker, add_total_weight(metrics, test), test, examples)
-    return Examined(task.round, metrics, examples)
+    released, examples = check_metrics(me.data.output_checker, add_total_weight(metrics, test), test, examples)
+    return Examined(task.round, released, examples)
 
 
 async def _compute_contribution(

@@ -383,8 +383,8 @@ class _Server:
             if len(me.data.test):
                 measured = await me.compute(self.learner.evaluate, state.params, me.data.test)
                 central, count = split_count(measured, me.data.test)
-                central, _ = check_metrics(me.data.output_checker, central, me.data.test, count)
-                metrics |= {f"test_{name}": value for name, value in values(central).items()}
+                released, _ = check_metrics(me.data.output_checker, central, me.data.test, count)
+                metrics |= {f"test_{name}": value for name, value in values(released).items()}
             model_digest = sha256(state.params.tensor.stored.data.cast("B")).hexdigest()
 
         remarks = {**collected.refused, **collected.notes}

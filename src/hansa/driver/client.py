@@ -35,7 +35,11 @@ from hansa.horizontal.engine.client import TrainTask
 from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.engine.local_training import add_local_tensors
 from hansa.horizontal.engine.party_state import PartyState
-from hansa.learners.evaluation.metric_checks import check_training_metrics
+from hansa.learners.evaluation.metric_checks import (
+    NO_METRICS,
+    add_count,
+    release_training_metrics,
+)
 
 SETTINGS: Final = "settings"
 """The key of the encoded settings in a task's broadcast state, to which secure aggregation binds its masks."""
@@ -147,12 +151,14 @@ async def _train(limits: Limits, me: Party, server: str, task: TrainTask) -> Non
         await _refuse(me, server, task.round, f"this party is not in the plan's cohort of round {task.round}")
 
     settings = await _read_settings(limits, me, server, task.round, encoded, is_training=True)
-    metrics = {"examples": 0.0}
+    metrics = add_count(NO_METRICS, 0)
 
     def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
+        nonlocal metrics
+
         # The engine checks the update's metrics only after this hook, and these leave in a sum of their own.
-        checked = check_training_metrics(me.data.output_checker, update, me.data.train, update.weight)
-        metrics.update(checked.scalars, examples=update.weight)
+        released = release_training_metrics(me.data.output_checker, update, me.data.train)
+        metrics = add_count(released, update.weight)
 
         if limits.has_default_bound:
             _require_unclipped(update, local.params)
@@ -198,7 +204,7 @@ async def _evaluate(limits: Limits, me: Party, server: str, call: EvaluateCall) 
         await me.send(server, Withdraw(call.round, type(error).__name__))
         raise
 
-    metrics = {**scores.metrics, "examples": float(scores.examples)}
+    metrics = add_count(scores.metrics, scores.examples)
     if limits.shows_replies:
         await me.send(server, PartyMetrics(call.round, metrics))
     else:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from hansa.analytics.query import Answer
+from hansa.core.disclosure import Released
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.protocol import Numbered, Progress
@@ -33,7 +34,7 @@ class PartyMetrics(Numbered, frozen=True):
     tag = "hansa.driver.party-metrics/1"
     discloses = "one party's metrics and counts on its own test examples, to the driver"
 
-    metrics: dict[str, float]
+    metrics: Released
 
 
 class MetricNames(Numbered, frozen=True):
@@ -83,7 +84,7 @@ class HeldMetrics(Numbered, frozen=True):
     tag = "hansa.driver.held-metrics/1"
     discloses = "nothing: it stays with the party"
 
-    metrics: dict[str, float]
+    metrics: Released
     binding: bytes
 
 

@@ -19,6 +19,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements
+from hansa.core.disclosure import Released
 from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -31,7 +32,7 @@ from hansa.core.terms import Terms, share_of
 from hansa.errors import QuorumNotReached, RunError
 from hansa.horizontal.engine.local_training import STATISTICS_STEPS
 from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE, Scores, collect_scores, is_unweighted
-from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
+from hansa.learners.evaluation.metric_checks import add_count, check_metrics, note_withheld
 from hansa.learners.evaluation.metric_distribution import add_total_weight, distribution, select_measured
 from hansa.learners.metrics import own_metrics, split_count, values
 
@@ -81,7 +82,7 @@ class Measured(Numbered, frozen=True):
     tag = "hansa.measured/1"
     discloses = "one party's metrics on its own test rows, for a model"
 
-    metrics: dict[str, float]
+    metrics: Released
 
 
 class CrossSiteTable(Message, frozen=True):
@@ -253,10 +254,10 @@ async def _collect_local_models(protocol: CrossSiteEvaluation, me: Party, fresh:
 
 async def _evaluate_at_sites(
     protocol: CrossSiteEvaluation, me: Party, model: Params, round: int
-) -> dict[str, dict[str, float]]:
+) -> dict[str, Released]:
     """Have each client evaluate a model on its test set, and return the metrics by client."""
     clients = me.roster["client"]
-    metrics: dict[str, dict[str, float]] = {}
+    metrics: dict[str, Released] = {}
 
     def accept_metrics(party: str, answer: Measured) -> None:
         metrics[party] = answer.metrics
@@ -311,7 +312,7 @@ async def _run_client(learner: Learner, me: Party, sends_count: bool) -> None:
 
             released, count = check_metrics(me.data.output_checker, metrics, me.data.test, count)
             if sends_count:
-                released[_COUNT] = float(count)
+                released = add_count(released, count, _COUNT)
             answer: Message = Measured(task.round, released)
         else:
             key = fit_key(me, learner, task.round)

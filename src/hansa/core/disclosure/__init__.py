@@ -10,6 +10,7 @@ from hansa.core.disclosure.checker import (
     Findings,
     OutputChecker,
     Release,
+    Released,
     assess,
     has_limits,
 )
@@ -40,6 +41,7 @@ __all__ = [
     "Outline",
     "OutputChecker",
     "Release",
+    "Released",
     "RowSource",
     "Steps",
     "Subset",

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, final
+from typing import Any, Final, NamedTuple, NewType, NoReturn, TypeAlias, final
 
 import numpy as np
 
@@ -41,6 +41,13 @@ from hansa.errors import MessageRefused, PolicyRefused
 
 Findings: TypeAlias = Mapping[str, Array]
 """The finding of each support, by its name."""
+
+Released = NewType("Released", Mapping[str, float])
+"""Metrics that have passed the output checker. Only :mod:`hansa.learners.evaluation.metric_checks` builds them.
+
+The messages with a party's evaluation take this type, so a sender that skips the checker, or changes its result, fails the
+type check. At run time and on the wire it is a plain dict, because users' own protocols build those messages too.
+"""
 
 REFUSALS: Final[Mapping[str, str]] = {
     "per_site_output": "is not true, so no result may show a single site's share",

@@ -125,7 +125,7 @@ async def _gather_scores(
     def take(sender: str, reply: PartyMetrics) -> str | None:
         if not 0 <= reply.metrics.get("examples", math.nan) < math.inf:
             return "its number of examples is invalid"
-        scores[sender] = reply.metrics
+        scores[sender] = dict(reply.metrics)
         return None
 
     until = me.now() + coordinator.limits.deadline

@@ -76,7 +76,7 @@ from hansa.horizontal.engine.party_state import (
 from hansa.horizontal.engine.roster_change import discard_coupled_state, has_coupled_state
 from hansa.horizontal.engine.scoring import NO_SCORES
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
-from hansa.learners.evaluation.metric_checks import check_metrics
+from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, release_notices
 from hansa.learners.evaluation.metric_distribution import add_total_weight
 from hansa.learners.metrics import split_count
 
@@ -645,7 +645,8 @@ async def finish_script(
         model = assemble_model(algorithm, learner, make_client_round(me, task.round, model, {}, slots))
 
     async def answer(ending: Mapping[str, float]) -> None:
-        await me.send(server, Scores(task.round, dict(ending), 0) if reports else Withdraw(task.round, NO_SCORES))
+        scores = Scores(task.round, release_notices(ending), 0)
+        await me.send(server, scores if reports else Withdraw(task.round, NO_SCORES))
 
     ending: Mapping[str, float] = {}
     try:
@@ -671,7 +672,7 @@ async def evaluate(
         scores = await compute_scores(algorithm, learner, comparison, me, task)
     except Exception:
         # An empty answer stops the server from waiting.
-        await me.send(server, Scores(task.round, {}, 0))
+        await me.send(server, Scores(task.round, NO_METRICS, 0))
         raise
 
     await me.send(server, scores)
@@ -694,8 +695,8 @@ async def compute_scores(
             metrics |= await evaluate_baselines(comparison, learner, me, task)
 
     metrics = add_total_weight(metrics, me.data.test)
-    metrics, examples = check_metrics(me.data.output_checker, metrics, me.data.test, examples)
-    return Scores(task.round, metrics, examples)
+    released, examples = check_metrics(me.data.output_checker, metrics, me.data.test, examples)
+    return Scores(task.round, released, examples)
 
 
 def _to_arrays(tensors: Mapping[str, Tensor]) -> Slots:

@@ -308,8 +308,8 @@ async def report(
         if tested:
             measured = await me.compute(learner.evaluate, params, me.data.test)
             central, count = split_count(measured, me.data.test)
-            central, _ = check_metrics(me.data.output_checker, central, me.data.test, count)  # if a node is the server
-            metrics |= {f"test_{name}": value for name, value in values(central).items()}
+            released, _ = check_metrics(me.data.output_checker, central, me.data.test, count)  # if a node is the server
+            metrics |= {f"test_{name}": value for name, value in values(released).items()}
         elif has_test_set and is_initial:
             local_part = "layers of the model" if partial else "the running statistics"
             notes["central test set"] = f"not evaluated, because {local_part} stay with the parties"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from hansa.core.disclosure import Released
 from hansa.core.learner.script_reports import UNCOUNTED
 from hansa.core.message import Message, check_scalar_count
 from hansa.core.params import Params
@@ -41,7 +42,7 @@ class Scores(Message, frozen=True):
     discloses = "one party's metrics and counts on its own test examples"
 
     round: int
-    metrics: dict[str, float]
+    metrics: Released
     examples: int
 
 

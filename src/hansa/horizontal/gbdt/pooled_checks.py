@@ -23,11 +23,12 @@ from hansa.core.tensor import Array, Tensor
 from hansa.errors import DeadlineExpired
 from hansa.horizontal.engine.evaluation import Scores
 from hansa.learners.boosting.grower import Tree
+from hansa.learners.evaluation.metric_checks import NOTICE_PREFIX, release_notices
 
 CHECKS_KEY: Final = "setup/checks"
 """The entry of the server's checkpoint that stores its :class:`PooledChecks`."""
-_MIN_ROWS: Final = "notice:min_rows"
-_IS_ALTERED: Final = "notice:is_altered"
+_MIN_ROWS: Final = f"{NOTICE_PREFIX}min_rows"
+_IS_ALTERED: Final = f"{NOTICE_PREFIX}is_altered"
 
 
 class PooledChecks(NamedTuple):
@@ -68,7 +69,7 @@ class PooledChecks(NamedTuple):
 
 def make_notice(min_rows: int, is_altered: bool) -> Scores:
     """Return a client's notice to the server."""
-    return Scores(0, {_MIN_ROWS: float(min_rows), _IS_ALTERED: float(is_altered)}, 0)
+    return Scores(0, release_notices({_MIN_ROWS: float(min_rows), _IS_ALTERED: float(is_altered)}), 0)
 
 
 async def receive_notices(me: Party) -> PooledChecks:

@@ -22,11 +22,12 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.core.disclosure import OutputChecker, Subset
+from hansa.core.disclosure import OutputChecker, Released, Subset
 from hansa.core.disclosure.microaggregation import merge_small_cells
 from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import Examples, LocalData
+from hansa.core.learner.script_reports import ENDING
 from hansa.core.protocol import Progress
 from hansa.core.tensor import Array
 from hansa.core.update import Update
@@ -34,6 +35,10 @@ from hansa.learners.evaluation import calibration
 from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT, list_sums
 from hansa.learners.evaluation.pooled_roc import split_counts
 from hansa.learners.metrics import MODEL_PREFIXES, WITHHELD, values
+
+NO_METRICS: Final = Released({})
+NOTICE_PREFIX: Final = "notice:"
+"""Starts the name of a setting or flag that travels in a message for metrics."""
 
 _MEANS_OVER_ALL_ROWS: Final = frozenset(
     (
@@ -51,7 +56,7 @@ _NOTE: Final = (
 
 def check_metrics(
     checker: OutputChecker | None, metrics: Mapping[str, float], examples: Examples, count: int
-) -> tuple[dict[str, float], int]:
+) -> tuple[Released, int]:
     """Return the metrics that may leave a party, and the number of examples to report with them.
 
     Args:
@@ -61,9 +66,9 @@ def check_metrics(
         count: their number, which for lazy data only the learner knows.
     """
     if checker is None or not checker.checks_training or not values(metrics):
-        return dict(metrics), count
+        return Released(dict(metrics)), count
     if not _has_enough_people(checker, examples, count):
-        return {WITHHELD: 1.0}, 0
+        return Released({WITHHELD: 1.0}), 0
 
     has_small_class = _has_small_class(examples, checker.min_rows, is_survival="c_index" in map(_get_stem, metrics))
     min_count = _find_min_count(examples.persons, checker.min_rows)
@@ -87,7 +92,7 @@ def check_metrics(
 
     if is_changed:
         released[WITHHELD] = 1.0
-    return released, count
+    return Released(released), count
 
 
 def check_training_metrics(
@@ -105,6 +110,23 @@ def check_training_metrics(
 
     scalars = {name: value for name, value in update.scalars.items() if name in needed}
     return replace(update, scalars={**scalars, WITHHELD: 1.0})
+
+
+def release_training_metrics(checker: OutputChecker | None, update: Update, examples: Examples) -> Released:
+    """Return those of an update's metrics that may leave the party, for a message or a sum without the update."""
+    return Released(check_training_metrics(checker, update, examples, update.weight).scalars)
+
+
+def release_notices(notices: Mapping[str, float]) -> Released:
+    """Return the entries that are no metrics, and so need no check: settings, flags, and how a script has ended."""
+    return Released(
+        {name: value for name, value in notices.items() if name == ENDING or name.startswith(NOTICE_PREFIX)}
+    )
+
+
+def add_count(metrics: Released, count: float, name: str = "examples") -> Released:
+    """Return the metrics with their number of examples, for a message that has no field for it."""
+    return Released({**metrics, name: float(count)})
 
 
 def note_withheld(progress: Progress) -> Progress:

@@ -80,7 +80,7 @@ def check_guest_metrics(me: Party, metrics: Mapping[str, float], rows: Array, ta
         persons=None if persons is None else persons[rows],
     )
     released, _ = check_metrics(me.data.output_checker, metrics, measured, len(rows))
-    return released
+    return dict(released)
 
 
 def measure_errors(target: Array, predicted: Array, weights: Array | None) -> dict[str, float]:
