@@ -2,6 +2,15 @@
 
 Each row's result depends on that row alone, and no value raises an error or a warning. A guarantee of row-level
 differential privacy therefore also covers derived columns, and a failure cannot reveal a row.
+
+DuckDB is the oracle of the tests, but does not compute the expressions, because it would select other rows, and more slowly:
+
+- Strings must compare as the readers merge them, after NFKC normalization and case folding. DuckDB has neither, so
+  'Straße' differs there from 'STRASSE', and the micro sign in a unit from the Greek letter.
+- Sites must agree, whichever version they have installed. ``ROUND(x, 1)`` of 2.55 is 2.6 in DuckDB 1.4, and 2.5 in 2.0.
+- On the benchmark ``data/expressions``, with one thread and one query per expression, DuckDB 2.0 takes about seven times
+  the CPU time if it also folds case and whitespace. If all work on strings stays here, it takes 7.5 times as much on 1,000
+  rows, 2.4 times on 100,000, and 1.6 times on a million.
 """
 
 from __future__ import annotations

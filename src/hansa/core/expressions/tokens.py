@@ -3,6 +3,9 @@
 sqlglot knows hundreds of keywords and functions, and rewrites many of them. To keep all of that out, this module
 rejects every symbol and function beyond the allowlist, and marks every other word in the place of an operand as a column
 name. Columns may therefore be called ``date``, ``order`` or ``end``.
+
+No library's parser can replace this step. Canonical texts, which owners have approved, leave most keywords unquoted when
+they name a column. DuckDB rejects ``group`` and ``offset`` there, and sqlglot alone does not read ``map`` or ``force`` as one.
 """
 
 from __future__ import annotations
