@@ -322,6 +322,7 @@ class Session:
             snapshots=self.folder is not None and settings.checkpoint_every > 0,
             record=settings.record,
             load_train=parties.list_train,
+            output_checker=parties.checker,
             secure_sum_emulation=self.secure_sum_emulation,
         )
 

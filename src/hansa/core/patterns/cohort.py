@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from hansa.core.disclosure import OutputChecker
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.message import Message
@@ -30,6 +31,7 @@ class Cohort:
         derive_secret: maps a position in ``names``, a label and indices to that party's
             :meth:`~hansa.core.party.Party.secret`.
         secure_sum_emulation: see :class:`~hansa.core.party.Party`.
+        output_checker: that of every party; None if they have no rules.
     """
 
     names: Sequence[str]
@@ -40,6 +42,7 @@ class Cohort:
     population: Sequence[str]
     derive_secret: Callable[..., bytes]
     secure_sum_emulation: SecureSumEmulation | None
+    output_checker: OutputChecker | None
 
     def derive_key(self, party: str, label: str, *indices: int) -> Key:
         """Return one party's :meth:`~hansa.core.party.Party.rng` key."""

@@ -76,7 +76,7 @@ from hansa.horizontal.engine.party_state import (
 from hansa.horizontal.engine.roster_change import discard_coupled_state, has_coupled_state
 from hansa.horizontal.engine.scoring import NO_SCORES
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
-from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, release_notices
+from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics, release_notices
 from hansa.learners.evaluation.metric_distribution import add_total_weight
 from hansa.learners.metrics import split_count
 
@@ -434,6 +434,14 @@ class _Client(CohortProgram):
         round = task.round
         layout = task.params.layout
         scalars = self.scalars
+
+        checker = cohort.output_checker
+        if checker is not None:
+            updates = [
+                check_training_metrics(checker, update, cohort.train[position], update.weight, self.algorithm.scalars)
+                for position, update in enumerate(updates, start)
+            ]
+
         if self._is_noisy:
             updates = [sanitize_update(update, scalars) for update in updates]
 

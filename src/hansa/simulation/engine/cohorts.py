@@ -126,6 +126,7 @@ def build_cohort(runtime: Runtime, load_train: LoadTrain, seats: Sequence[Seat],
         population=runtime.rosters[role],
         derive_secret=derive_secret,
         secure_sum_emulation=runtime.secure_sum_emulation,
+        output_checker=runtime.output_checker,
     )
 
 

@@ -14,6 +14,7 @@ from hashlib import blake2b
 from heapq import heapify, heappush
 from typing import Any, Final, TypeAlias, final
 
+from hansa.core.disclosure import OutputChecker
 from hansa.core.message import Message
 from hansa.core.party import SecureSumEmulation
 from hansa.core.protocol import OBSERVER, OWNER, Role
@@ -104,6 +105,7 @@ class Runtime:
         "observe",
         "on_save",
         "order",
+        "output_checker",
         "ready",
         "recorded",
         "refused",
@@ -147,6 +149,7 @@ class Runtime:
         self.on_save = on_save
         self.journals = frozenset([*journals, *record])
         self.recorded: dict[str, list[Journal]] = {name: [] for name in record}
+        self.output_checker: OutputChecker | None = None
 
         # Each party's last saved state.
         self.states: dict[str, Message] = {}

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from heapq import heappop
 from typing import Any, Final, final
 
+from hansa.core.disclosure import OutputChecker
 from hansa.core.examples import Shard
 from hansa.core.message import Message
 from hansa.core.party import BatchReceiver, SecureSumEmulation, accepts, is_due
@@ -87,6 +88,7 @@ class Scheduler:
             rounds are vectorized where :mod:`hansa.simulation.engine.cohorts` or :mod:`hansa.simulation.engine.early_training`
             applies.
         secure_sum_emulation: see :class:`~hansa.core.party.Party`.
+        output_checker: that of the data owners' shards, which a vectorized round does not load.
     """
 
     def __init__(
@@ -109,6 +111,7 @@ class Scheduler:
         *,
         load_train: LoadTrain | None = None,
         secure_sum_emulation: SecureSumEmulation | None = None,
+        output_checker: OutputChecker | None = None,
     ) -> None:
         # A sole self-starting party needs no journal, because snapshots are taken exactly when it saves.
         n_starters = sum(len(rosters[name]) for name, role in roles.items() if role.starts)
@@ -132,6 +135,7 @@ class Scheduler:
             record=record,
         )
         self.runtime.secure_sum_emulation = secure_sum_emulation
+        self.runtime.output_checker = output_checker
         self.roles = roles
         self.rosters = rosters
         self.shard = shard
