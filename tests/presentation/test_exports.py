@@ -5,13 +5,14 @@ from __future__ import annotations
 import csv
 import math
 import re
+import zipfile
 from pathlib import Path
 
 import numpy as np
 import openpyxl
 import pandas as pd
 import pytest
-from openpyxl.utils.escape import unescape
+from python_calamine import CalamineWorkbook
 
 from hansa.analytics import Answer
 from hansa.errors import ConfigError
@@ -97,15 +98,21 @@ def test_workbook_has_every_table_and_note(tmp_path: Path) -> None:
 
 
 def test_workbook_keeps_text_as_text(tmp_path: Path) -> None:
-    texts = [*FORMULAS, *CONVERTIBLE, *MARKUP]
+    texts = [*FORMULAS, *CONVERTIBLE, *MARKUP, "{=1+1}", "https://example.org", "external:a.xlsx", "<r><t>x</t></r>"]
     workbook = openpyxl.load_workbook(make_hostile(texts).to_excel(tmp_path / "hostile.xlsx"), read_only=True)
     assert len({name.lower() for name in workbook.sheetnames}) == len(texts) + 1
     assert not [name for name in workbook.sheetnames if len(name) > 31 or re.search(r"[][:*?/\\']", name)]
 
     rows = list(workbook.worksheets[0].iter_rows())
     assert {cell.data_type for row in rows for cell in row if cell.value is not None} == {"s", "n"}
-    assert [unescape(row[0].value) for row in rows[1 : len(texts) + 1]] == texts
     workbook.close()
+
+    # openpyxl decodes only some of Excel's escape sequences.
+    cells = CalamineWorkbook.from_path(tmp_path / "hostile.xlsx").get_sheet_by_index(0).to_python()
+    assert [row[0] for row in cells[1 : len(texts) + 1]] == texts
+
+    with zipfile.ZipFile(tmp_path / "hostile.xlsx") as archive:
+        assert not [name for name in archive.namelist() if re.search(b"<hyperlink|<f[ >]", archive.read(name))]
 
 
 def test_infinite_values_are_not_marked_as_suppressed(tmp_path: Path) -> None:
