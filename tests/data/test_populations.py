@@ -206,6 +206,7 @@ def test_skew_bins_regression_targets_and_skips_sequences() -> None:
     ET.fromstring(tokens.svg())
 
 
+@pytest.mark.slow
 def test_skew_svg_is_well_formed_and_bounded() -> None:
     named = d.from_parties({"<a&b>": ([[0.0]], [0]), 'q"': ([[1.0]], [1])}, classes=["<no>", "&"], test=0.0)
     ET.fromstring(d.skew.measure(named).svg())

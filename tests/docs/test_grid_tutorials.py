@@ -9,7 +9,7 @@ from docs.tools.replay.reader import open_page
 from tests.docs.test_examples import follow_to_the_end
 
 DOCS = Path(__file__).parents[2] / "docs"
-DECIMAL = re.compile(r"\d+\.\d+")
+DECIMAL = re.compile(r"\d+(?:\.\d+)?(?=[^<]*>)|\d+\.\d+")  # Within a tag, a coordinate may happen to be whole.
 TOLERANCE_IN_PIXELS = 3.0
 """Another processor may round differently, and so classify a few test images differently."""
 

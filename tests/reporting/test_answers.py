@@ -82,7 +82,7 @@ def test_report_shows_question_table_and_plot(tmp_path: Path, name: str) -> None
     if 'class="answer"' in result and answer.accounting:
         assert "<dt>rows read</dt><dd>600" in result and "<dt>sites that contributed</dt><dd>3" in result
     assert all(sentence in words for sentence in answer.sentences)
-    assert name == "table_one" or re.search(r"<(rect|circle|polyline) ", result)
+    assert name == "table_one" or re.search(r"<path ", result)
     assert "to plot" not in result and not re.search(r"\bnan\b", result.replace(",nan", "").partition("<a href")[0])
 
     shown = [re.findall("<td>(.+?)</td>", body) for body in re.findall("<tbody>.*?</tbody>", result)]

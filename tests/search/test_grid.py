@@ -80,8 +80,9 @@ def test_files_and_python_values_equal_separate_simulations(plan_file):
     cells = [f"{mean:.4f} ± {std:.4f}" for mean, std in expected.to_numpy()]
     assert f"| fedprox(mu=0.5) | {cells[2]} | {cells[3]} |" in from_file.to_markdown("test_loss")
     assert f"fedavg & {cells[0]} & {cells[1]} \\\\".replace("±", r"$\pm$") in from_file.to_latex("test_loss")
-    assert from_file.plot().svg.count("<polygon") == 4
-    assert from_file.plot(x="alpha").svg.count("<circle") == 4
+    assert from_file.plot().svg.count('fill-opacity="0.15"') == 4
+    (axes,) = from_file.plot(x="alpha").to_matplotlib().axes
+    assert [(line.get_marker(), len(line.get_xdata())) for line in axes.lines] == [("o", 2)] * 2
 
 
 @pytest.mark.parametrize("source", ["plan", "function", "value"])
@@ -124,7 +125,7 @@ def test_curves_are_the_mean_of_step_functions(axis):
     expected = pd.concat(columns, axis=1).sort_index().ffill().dropna()
     curve = result.curves_to_pandas("test_loss", axis)
     np.testing.assert_allclose(curve, np.c_[expected.index, expected.mean(axis=1), expected.std(axis=1)], atol=1e-12)
-    assert "<polygon" in result.plot("test_loss", axis).svg
+    assert 'fill-opacity="0.15"' in result.plot("test_loss", axis).svg
 
 
 @pytest.mark.parametrize(

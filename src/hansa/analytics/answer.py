@@ -189,7 +189,7 @@ class Answer(Message, frozen=True, omit_defaults=True):
         return latex
 
     def plot(self, path: str | Path | None = None) -> Figure:
-        """Return the plots that suit the answer as one figure; also save it as the SVG file ``path``.
+        """Return the plots that suit the answer as one figure; also save it as the SVG, PDF or PNG file ``path``.
 
         Raises:
             ConfigError: the answer has nothing to plot, or the file cannot be written.

@@ -13,14 +13,12 @@ References:
 from __future__ import annotations
 
 from dataclasses import dataclass
-from html import escape
 from itertools import pairwise
 from typing import Any, final
 
 import numpy as np
 import numpy.typing as npt
 
-from hansa.core.escaping import printable
 from hansa.core.examples import Examples, LocalData
 from hansa.data.federated import FederatedData
 from hansa.errors import DataError
@@ -30,26 +28,6 @@ MAX_MEASURED_PARTIES = 10_000
 MAX_PLOTTED_PARTIES = 60
 BINS = 10
 """The number of quantile bins that stand for the labels of a regression target."""
-
-# The plot's layout, in pixels, and the number of labels that its legend lists.
-_BAR_WIDTH = 14
-_PLOT_HEIGHT = 240
-_LEFT = 50
-_TOP = 30
-_LEGEND_ROW_HEIGHT = 14
-_MAX_LEGEND_LABELS = 40
-_COLOURS = (
-    "#4e79a7",
-    "#f28e2b",
-    "#59a14f",
-    "#e15759",
-    "#76b7b2",
-    "#edc948",
-    "#b07aa1",
-    "#ff9da7",
-    "#9c755f",
-    "#bab0ac",
-)
 
 
 @final
@@ -119,51 +97,10 @@ class SkewReport:
 
     def svg(self) -> str:
         """Return a stacked bar chart of the label counts of at most 60 parties."""
-        max_count = max((sum(counts) for _, counts in self.drawn), default=0) or 1
-        legend_left = _LEFT + _BAR_WIDTH * len(self.drawn) + 20
-        width = legend_left + 150
-        height = max(_TOP + _PLOT_HEIGHT + 90, _TOP + _LEGEND_ROW_HEIGHT * len(self.labels) + 20)
+        from hansa.presentation.plots.label_skew import render_label_counts
 
-        parts = [
-            f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" font-family="sans-serif" font-size="10">',
-            f'<text x="{_LEFT}" y="18" font-size="12">Label distribution of {len(self.drawn)} of {self.parties} parties</text>',
-            f'<text x="{_LEFT - 4}" y="{_TOP + 8}" text-anchor="end">{max_count}</text>',
-            f'<text x="{_LEFT - 4}" y="{_TOP + _PLOT_HEIGHT}" text-anchor="end">0</text>',
-        ]
-        for index, (name, counts) in enumerate(self.drawn):
-            parts += self._draw_bar(name, counts, x=_LEFT + _BAR_WIDTH * index, max_count=max_count)
-        parts += self._draw_legend(legend_left)
-
-        return "\n".join([*parts, "</svg>"])
-
-    def _draw_bar(self, name: str, counts: tuple[int, ...], x: int, max_count: int) -> list[str]:
-        """Return one party's bar, with its labels stacked from the bottom up, and its name below it."""
-        parts = []
-        y = float(_TOP + _PLOT_HEIGHT)
-        for label, count in enumerate(counts):
-            if not count:
-                continue
-
-            bar_height = count / max_count * _PLOT_HEIGHT
-            y -= bar_height
-            tooltip = f"{name}: {count} of {self.labels[label]}" if self.labels else name
-            parts.append(
-                f'<rect x="{x}" y="{y:.2f}" width="{_BAR_WIDTH - 2}" height="{bar_height:.2f}" fill="{_colour(label)}">'
-                f"<title>{escape(printable(tooltip))}</title></rect>"
-            )
-
-        position = f"{x + _BAR_WIDTH - 5},{_TOP + _PLOT_HEIGHT + 6}"
-        parts.append(f'<text transform="translate({position}) rotate(90)">{escape(printable(name[:14]))}</text>')
-        return parts
-
-    def _draw_legend(self, left: int) -> list[str]:
-        """Return a coloured square and a name for each label."""
-        parts = []
-        for label, name in enumerate(self.labels[:_MAX_LEGEND_LABELS]):
-            y = _TOP + _LEGEND_ROW_HEIGHT * label
-            parts.append(f'<rect x="{left}" y="{y}" width="10" height="10" fill="{_colour(label)}"/>')
-            parts.append(f'<text x="{left + 14}" y="{y + 9}">{escape(printable(name[:20]))}</text>')
-        return parts
+        title = f"Label distribution of {len(self.drawn)} of {self.parties} parties"
+        return render_label_counts(title, self.drawn, self.labels)
 
 
 def _read_targets(examples: Examples) -> npt.NDArray[Any]:
@@ -282,9 +219,3 @@ def _measure_feature_shift(data: FederatedData, measured: list[int], sizes: npt.
 
     scaled = (party_means[:, varies] - global_mean[varies]) / np.sqrt(variance[varies])
     return np.asarray(np.sqrt(np.mean(scaled**2, axis=1)))
-
-
-def _colour(label: int) -> str:
-    if label < len(_COLOURS):
-        return _COLOURS[label]
-    return f"hsl({label * 137 % 360},55%,55%)"  # steps of the golden angle keep neighbouring hues apart

@@ -9,17 +9,16 @@ from markupsafe import Markup
 
 from hansa.presentation.answer_view import AnswerView, TablePath, format_path
 from hansa.presentation.effects import make_model_table
-from hansa.presentation.figure import make_figure
 from hansa.presentation.html_blocks import EMPTY, paragraph, paragraphs, table
 from hansa.presentation.number_formats import DASH, explain_mark, format_cell
 from hansa.presentation.plots.choice import (
     COLLECTIONS,
-    Plot,
     draw_table,
     get_part_query,
     has_plots,
     repeats_first_table,
 )
+from hansa.presentation.plots.inline_svg import make_document
 from hansa.presentation.svg_charts import read_size
 from hansa.presentation.templating import render_macro, render_page
 
@@ -32,11 +31,7 @@ _FORMATTED: Final = "formatted"
 
 def render_for_notebook(answer: AnswerView, remarks: Sequence[str] = ()) -> str:
     """Render an answer as a fragment with its own styles, followed by ``remarks``."""
-
-    def embed(chart: str) -> str:
-        return make_figure([Plot((), chart)]).svg
-
-    content = _render_answer(answer, {}, (), draw_table(answer, {}), embed)
+    content = _render_answer(answer, {}, (), draw_table(answer, {}), make_document)
     return render_page("notebook/answer.html", content=content, remarks=remarks)
 
 

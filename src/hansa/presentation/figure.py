@@ -1,21 +1,19 @@
-"""A figure: plots as one SVG document for a paper, black on white, in a common font."""
+"""A figure: plots for a paper, black on white, as SVG, PDF, PNG or a Matplotlib figure."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, final
+from typing import TYPE_CHECKING, final
 
 from hansa.errors import ConfigError
-from hansa.presentation.answer_view import format_path
 from hansa.presentation.exports.writing import write_file
-from hansa.presentation.plots.choice import Plot
-from hansa.presentation.svg_charts import PRINT_STYLE, read_size, shorten
-from hansa.presentation.svg_plots import draw_text
+from hansa.presentation.plots.chart import Plot
+from hansa.presentation.plots.inline_svg import make_document
 
-_MARGIN: Final = 16
-_CAPTION_HEIGHT: Final = 22
+if TYPE_CHECKING:
+    import matplotlib.figure
 
 
 @final
@@ -28,19 +26,33 @@ class Figure:
     """
 
     svg: str = field(repr=False)
+    _plots: Sequence[Plot] = field(repr=False, compare=False)
+    _columns: int = field(repr=False, compare=False)
 
     def save(self, path: str | Path) -> Path:
-        """Write the figure to an SVG file, and return its path.
+        """Write the figure to an SVG, PDF or PNG file, as its name says, and return its path.
 
         Raises:
-            ConfigError: the name does not end in ``.svg``, or the file cannot be written.
+            ConfigError: the name has another suffix, or the file cannot be written.
         """
-        if Path(path).suffix.lower() != ".svg":
-            raise ConfigError(
-                f"a figure is saved as SVG, so its name must end in .svg, unlike {path}; for another format, convert"
-                " that file, as with 'rsvg-convert -f pdf -o figure.pdf figure.svg'"
-            )
-        return write_file(path, self.svg.encode())
+        from hansa.presentation.plots.rendering import render_file
+
+        file_format = Path(path).suffix.lower().removeprefix(".")
+        if file_format == "svg":
+            return write_file(path, self.svg.encode())
+        if file_format in ("pdf", "png"):
+            return write_file(path, render_file(self._plots, self._columns, file_format))
+
+        raise ConfigError(
+            f"a figure's name must end in .svg, .pdf or .png, unlike {path}; for another format, use"
+            " figure.to_matplotlib().savefig(path)"
+        )
+
+    def to_matplotlib(self) -> matplotlib.figure.Figure:
+        """Return a new Matplotlib figure with one ``Axes`` for each plot, for you to change and to save."""
+        from hansa.presentation.plots.rendering import build_figure
+
+        return build_figure(self._plots, self._columns)
 
     def _repr_svg_(self) -> str:
         return self.svg
@@ -55,32 +67,6 @@ def make_figure(plots: Sequence[Plot], *, columns: int = 1) -> Figure:
     if not plots:
         raise ConfigError("the answer has nothing to plot: it is empty or withheld, or a table such as Table 1")
 
-    parts = []
-    width = 0
-    top = _MARGIN
-    for first in range(0, len(plots), columns):
-        left = _MARGIN
-        row_height = 0
-        for path, chart in plots[first : first + columns]:
-            chart_width, chart_height = read_size(chart)
-            caption_height = 0
-            if path:
-                caption = shorten(format_path(path), chart_width // 8)
-                parts.append(draw_text(left, top + 14, caption, "start", 'class="large strong"'))
-                caption_height = _CAPTION_HEIGHT
+    from hansa.presentation.plots.rendering import render_svg
 
-            # A chart's attributes are escaped, so its first angle bracket ends its opening tag.
-            _, _, content = chart.removesuffix("</svg>").partition(">")
-            parts.append(f'<g transform="translate({left} {top + caption_height})">{content}</g>')
-            left += chart_width + _MARGIN
-            row_height = max(row_height, caption_height + chart_height)
-
-        width = max(width, left)
-        top += row_height + _MARGIN
-
-    return Figure(
-        f'<svg xmlns="http://www.w3.org/2000/svg" class="hansa-figure" viewBox="0 0 {width} {top}" width="{width}"'
-        f' height="{top}" color="#000" font-family="Helvetica, Arial, sans-serif" font-size="11">\n'
-        f"<style>{PRINT_STYLE}</style>\n"
-        f'<rect fill="#fff" width="{width}" height="{top}"/>\n' + "\n".join(parts) + "\n</svg>\n"
-    )
+    return Figure(make_document(render_svg(plots, columns)), plots, columns)

@@ -1,5 +1,9 @@
 """Small inline SVG charts: line charts, bar charts, matrices and histograms.
 
+Every run's report has about a dozen of them, and the console draws them again as a run proceeds. Unlike the plots of results in
+:mod:`hansa.presentation.plots`, they therefore do without Matplotlib. With it, such a report takes over 40 times as long, and
+the benchmark ``console/page``, which has a single chart, more than twice as long with the import.
+
 All functions are pure. Axes inherit the page's text colour, and series take theirs from :data:`STYLE`, which covers
 light, dark and print. Series also differ in dash pattern, for print and for colour-blind readers.
 
@@ -41,9 +45,15 @@ STYLES: Final = 3 * COLOURS
 _MAX_ALT_ROWS: Final = 10
 """The maximum number of rows described in a chart's ARIA label."""
 
-_LIGHT: Final = ("#0b6bb5", "#c4460a", "#1a7f4b", "#a3348f", "#8a6a00", "#4d5866")
+PALETTE: Final = ("#0b6bb5", "#c4460a", "#1a7f4b", "#a3348f", "#8a6a00", "#4d5866")
 _DARK: Final = ("#5cb3f2", "#f58a55", "#55c98d", "#e07fcf", "#d9b534", "#a9b4c0")
-_DASHES: Final = ("", "7 4", "2 3", "9 3 2 3", "12 4", "4 2 1 2")
+_DASHES: Final = ((), (7, 4), (2, 3), (9, 3, 2, 3), (12, 4), (4, 2, 1, 2))
+
+
+def get_dashes(style: int) -> tuple[int, ...]:
+    """Return the lengths of a series' dashes and gaps; none for a solid line."""
+    # Each pass through the colours shifts the dash patterns by one, so that every combination is distinct.
+    return _DASHES[(style + style // COLOURS) % COLOURS]
 
 
 def _scheme(colours: Sequence[str], marked: str) -> str:
@@ -71,25 +81,25 @@ def _format_rules(svg: str, colours: Sequence[str], marked: str) -> str:
     # Each style index has the class sN for its lines, and pN for its points and areas.
     for style in range(STYLES):
         colour = colours[style % COLOURS]
-        # Each pass through the colours shifts the dash patterns by one, so that every combination is distinct.
-        dashes = _DASHES[(style + style // COLOURS) % COLOURS] or "none"
+        dashes = " ".join(map(str, get_dashes(style))) or "none"
         rules += (
             f"{svg} .s{style} {{ stroke: {colour}; fill: none; stroke-width: 2; stroke-linejoin: round;"
             f" stroke-dasharray: {dashes}; }}\n"
             f"{svg} .p{style} {{ fill: {colour}; }}\n"
         )
+
+    # Matplotlib's shapes have no classes, so their colours select them.
+    for light, colour in zip(PALETTE, colours, strict=True):
+        rules += f'{svg} [fill="{light}"] {{ fill: {colour}; }} {svg} [stroke="{light}"] {{ stroke: {colour}; }}\n'
     return rules
 
 
 STYLE: Final = f"""
-:root {{ {_scheme(_LIGHT, "#c4460a")} }}
+:root {{ {_scheme(PALETTE, "#c4460a")} }}
 @media screen and (prefers-color-scheme: dark) {{ :root {{ {_scheme(_DARK, "#f58a55")} }} }}
 svg.chart {{ display: block; width: 100%; height: auto; font: 11px system-ui, sans-serif; overflow: visible; }}
 """ + _format_rules("svg.chart", [f"var(--series-{index})" for index in range(COLOURS)], "var(--marked)")
 """The charts' style sheet; include it once per page."""
-
-PRINT_STYLE: Final = _format_rules("svg.hansa-figure", _LIGHT, "#c4460a")
-"""The style sheet of a figure for a paper. It has no CSS variables, which many editors and converters do not resolve."""
 
 _BACKGROUND_STYLE: Final = """svg { color: #18212b; } .ground { fill: #f4f6f8; }
 @media screen and (prefers-color-scheme: dark) { svg { color: #e6ebf0; } .ground { fill: #1b2128; } }
@@ -169,7 +179,7 @@ def lines(title: str, series: Sequence[Series], x_label: str, whole: bool = Fals
     segments = [split_segments(curve.points) for curve in series]
     points = [point for pieces in segments for piece in pieces for point in piece]
     if not points:
-        return _render_empty(title)
+        return render_empty(title)
 
     x_ticks, x_range = _choose_x_axis([x for x, _ in points], whole)
 
@@ -199,7 +209,7 @@ def lines(title: str, series: Sequence[Series], x_label: str, whole: bool = Fals
     return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(alt_text))
 
 
-def _render_empty(title: str) -> str:
+def render_empty(title: str) -> str:
     """Render the note that replaces a chart without values."""
     return wrap_svg(title, 60, ['<text x="0" y="44" class="minor">no finite values to plot</text>'])
 
@@ -451,7 +461,7 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
     """
     finite = [value for value in values if is_plottable(value)]
     if not finite:
-        return _render_empty(title)
+        return render_empty(title)
 
     low = min(finite)
     high = max(finite)
@@ -635,12 +645,12 @@ def estimate_width(value: str) -> float:
     return 6.3 * len(value)
 
 
-def wrap_svg(title: str, height: int, parts: Sequence[str], alt_text: str = "", *, width: int = WIDTH) -> str:
+def wrap_svg(title: str, height: int, parts: Sequence[str], alt_text: str = "") -> str:
     """Wrap elements in an ``<svg>``; ``alt_text`` describes the chart for screen readers."""
-    head = f'<text class="title" x="0" y="13">{text(shorten(title, 60 * width // WIDTH))}</text>'
+    head = f'<text class="title" x="0" y="13">{text(shorten(title, 60))}</text>'
     label = f"{title}. {alt_text}" if alt_text else title
     return (
-        f'<svg class="chart" role="img" aria-label="{text(label)}" viewBox="0 0 {width} {height}" '
+        f'<svg class="chart" role="img" aria-label="{text(label)}" viewBox="0 0 {WIDTH} {height}" '
         f'xmlns="http://www.w3.org/2000/svg">{head}{"".join(parts)}</svg>'
     )
 

@@ -52,7 +52,9 @@ class Download:
     here: str
 
 
-def download(home: Path, credentials: Credentials, run: str, folder: Path, notify: Callable[[str], None]) -> Download:
+def download(
+    home: Path, credentials: Credentials, run: str, folder: Path, notify: Callable[[str], None], *, exports: bool = True
+) -> Download:
     """Fetch a run into a new folder.
 
     Args:
@@ -60,6 +62,7 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
         run: the full run ID.
         folder: the destination, which must be empty or not exist.
         notify: receives a sentence for each part that could not be fetched.
+        exports: whether to write the tables and figures of a query's answer.
 
     Raises:
         HansaError: as for :func:`hansa.deployment.outputs.fetching.fetch`.
@@ -85,7 +88,7 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
         local_params = {DRIVER_ROLE: result.params}
         unshared = {DRIVER_ROLE: result.get_unshared()}
 
-    files = fetching.fetch(credentials, run, folder, local_params, tables, unshared=unshared)
+    files = fetching.fetch(credentials, run, folder, local_params, tables, unshared=unshared, exports=exports)
     recorded = _read_recorded_signature(folder)
     if recorded is not None:
         files.append(_write_schema(recorded, folder))

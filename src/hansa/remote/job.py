@@ -225,7 +225,7 @@ class Job:
             warnings.warn(text, stacklevel=4)  # it points at the caller of ``fetch``
 
         try:
-            fetched = download(self._home, credentials, view.run, target, warn)
+            fetched = download(self._home, credentials, view.run, target, warn, exports=scratch is None)
 
             elsewhere = _describe_other_results(credentials, view, fetched.here)
             saved = read_run(target.absolute(), trust_code=self._trust_code)

@@ -36,6 +36,7 @@ from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.statement import Statement
 from hansa.remote.download import Download
 from hansa.reporting import quality
+from hansa.reporting.answer_files import write_answer_files
 from hansa.simulation.engine.message_log import Traffic, total
 from hansa.simulation.provenance import Provenance
 from hansa.simulation.run import Run
@@ -300,6 +301,8 @@ class RemoteRun(Run):
 
         try:
             shutil.copytree(self.saved.folder, target, dirs_exist_ok=True)
+            if self.folder is None:  # Drawing figures would slow down every query, so a temporary folder has none.
+                write_answer_files(target)
         except OSError as error:
             raise ConfigError(f"{target} cannot be written: {error.strerror or error}") from None
 

@@ -18,7 +18,8 @@ from hansa.presentation.exports.latex import render_latex
 from hansa.presentation.exports.sheets import make_file_stem, make_unique
 from hansa.presentation.exports.workbook import render_workbook
 from hansa.presentation.figure import make_figure
-from hansa.presentation.plots.choice import Plot, list_plots
+from hansa.presentation.plots.chart import Plot
+from hansa.presentation.plots.choice import list_plots
 from hansa.reporting import facts
 from hansa.reporting.methods.paragraph import write_methods
 
@@ -54,7 +55,7 @@ def render_answer_files(run: SavedRun) -> dict[str, bytes]:
     stems = make_unique(make_file_stem(format_path(plot.path) or "figure") for plot in plots)
     for stem, plot in zip(stems, plots, strict=True):
         # The file's name says which table it shows, so the figure needs no caption.
-        files[f"{stem}.svg"] = make_figure([Plot((), plot.svg)]).svg.encode()
+        files[f"{stem}.svg"] = make_figure([Plot((), plot.chart)]).svg.encode()
     return files
 
 

@@ -35,8 +35,8 @@ from hansa.plan import Plan
 from hansa.presentation import svg_charts
 from hansa.presentation.answer_view import make_view, to_plain_data
 from hansa.presentation.figure import make_figure
-from hansa.presentation.plots.choice import Plot, list_plots
-from hansa.presentation.svg_plots import render_empty
+from hansa.presentation.plots.chart import Plot, make_empty_chart
+from hansa.presentation.plots.choice import list_plots
 from hansa.simulation.checks import check
 from hansa.simulation.plan_data import load_role_data
 from hansa.simulation.run import Run
@@ -218,7 +218,7 @@ def analyze(
         plots = list_plots(make_view(answer), query)
         if not plots:
             hint("the answer has nothing to plot")
-            plots = [Plot((), render_empty(plan.name or "Answer"))]
+            plots = [Plot((), make_empty_chart(plan.name or "Answer"))]
         write(plot, make_figure(plots).svg)
 
 

@@ -33,6 +33,7 @@ def fetch(
     model: bool = True,
     *,
     unshared: Mapping[str, Mapping[str, Array]] = {},
+    exports: bool = True,
 ) -> list[Path]:
     """Write a run's files into ``folder`` atomically.
 
@@ -44,6 +45,7 @@ def fetch(
         tables: other locally stored results by party; see :func:`local_models.tables`.
         model: whether to download the model too.
         unshared: the further tensors of ``local_params``; see :func:`local_models.read_unshared`.
+        exports: whether a fetch with the model also writes the folder ``answer/``, whose figures take time to draw.
 
     Raises:
         ConfigError: the folder exists and is not empty.
@@ -66,7 +68,7 @@ def fetch(
 
         if "status.json" in names:
             names = list(
-                dict.fromkeys([*names, *_write_answer(staging)])
+                dict.fromkeys([*names, *_write_answer(staging, model and exports)])
             )  # The hub may have sent files of these names.
 
         staging.rename(folder)
@@ -118,7 +120,7 @@ def _write_local_results(
     return [path.name for path in paths]
 
 
-def _write_answer(folder: Path) -> list[str]:
+def _write_answer(folder: Path, exports: bool) -> list[str]:
     """Write the tables and figures of the answer in the run's status, and return their paths within the folder."""
     status = saved_run.read_tail(folder).status
     contents = {
@@ -130,7 +132,9 @@ def _write_answer(folder: Path) -> list[str]:
     for name in names:
         (folder / name).write_text(contents[name], encoding="utf-8", newline="")
 
-    return names + [path.relative_to(folder).as_posix() for path in write_answer_files(folder)]
+    if exports:
+        names += [path.relative_to(folder).as_posix() for path in write_answer_files(folder)]
+    return names
 
 
 def _respell_plan(file: Path) -> None:

@@ -5,12 +5,19 @@ from __future__ import annotations
 import math
 import textwrap
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from hansa.presentation.accounting import Accounting
 from hansa.presentation.answer_view import AnswerView
-from hansa.presentation.svg_charts import wrap_svg
-from hansa.presentation.svg_plots import draw_text
+from hansa.presentation.plots.chart import (
+    FAINT,
+    Chart,
+    make_label,
+)
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
 
 _WIDTH: Final = 540
 _BOX_WIDTH: Final = 280
@@ -19,6 +26,8 @@ _LINE_HEIGHT: Final = 15
 _PADDING: Final = 7
 _CHARACTER_WIDTH: Final = 6.4
 _MAX_SITES: Final = 12
+_TEXT_STYLES: Final[tuple[dict[str, Any], ...]] = ({}, {"weight": "bold"}, {"color": FAINT})
+_ARROW: Final[dict[str, Any]] = {"color": "black", "head_width": 6, "head_length": 6, "length_includes_head": True}
 
 
 class _Stage(NamedTuple):
@@ -37,7 +46,7 @@ class _Stage(NamedTuple):
     detail: str = ""
 
 
-def plot_attrition(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
+def plot_attrition(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot an attrition table, whose last column is the total over the sites in the columns before it."""
     if not answer.names:
         return []
@@ -52,10 +61,10 @@ def plot_attrition(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
 
         stages.append(_Stage(label, total, previous_total - total, f"not: {label}", detail))
         previous_total = total
-    return [_draw_stages(stages)]
+    return [_make_chart(stages)]
 
 
-def plot_cohort(accounting: Accounting) -> str:
+def plot_cohort(accounting: Accounting) -> Chart:
     """Plot the criteria in an answer's accounting. It omits the rows that a single analysis left out of the cohort."""
     remaining = _to_float(accounting.rows_read)
     stages = [_Stage("all records", remaining)]
@@ -71,7 +80,7 @@ def plot_cohort(accounting: Accounting) -> str:
             stages[index] = stages[index]._replace(rows=remaining)
         remaining += stages[index].excluded
 
-    return _draw_stages(stages)
+    return _make_chart(stages)
 
 
 def _to_float(count: int | None) -> float:
@@ -86,42 +95,38 @@ def _state_count(count: float) -> str:
     return f"n = {_format_count(count)}" if math.isfinite(count) else "n withheld"
 
 
-def _draw_stages(stages: Sequence[_Stage]) -> str:
-    middle = 1 + _BOX_WIDTH / 2
-    parts = []
-    top = 28.0
+def _make_chart(stages: Sequence[_Stage]) -> Chart:
+    description = "; ".join(f"{stage.label}: {_format_count(stage.rows)}" for stage in stages)
+    return Chart("Attrition", description, (_WIDTH, _LINE_HEIGHT), partial(_draw, stages))
+
+
+def _draw(stages: Sequence[_Stage], axes: Axes) -> None:
+    # One unit is one point. The diagram grows downwards beyond the axes, as far as its texts require.
+    axes.set(xlim=(0, _WIDTH), ylim=(_LINE_HEIGHT, 0))
+    axes.set_axis_off()
+
+    middle = _BOX_WIDTH / 2
+    top = 0.0
     for index, stage in enumerate(stages):
         if index:
-            side_texts = [(f"Excluded: {_state_count(stage.excluded)}", "strong"), (stage.reason, "minor")]
-            side_box, side_height = _draw_box(_SIDE_LEFT, top + 4, _WIDTH - 1 - _SIDE_LEFT, side_texts)
-            branch = top + 4 + side_height / 2
-            next_top = top + side_height + 8
-            parts += [
-                side_box,
-                f'<path stroke="currentColor" fill="none" d="M{middle} {top}V{next_top - 6}M{middle} {branch}H{_SIDE_LEFT - 6}"/>',
-                f'<path fill="currentColor" d="M{middle} {next_top}l-4 -7h8zM{_SIDE_LEFT} {branch}l-7 -4v8z"/>',
-            ]
-            top = next_top
+            excluded = f"Excluded: {_state_count(stage.excluded)}"
+            gap = 8 + _draw_box(axes, _SIDE_LEFT, _WIDTH, top + 4, ("", excluded, stage.reason))
+            axes.arrow(middle, top, 0, gap, **_ARROW)
+            axes.arrow(middle, top + gap / 2, _SIDE_LEFT - middle, 0, **_ARROW)
+            top += gap
 
-        texts = [(stage.label, ""), (_state_count(stage.rows), "strong"), (stage.detail, "minor")]
-        box, height = _draw_box(1, top, _BOX_WIDTH, texts)
-        parts.append(box)
-        top += height
-
-    description = "; ".join(f"{stage.label}: {_format_count(stage.rows)}" for stage in stages)
-    return wrap_svg("Attrition", int(top + 4), parts, description, width=_WIDTH)
+        top += _draw_box(axes, 0, _BOX_WIDTH, top, (stage.label, _state_count(stage.rows), stage.detail))
 
 
-def _draw_box(left: float, top: float, width: float, texts: Sequence[tuple[str, str]]) -> tuple[str, float]:
-    """Draw a box around wrapped and centred texts, each with its CSS class. Return it with its height."""
-    line_length = int((width - 2 * _PADDING) / _CHARACTER_WIDTH)
-    parts = []
-    height = _PADDING
-    for content, css_class in texts:
+def _draw_box(axes: Axes, left: float, right: float, top: float, texts: tuple[str, str, str]) -> float:
+    """Draw a box around a plain, a bold and a faint text, each wrapped and centred. Return its height."""
+    line_length = int((right - left - 2 * _PADDING) / _CHARACTER_WIDTH)
+    bottom = top + _PADDING
+    for content, style in zip(texts, _TEXT_STYLES, strict=True):
         for line in textwrap.wrap(content, line_length):
-            height += _LINE_HEIGHT
-            parts.append(draw_text(left + width / 2, top + height - 4, line, "middle", f'class="{css_class}"'))
+            bottom += _LINE_HEIGHT
+            axes.text((left + right) / 2, bottom - 4, make_label(line), ha="center", **style)
 
-    height += _PADDING
-    outline = f'<rect stroke="currentColor" fill="none" x="{left}" y="{top}" width="{width}" height="{height}"/>'
-    return outline + "".join(parts), height
+    bottom += _PADDING
+    axes.fill([left, right, right, left], [top, top, bottom, bottom], fill=False, edgecolor="black")
+    return bottom - top

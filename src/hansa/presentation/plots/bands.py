@@ -2,34 +2,24 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
 
-from hansa.presentation.svg_charts import (
-    HEIGHT,
-    MAX_POINTS,
-    WIDTH,
-    Frame,
-    Interval,
-    Series,
+import numpy as np
+
+from hansa.presentation.plots.chart import (
+    Chart,
     draw_legend,
-    draw_line,
-    draw_x_axis,
-    draw_y_axis,
-    estimate_width,
-    is_plottable,
-    list_styles,
-    number,
-    shorten,
-    split_segments,
-    ticks,
-    wrap_svg,
+    get_line_style,
+    make_empty_chart,
+    make_label,
+    mask_extremes,
 )
-from hansa.presentation.svg_plots import draw_text, draw_y_label, render_empty
+from hansa.presentation.svg_charts import MAX_POINTS, is_plottable, ticks
 
-_TICK_INSET: Final = 0.05
-"""The share of a labelled axis's range that is added at each end, so that its outer markers and labels fit."""
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
 
 
 class BandPoint(NamedTuple):
@@ -63,98 +53,51 @@ class XAxis(NamedTuple):
     marks: Sequence[tuple[float, str]] = ()
 
 
-def choose_y_ticks(bands: Sequence[Band]) -> list[float]:
-    """Return ticks that cover all bands. Panels that share them can be compared by eye."""
-    limits = [limit for band in bands for _, limit in _trace_outline(band)]
-    if not limits:
-        return [0.0, 1.0]
-    return ticks(min(limits), max(limits), 5)
+def choose_y_range(bands: Sequence[Band]) -> tuple[float, float]:
+    """Return round limits that cover all bands. Panels that share them can be compared by eye."""
+    limits = [point.mean + sign * point.spread for band in bands for point in _list_known(band) for sign in (-1, 1)]
+    low, *_, high = ticks(min(limits, default=0.0), max(limits, default=1.0), 5)
+    return low, high
 
 
-def draw_bands(title: str, bands: Sequence[Band], x_axis: XAxis, y_label: str, y_ticks: Sequence[float]) -> str:
-    """Render each curve as a line within a translucent band.
+def make_bands(title: str, bands: Sequence[Band], x_axis: XAxis, y_label: str, y_range: tuple[float, float]) -> Chart:
+    """Return a chart with each curve as a line within a translucent band."""
+    if not any(map(_list_known, bands)):
+        return make_empty_chart(title)
 
-    >>> bands = [Band("FedAvg", [BandPoint(0, 0.1, 0.0), BandPoint(1, 0.8, 0.05)], 0)]
-    >>> draw_bands("digits", bands, XAxis("round"), "accuracy", choose_y_ticks(bands)).count("<polygon")
-    1
-    """
-    xs = [x for band in bands for x, _ in _trace_outline(band)]
-    if not xs:
-        return render_empty(title)
-
-    series = [Series(band.name, [(point.x, point.mean) for point in band.points], band.style) for band in bands]
-    has_legend = any(band.name for band in bands)
-    legend, top = draw_legend(series) if has_legend else ("", 18.0)
-
-    y_names = [number(tick, y_ticks) for tick in y_ticks]
-    frame = Frame(
-        left=28 + estimate_width(max(y_names, key=len)),
-        top=top + 10,
-        right=WIDTH - 16,
-        bottom=top + HEIGHT - 30,
-        x=_choose_x_range(xs, x_axis),
-        y=Interval(y_ticks[0], y_ticks[-1]),
-    )
-
-    parts = [
-        legend,
-        *draw_y_axis(frame, y_ticks, y_names),
-        *_draw_x_axis(frame, x_axis),
-        draw_y_label(y_label, (frame.top + frame.bottom) / 2),
-    ]
-
-    # All bands come first, so that none covers a line.
-    styles = list_styles(series)
-    for band, style in zip(bands, styles, strict=True):
-        parts.append(draw_band(frame, _trace_outline(band), style))
-
-    for curve, style in zip(series, styles, strict=True):
-        segments = split_segments(curve.points)
-        parts += draw_line(frame, segments, style)
-        if x_axis.marks:
-            markers = [[point] for segment in segments for point in segment]
-            parts += draw_line(frame, markers, style)
-
-    return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(band.name for band in bands))
+    description = "; ".join([f"{y_label} by {x_axis.label}", *(band.name for band in bands if band.name)])
+    return Chart(title, description, (380, 200), partial(_draw, bands, x_axis, y_label, y_range))
 
 
-def draw_band(frame: Frame, outline: Sequence[tuple[float, float]], style: int) -> str:
-    """Draw the translucent area within an outline, in the colour of a line's style."""
-    corners = [frame.at(x, y) for x, y in outline]
-    points = " ".join(f"{x:.1f},{y:.1f}" for x, y in corners)
-    return f'<polygon class="p{style}" fill-opacity="0.15" points="{points}"/>'
+def _draw(bands: Sequence[Band], x_axis: XAxis, y_label: str, y_range: tuple[float, float], axes: Axes) -> None:
+    for band in bands:
+        style = get_line_style(band.style)
+        x, mean, spread = np.reshape(band.points, (-1, 3)).T
+        mean = np.array(mask_extremes(mean))
+        spread = np.array(mask_extremes(spread))
+
+        # A point between two gaps has no line, so it needs a marker.
+        is_gap = np.isnan([np.nan, *mean, np.nan])
+        has_marker = (is_gap[:-2] & is_gap[2:]) | bool(x_axis.marks)
+        axes.plot(x, mean, marker="o" if has_marker.any() else "", markersize=6, markevery=has_marker, **style)
+
+        # Matplotlib simplifies long lines, but not areas.
+        kept = np.linspace(0, len(x) - 1, min(len(x), MAX_POINTS)).round().astype(int)
+        low = (mean - spread)[kept]
+        high = (mean + spread)[kept]
+        axes.fill_between(x[kept], low, high, color=style["color"], alpha=0.15, linewidth=0)
+
+    if any(band.name for band in bands):
+        draw_legend(axes, list(axes.lines), [band.name for band in bands])
+
+    if x_axis.marks:
+        axes.set_xticks([position for position, _ in x_axis.marks], [make_label(name, 14) for _, name in x_axis.marks])
+    else:
+        axes.margins(x=0)
+        axes.locator_params("x", integer=x_axis.whole, min_n_ticks=1)
+    axes.set(xlabel=make_label(x_axis.label), ylabel=make_label(y_label), ylim=y_range)
+    axes.grid(axis="y")
 
 
-def _trace_outline(band: Band) -> list[tuple[float, float]]:
-    """Return a band's lower edge from left to right, and then its upper edge back."""
-    points = [point for point in band.points if is_plottable(point.mean) and is_plottable(point.spread)]
-    if len(points) > MAX_POINTS:
-        stride = math.ceil(len(points) / MAX_POINTS)
-        points = [*points[:-1:stride], points[-1]]
-
-    lower_edge = [(point.x, point.mean - point.spread) for point in points]
-    upper_edge = [(point.x, point.mean + point.spread) for point in points]
-    return [*lower_edge, *reversed(upper_edge)]
-
-
-def _choose_x_range(xs: Sequence[float], x_axis: XAxis) -> Interval:
-    positions = [*xs, *(position for position, _ in x_axis.marks)]
-    low = min(positions)
-    high = max(positions)
-    if low == high:
-        return Interval(low - 1, high + 1)
-
-    inset = _TICK_INSET * (high - low) if x_axis.marks else 0.0
-    return Interval(low - inset, high + inset)
-
-
-def _draw_x_axis(frame: Frame, x_axis: XAxis) -> list[str]:
-    if not x_axis.marks:
-        return draw_x_axis(frame, ticks(frame.x.low, frame.x.high, 6, x_axis.whole), x_axis.label)
-
-    parts = draw_x_axis(frame, (), x_axis.label)
-    for position, name in x_axis.marks:
-        x = frame.scale_x(position)
-        parts.append(f'<path class="axis" d="M{x:.1f} {frame.bottom:.1f}v4"/>')
-        parts.append(draw_text(x, frame.bottom + 16, shorten(name, 14), "middle"))
-    return parts
+def _list_known(band: Band) -> list[BandPoint]:
+    return [point for point in band.points if is_plottable(point.mean) and is_plottable(point.spread)]

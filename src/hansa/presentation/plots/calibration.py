@@ -3,23 +3,22 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.number_formats import format_estimate
-from hansa.presentation.svg_charts import (
-    Frame,
-    Interval,
-    draw_line,
-    draw_x_axis,
-    draw_y_axis,
-    is_plottable,
-    number,
-    ticks,
-    wrap_svg,
+from hansa.presentation.plots.chart import (
+    BLUE,
+    REFERENCE_LINE,
+    Chart,
+    make_empty_chart,
 )
-from hansa.presentation.svg_plots import draw_text, draw_y_label, render_empty
+from hansa.presentation.svg_charts import is_plottable, ticks
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
 
 _SIDE: Final = 280
 _Z: Final = 1.959963984540054
@@ -32,7 +31,7 @@ _STATISTICS: Final = {
 }
 
 
-def plot_calibration(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
+def plot_calibration(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot the table ``calibration``, with the statistics of the answer's last row, which covers all predictions."""
     if "calibration" not in answer.tables:
         return []
@@ -40,42 +39,46 @@ def plot_calibration(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
     bins = answer.tables["calibration"].get_matrix(["predicted", "observed", "rows"])
     shown_bins = [(x, y, rows) for x, y, rows in bins if is_plottable(x) and is_plottable(y)]
     if not shown_bins:
-        return [render_empty("Calibration")]
+        return [make_empty_chart("Calibration")]
 
     points = [(predicted, observed) for predicted, observed, _ in shown_bins]
     intervals = [_compute_wilson_interval(observed, rows) for _, observed, rows in shown_bins]
     has_intervals = "auc" in answer.names and None not in intervals
 
-    values = [value for point in points for value in point]
-    if has_intervals:
-        values += [0.0, *(limit for interval in intervals for limit in interval or ())]
-    axis_ticks = ticks(min(values), max(values), 5)
-    axis_range = Interval(axis_ticks[0], axis_ticks[-1])
-    frame = Frame(left=60, top=30, right=60 + _SIDE, bottom=30 + _SIDE, x=axis_range, y=axis_range)
-
-    quantity = "probability" if "auc" in answer.names else "mean"
-    parts = [
-        *draw_y_axis(frame, axis_ticks, [number(tick, axis_ticks) for tick in axis_ticks]),
-        *draw_x_axis(frame, axis_ticks, f"Predicted {quantity}"),
-        draw_y_label(f"Observed {quantity}", frame.top + _SIDE / 2),
-        f'<line class="axis" stroke-dasharray="3 3" x1="{frame.left}" y1="{frame.bottom}" x2="{frame.right}" y2="{frame.top}"/>',
-        *draw_line(frame, [points], 0),
-    ]
-    for (predicted, observed), interval in zip(points, intervals, strict=True):
-        x, y = frame.at(predicted, observed)
-        if has_intervals and interval is not None:
-            bottom, top = map(frame.scale_y, interval)
-            parts.append(f'<line stroke="currentColor" x1="{x:.1f}" x2="{x:.1f}" y1="{bottom:.1f}" y2="{top:.1f}"/>')
-        parts.append(f'<circle class="bar" cx="{x:.1f}" cy="{y:.1f}" r="3.5"/>')
-
     statistics = _list_statistics(answer)
     if len(shown_bins) < len(bins):
         statistics.append(f"{len(bins) - len(shown_bins)} of {len(bins)} bins are empty or suppressed")
-    for index, line in enumerate(statistics):
-        parts.append(draw_text(frame.left + 8, frame.top + 15 * (index + 1), line, "start"))
 
     title = "Calibration with 95% confidence intervals" if has_intervals else "Calibration"
-    return [wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(statistics))]
+    quantity = "probability" if "auc" in answer.names else "mean"
+    shown_intervals = list(filter(None, intervals)) if has_intervals else []
+    draw = partial(_draw, points, shown_intervals, statistics, quantity)
+    return [Chart(title, "; ".join(statistics), (_SIDE, _SIDE), draw)]
+
+
+def _draw(
+    points: Sequence[tuple[float, float]],
+    intervals: Sequence[tuple[float, float]],
+    statistics: Sequence[str],
+    quantity: str,
+    axes: Axes,
+) -> None:
+    predicted, observed = zip(*points, strict=True)
+    axes.plot(predicted, observed, "o-", color=BLUE, markersize=6)
+    values = [*predicted, *observed]
+    if intervals:
+        lows, highs = zip(*intervals, strict=True)
+        axes.vlines(predicted, lows, highs, color="black", linewidth=1, zorder=1)
+        values += [0.0, *highs]
+
+    # Both axes have the same range, so that the diagonal is perfect calibration.
+    low, *_, high = ticks(min(values), max(values), 5)
+    axes.plot([low, high], [low, high], **REFERENCE_LINE)
+    axes.set(xlim=(low, high), ylim=(low, high), xlabel=f"Predicted {quantity}", ylabel=f"Observed {quantity}")
+    axes.grid(axis="y")
+
+    for row, line in enumerate(statistics, 1):
+        axes.annotate(line, (8, _SIDE - 15 * row), xycoords="axes points")
 
 
 def _list_statistics(answer: AnswerView) -> list[str]:

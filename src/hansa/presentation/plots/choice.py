@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from hansa.config import registry
 from hansa.presentation.accounting import Accounting
@@ -13,6 +13,7 @@ from hansa.presentation.plots import descriptive
 from hansa.presentation.plots.attrition import plot_attrition, plot_cohort
 from hansa.presentation.plots.balance import plot_balance
 from hansa.presentation.plots.calibration import plot_calibration
+from hansa.presentation.plots.chart import Chart, Plot
 from hansa.presentation.plots.forest import plot_meta_analysis, plot_model
 from hansa.presentation.plots.survival import plot_survival
 
@@ -22,11 +23,11 @@ COLLECTIONS: Final = ("study", "groups")
 """The kinds of answer whose further tables are answers in their own right."""
 
 
-def _plot_nothing(_: AnswerView, __: Mapping[str, Any]) -> list[str]:
+def _plot_nothing(_: AnswerView, __: Mapping[str, Any]) -> list[Chart]:
     return []
 
 
-PLOTS: Final[Mapping[str, Callable[[AnswerView, Mapping[str, Any]], list[str]]]] = {
+PLOTS: Final[Mapping[str, Callable[[AnswerView, Mapping[str, Any]], list[Chart]]]] = {
     "statistics": descriptive.plot_statistics,
     "histogram": descriptive.plot_histogram,
     "drift": descriptive.plot_histogram,
@@ -52,13 +53,6 @@ PLOTS: Final[Mapping[str, Callable[[AnswerView, Mapping[str, Any]], list[str]]]]
     **dict.fromkeys(("table_one", "withheld", *COLLECTIONS), _plot_nothing),
 }
 """The plots by kind of answer or name of query. Any other answer gets one bar chart per column."""
-
-
-class Plot(NamedTuple):
-    """An SVG chart, and the table that it shows."""
-
-    path: TablePath
-    svg: str
 
 
 def get_kind(answer: AnswerView, query: Mapping[str, Any]) -> str:
@@ -103,9 +97,16 @@ def get_part_query(answer: AnswerView, query: Mapping[str, Any], name: str) -> M
 
 
 def draw_table(answer: AnswerView, query: Mapping[str, Any]) -> list[str]:
+    """Return the plots of an answer's own table as inline SVG."""
+    from hansa.presentation.plots.rendering import render_svg
+
+    return [render_svg([Plot((), chart)]) for chart in _list_charts(answer, query)]
+
+
+def _list_charts(answer: AnswerView, query: Mapping[str, Any]) -> list[Chart]:
     """Return the plots of an answer's own table. A study without an attrition table gets the diagram of its cohort."""
     if answer.kind == "study":
-        return _draw_cohort(answer, query)
+        return _plot_study(answer, query)
     if not answer.rows or repeats_first_table(answer):
         return []
 
@@ -113,7 +114,7 @@ def draw_table(answer: AnswerView, query: Mapping[str, Any]) -> list[str]:
     return plot(answer, query)[:_MAX_PLOTS]
 
 
-def _draw_cohort(study: AnswerView, query: Mapping[str, Any]) -> list[str]:
+def _plot_study(study: AnswerView, query: Mapping[str, Any]) -> list[Chart]:
     for name, analysis in study.tables.items():
         if get_kind(analysis, get_part_query(study, query, name)) == "attrition":
             return []
@@ -143,7 +144,7 @@ def has_plots(answer: AnswerView, table: AnswerView) -> bool:
 
 def list_plots(answer: AnswerView, query: Mapping[str, Any], path: TablePath = ()) -> list[Plot]:
     """Return the plots of an answer, and of its analyses or groups."""
-    plots = [Plot(path, svg) for svg in draw_table(answer, query)]
+    plots = [Plot(path, chart) for chart in _list_charts(answer, query)]
     for name, table in answer.tables.items():
         if has_plots(answer, table):
             plots += list_plots(table, get_part_query(answer, query, name), (*path, name))

@@ -3,40 +3,37 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
-from hansa.presentation import svg_charts
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.number_formats import format_cell
-from hansa.presentation.svg_plots import draw_columns, draw_heatmap, draw_intervals
+from hansa.presentation.plots.basic import make_bars, make_heatmap, make_histogram, make_intervals
+from hansa.presentation.plots.chart import Chart
 
 
-def plot_columns(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
+def plot_columns(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot each column as bars by row."""
-    return [_draw_bars(name.replace("_", " "), answer.rows, answer.get_column(name)) for name in answer.names]
+    return [make_bars(name.replace("_", " "), answer.rows, answer.get_column(name)) for name in answer.names]
 
 
-def _draw_bars(title: str, labels: Sequence[str], values: Sequence[float]) -> str:
-    known = [(label, value) for label, value in zip(labels, values, strict=True) if not math.isnan(value)]
-    if len(known) > svg_charts.MAX_BARS:
-        title += f", first {svg_charts.MAX_BARS}"
-    return svg_charts.bars(title, dict(known[: svg_charts.MAX_BARS]), format_value=format_cell)
-
-
-def plot_histogram(answer: AnswerView, settings: Mapping[str, Any]) -> list[str]:
+def plot_histogram(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart]:
     """Plot the counts by bin."""
     column = str(settings.get("column", ""))
-    return [draw_columns(f"Histogram of {column}", answer.rows, answer.get_column("count"), column)]
+    return [
+        make_histogram(
+            f"Histogram of {column}" if column else "Histogram", answer.rows, answer.get_column("count"), column
+        )
+    ]
 
 
-def plot_statistics(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
+def plot_statistics(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot each of the data's columns, which is a row of the answer, on its own axis, since their units differ."""
     # If the query asked for histograms, their bins are the columns with a slash in their name.
     bins = [name for name in answer.names if "/" in name]
     if bins:
         return [
-            draw_columns(f"Histogram of {row}", bins, counts, "bin, from low to high")
+            make_histogram(f"Histogram of {row}", bins, counts, "bin, from low to high")
             for row, counts in zip(answer.rows, answer.get_matrix(bins), strict=True)
         ]
 
@@ -44,7 +41,7 @@ def plot_statistics(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
     for index, (mean, std) in enumerate(answer.get_matrix(["mean", "deviation"])):
         row = answer.rows[index]
         interval = (mean - std, mean, mean + std)
-        plots.append(draw_intervals(f"{row}: mean ± standard deviation", {row: interval}, _get_unit(answer, index)))
+        plots.append(make_intervals(f"{row}: mean ± standard deviation", {row: interval}, _get_unit(answer, index)))
     return plots
 
 
@@ -55,61 +52,61 @@ def _get_unit(answer: AnswerView, row: int) -> str:
     return ""
 
 
-def plot_quantiles(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
+def plot_quantiles(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot each row's quantiles as dots, which are intervals without ends."""
     plots = []
     for index, (row, quantiles) in enumerate(zip(answer.rows, answer.get_matrix(), strict=True)):
         dots = {name: (math.nan, value, math.nan) for name, value in zip(answer.names, quantiles, strict=True)}
-        plots.append(draw_intervals(f"Quantiles of {row}", dots, _get_unit(answer, index) or row))
+        plots.append(make_intervals(f"Quantiles of {row}", dots, _get_unit(answer, index) or row))
     return plots
 
 
-def plot_correlation(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
+def plot_correlation(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot the matrix as a heat map."""
     return [
-        draw_heatmap("Pearson correlation", answer.rows, answer.names, answer.get_matrix(), "{:.2f}".format, full=1)
+        make_heatmap("Pearson correlation", answer.rows, answer.names, answer.get_matrix(), "{:.2f}".format, full=1)
     ]
 
 
-def plot_contingency(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
+def plot_contingency(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot the counts as a heat map."""
-    return [draw_heatmap("Counts", answer.rows, answer.names, answer.get_matrix(), format_cell)]
+    return [make_heatmap("Counts", answer.rows, answer.names, answer.get_matrix(), format_cell)]
 
 
-def plot_components(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
+def plot_components(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot the explained variance, which is the answer's last row, and the loadings in the rows before it."""
     *loadings, ratios = answer.get_matrix()
     names = [name.replace("component ", "PC") for name in answer.names]
 
     return [
-        svg_charts.bars("Explained variance", dict(zip(names, ratios, strict=True)), format_value="{:.1%}".format),
-        draw_heatmap("Loadings", answer.rows[:-1], names, loadings, "{:.2f}".format, full=1),
+        make_bars("Explained variance", names, ratios, "{:.1%}".format),
+        make_heatmap("Loadings", answer.rows[:-1], names, loadings, "{:.2f}".format, full=1),
     ]
 
 
-def plot_quality(answer: AnswerView, settings: Mapping[str, Any]) -> list[str]:
+def plot_quality(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart]:
     """Plot every column but the total number of rows."""
     plots = plot_columns(answer, settings)
     return [plot for name, plot in zip(answer.names, plots, strict=True) if name != "rows"]
 
 
-def plot_comparison(answer: AnswerView, settings: Mapping[str, Any]) -> list[str]:
+def plot_comparison(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart]:
     """Plot each group's mean with its standard error."""
     groups = zip(answer.rows, answer.get_matrix(["count", "mean", "deviation"]), strict=True)
     rows = {}
     for row, (n, mean, std) in groups:
         error = std / math.sqrt(n) if n > 0 else math.nan
         rows[row] = (mean - error, mean, mean + error)
-    return [draw_intervals("Group means ± standard error", rows, str(settings.get("column", "")))]
+    return [make_intervals("Group means ± standard error", rows, str(settings.get("column", "")))]
 
 
-def plot_counts(answer: AnswerView, settings: Mapping[str, Any]) -> list[str]:
+def plot_counts(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart]:
     """Plot the count of each value as a bar."""
-    return [_draw_bars(f"Rows by {settings.get('column', 'value')}", answer.rows, answer.get_column("count"))]
+    return [make_bars(f"Rows by {settings.get('column', 'value')}", answer.rows, answer.get_column("count"))]
 
 
-def plot_distinct(answer: AnswerView, _: Mapping[str, Any]) -> list[str]:
+def plot_distinct(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot each estimate with its standard error."""
     estimates = zip(answer.rows, answer.get_matrix(["distinct", "standard_error"]), strict=True)
     rows = {row: (value - error, value, value + error) for row, (value, error) in estimates}
-    return [draw_intervals("Distinct values ± standard error", rows, "distinct values")]
+    return [make_intervals("Distinct values ± standard error", rows, "distinct values")]

@@ -4,29 +4,24 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.number_formats import format_cell, state_p_value
-from hansa.presentation.plots.bands import draw_band
-from hansa.presentation.svg_charts import (
-    STYLES,
-    Frame,
-    Interval,
-    Series,
+from hansa.presentation.plots.chart import (
+    FAINT,
+    Chart,
     draw_legend,
-    draw_line,
-    draw_x_axis,
-    draw_y_axis,
-    estimate_width,
-    is_plottable,
-    number,
-    shorten,
-    split_segments,
-    ticks,
-    wrap_svg,
+    get_line_style,
+    make_empty_chart,
+    make_label,
+    write_below,
 )
-from hansa.presentation.svg_plots import draw_text, draw_y_label, render_empty
+from hansa.presentation.svg_charts import STYLES, estimate_width, is_plottable, number, ticks
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
 
 _TITLE: Final = "Kaplan-Meier estimate with 95% confidence band"
 _PLOT_WIDTH: Final = 400
@@ -38,7 +33,7 @@ _MAX_NAME_LENGTH: Final = 28
 _MAX_MARKERS: Final = 25
 
 
-def plot_survival(answer: AnswerView, settings: Mapping[str, Any]) -> list[str]:
+def plot_survival(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart]:
     """Plot a curve for each group, whose name is the prefix of its columns. The rows are the times."""
     try:
         times = [float(row) for row in answer.rows]
@@ -47,82 +42,80 @@ def plot_survival(answer: AnswerView, settings: Mapping[str, Any]) -> list[str]:
 
     prefixes = [name.removesuffix("survival") for name in answer.names if name.endswith("survival")]
     if not prefixes or not times or not all(map(is_plottable, times)):
-        return [render_empty(_TITLE)]
+        return [make_empty_chart(_TITLE)]
 
     title = _TITLE if len(prefixes) <= STYLES else f"{_TITLE}, first {STYLES} groups"
-    prefixes = prefixes[:STYLES]
-    names = [shorten(prefix.strip() or "all rows", _MAX_NAME_LENGTH) for prefix in prefixes]
-    is_stepped = all(_has_events_only_at_its_times(answer, prefix) for prefix in prefixes)
-    series = []
-    for name, prefix in zip(names, prefixes, strict=True):
-        series.append(Series(name, _trace(times, answer.get_column(f"{prefix}survival"), is_stepped)))
+    groups = {prefix: make_label(prefix.strip() or "all rows", _MAX_NAME_LENGTH) for prefix in prefixes[:STYLES]}
+    draw = partial(_draw, answer, times, groups, str(settings.get("time", "time")))
+    return [Chart(title, "; ".join(groups.values()), (_PLOT_WIDTH, _PLOT_HEIGHT), draw)]
 
-    round_times = ticks(min(0.0, *times), max(times), 6)
-    legend, top = draw_legend(series) if len(series) > 1 else ("", 20.0)
-    left = max(56.0, 24 + max(map(estimate_width, names)))
-    frame = Frame(
-        left=left,
-        top=top + 12,
-        right=left + _PLOT_WIDTH,
-        bottom=top + 12 + _PLOT_HEIGHT,
-        x=Interval(round_times[0], max(times) if max(times) > round_times[0] else round_times[-1]),
-        y=Interval(0.0, 1.0),
-    )
 
-    # The ticks of a grid are its own times, so that the numbers at risk stand below them.
-    columns = _choose_columns(frame, times, round_times)
-    column_times = [times[column] for column in columns]
-    are_columns_ticks = len(columns) > 1 and (len(columns) == len(times) or set(column_times) <= set(round_times))
+def _draw(answer: AnswerView, times: Sequence[float], groups: Mapping[str, str], x_label: str, axes: Axes) -> None:
+    """Draw the curves and the table. ``groups`` has each group's name by the prefix of its columns."""
+    is_stepped = all(_has_events_only_at_its_times(answer, prefix) for prefix in groups)
+    for index, prefix in enumerate(groups):
+        style = get_line_style(index)
+        curve, low, high = (
+            _trace(times, answer.get_column(prefix + name), is_stepped) for name in ("survival", "low", "high")
+        )
+        has_markers = not is_stepped and len(curve) <= _MAX_MARKERS
+        axes.plot(*zip(*curve, strict=True), marker="o" if has_markers else "", markersize=6, **style)
+        axes.fill(*zip(*low, *reversed(high), strict=True), color=style["color"], alpha=0.15, linewidth=0)
 
-    y_ticks = ticks(0.0, 1.0, 5)
-    parts = [
-        legend,
-        *draw_y_axis(frame, y_ticks, [number(tick, y_ticks) for tick in y_ticks]),
-        *draw_x_axis(frame, column_times if are_columns_ticks else round_times, str(settings.get("time", "time"))),
-        f'<g transform="translate({left - 52:.1f})">{draw_y_label("Survival probability", top + _PLOT_HEIGHT / 2)}</g>',
-    ]
-    for style, prefix in enumerate(prefixes):
-        low = _trace(times, answer.get_column(f"{prefix}low"), is_stepped)
-        high = _trace(times, answer.get_column(f"{prefix}high"), is_stepped)
-        parts.append(draw_band(frame, [*low, *reversed(high)], style))
-    for style, curve in enumerate(series):
-        parts += draw_line(frame, split_segments(curve.points), style)
-        if not is_stepped and len(curve.points) <= _MAX_MARKERS:
-            markers = [[point] for piece in split_segments(curve.points) for point in piece]
-            parts += draw_line(frame, markers, style)
+    if len(groups) > 1:
+        draw_legend(axes, list(axes.lines), list(groups.values()))
+    axes.set(ylim=(0, 1), xlabel=make_label(x_label), ylabel="Survival probability")
+    axes.grid(axis="y")
 
     p_value = answer.notes.get("p_value", math.nan)
     if not math.isnan(p_value):
-        parts.append(draw_text(frame.left + 8, frame.bottom - 8, f"Log-rank {state_p_value(p_value)}", "start"))
+        axes.annotate(f"Log-rank {state_p_value(p_value)}", (8, 8), xycoords="axes points")
 
-    # The answer has the numbers at risk only at its own times, so the table names them unless the axis does.
-    table = [] if are_columns_ticks else [("at time", times)]
-    table += [(name, answer.get_column(f"{prefix}at_risk")) for name, prefix in zip(names, prefixes, strict=True)]
+    table = [(name, answer.get_column(f"{prefix}at_risk")) for prefix, name in groups.items()]
+    note = "" if is_stepped else "Straight lines join the estimates at the reported times."
+    _draw_numbers_at_risk(axes, times, table, note)
 
-    baseline = frame.bottom + 50
-    parts.append(draw_text(0, baseline, "Number at risk", "start", 'class="strong"'))
+
+def _draw_numbers_at_risk(
+    axes: Axes, times: Sequence[float], table: Sequence[tuple[str, Sequence[float]]], note: str
+) -> None:
+    """Draw the time axis, and the table below it."""
+    round_times = ticks(min(0.0, *times), max(times), 6)
+    start = round_times[0]
+    end = max(times) if max(times) > start else round_times[-1]
+    round_times = [time for time in round_times if time <= end]
+    positions = [_PLOT_WIDTH * (time - start) / (end - start) for time in times]
+
+    # The answer has the numbers at risk only at its own times. They are the ticks if they suit; otherwise the table names them.
+    columns = _choose_columns(positions, times, round_times)
+    tick_times = [times[column] for column in columns]
+    are_columns_ticks = len(columns) > 1 and (len(columns) == len(times) or set(tick_times) <= set(round_times))
+    if not are_columns_ticks:
+        tick_times = round_times
+        table = [("at time", times), *table]
+    axes.set_xticks(tick_times, [number(time, tick_times) for time in tick_times])
+    axes.set_xlim(start, end)
+
+    left = -24 - max(estimate_width(name) for name, _ in table)
+    depth = 50
+    write_below(axes, left, depth, "Number at risk", weight="bold")
     for name, values in table:
-        baseline += _ROW_HEIGHT
-        parts.append(draw_text(0, baseline, name, "start"))
+        depth += _ROW_HEIGHT
+        write_below(axes, left, depth, name)
         for column in columns:
-            parts.append(draw_text(frame.scale_x(times[column]), baseline, format_cell(values[column], 4), "middle"))
+            write_below(axes, positions[column], depth, format_cell(values[column], 4), ha="center")
 
-    if not is_stepped:
-        baseline += _ROW_HEIGHT + 4
-        parts.append(
-            draw_text(0, baseline, "Straight lines join the estimates at the reported times.", "start", 'class="minor"')
-        )
-
-    return [wrap_svg(title, int(baseline + 6), parts, "; ".join(names), width=int(frame.right + 20))]
+    if note:
+        write_below(axes, left, depth + _ROW_HEIGHT + 4, note, color=FAINT)
 
 
-def _choose_columns(frame: Frame, times: Sequence[float], round_times: Sequence[float]) -> list[int]:
+def _choose_columns(positions: Sequence[float], times: Sequence[float], round_times: Sequence[float]) -> list[int]:
     """Return the indices of the times in the table of numbers at risk: all if they fit, or else those nearest to the ticks."""
 
     def keep_apart(candidates: Sequence[int]) -> list[int]:
         columns: list[int] = []
         for index in candidates:
-            if not columns or frame.scale_x(times[index]) - frame.scale_x(times[columns[-1]]) >= _MIN_COLUMN_GAP:
+            if not columns or positions[index] - positions[columns[-1]] >= _MIN_COLUMN_GAP:
                 columns.append(index)
         return columns
 
@@ -132,7 +125,7 @@ def _choose_columns(frame: Frame, times: Sequence[float], round_times: Sequence[
     all_columns = keep_apart(range(len(times)))
     if len(all_columns) == len(times):
         return all_columns
-    return keep_apart([find_nearest(tick) for tick in round_times if tick <= frame.x.high])
+    return keep_apart([find_nearest(tick) for tick in round_times])
 
 
 def _has_events_only_at_its_times(answer: AnswerView, prefix: str) -> bool:

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from hansa.presentation.figure import Figure, make_figure
-from hansa.presentation.plots.bands import Band, BandPoint, XAxis, choose_y_ticks, draw_bands
-from hansa.presentation.plots.choice import Plot
+from hansa.presentation.plots.bands import Band, BandPoint, XAxis, choose_y_range, make_bands
+from hansa.presentation.plots.chart import Plot
 from hansa.reporting.experiments.experiment import Experiment, Label, format_label
 from hansa.reporting.experiments.layout import Layout
 from hansa.reporting.experiments.mean_curves import compute_mean_curve
@@ -95,8 +95,8 @@ def _draw_panels(
             bands.append(Band(name + _mark_incomplete(experiments), trace(experiments), style))
         panels.append((layout.describe(panel_experiments[0], panel_settings), bands))
 
-    y_ticks = choose_y_ticks([band for _, bands in panels for band in bands])
-    plots = [Plot((), draw_bands(title, bands, x_axis, _spell_out(metric), y_ticks)) for title, bands in panels]
+    y_range = choose_y_range([band for _, bands in panels for band in bands])
+    plots = [Plot((), make_bands(title, bands, x_axis, _spell_out(metric), y_range)) for title, bands in panels]
 
     # The panels of the last setting stand side by side, as the columns of the table do.
     n_columns = len(layout.list_levels(panel_settings[-1])) if panel_settings else 1
