@@ -12,8 +12,8 @@ from typing import Literal, Protocol, runtime_checkable
 import msgspec
 
 from hansa.artifacts.strict_json import dumps
+from hansa.core.csv_output import format_csv
 from hansa.core.tensor import Array
-from hansa.data.readers.formats.csv_output import format_csv
 from hansa.presentation.answer_view import AnswerView, to_plain_data
 
 PATTERN = "result-*.csv"

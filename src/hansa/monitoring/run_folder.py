@@ -56,6 +56,7 @@ from hansa.artifacts.strict_json import dumps
 from hansa.config.bundles.format import FILE as BUNDLE_FILE
 from hansa.config.spellings import Spelling
 from hansa.config.toml import respell_text
+from hansa.core.csv_output import format_csv
 from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.core.platforms import fsync, write_atomically
@@ -63,7 +64,6 @@ from hansa.core.protocol import Verdict
 from hansa.core.tensor import Array
 from hansa.core.update import Credit
 from hansa.data import FederatedData
-from hansa.data.readers.formats.csv_output import format_csv
 from hansa.errors import ConfigError, ResumeError
 from hansa.privacy.lineage import Ancestor
 from hansa.reporting import answer_files

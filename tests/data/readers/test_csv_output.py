@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import hansa as hs
-from hansa.data.readers.formats.csv_output import format_csv, unescape_cell
+from hansa.core.csv_output import format_csv, unescape_cell
 from hansa.data.readers.formats.files import read_files
 from hansa.data.readers.table_options import TableOptions
 

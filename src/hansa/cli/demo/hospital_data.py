@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from hansa.core.csv_output import format_csv
 from hansa.core.rng import Key
 from hansa.data import from_parties, load
 from hansa.data.readers import sklearn_datasets
-from hansa.data.readers.formats.csv_output import format_csv
 from hansa.horizontal import FederatedGBDT
 from hansa.plan import Plan
 from hansa.simulation.plan_data import load_data

@@ -15,10 +15,10 @@ from hansa.artifacts.strict_json import dumps
 from hansa.cli.demo.processes import open_work_dir, start_members
 from hansa.cli.federation.watch import watch_until_end
 from hansa.cli.output import show
+from hansa.core.csv_output import format_csv, unescape_cell
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.data import load
-from hansa.data.readers.formats.csv_output import format_csv, unescape_cell
 from hansa.errors import RunError
 from hansa.learners import SGD
 from hansa.learners.metrics import r2

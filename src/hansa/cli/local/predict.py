@@ -16,10 +16,10 @@ from hansa.cli.model_choice import Best, Data, Party, TrustCode, choose_model
 from hansa.cli.needs import model_needs
 from hansa.cli.output import Json, emit, show, write
 from hansa.config.extras import NET, require, source_needs
+from hansa.core.csv_output import format_csv
 from hansa.core.escaping import unmistakable
 from hansa.core.platforms import require_posix
 from hansa.core.plurals import format_count
-from hansa.data.readers.formats.csv_output import format_csv
 from hansa.errors import ConfigError
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from hansa.data.readers.formats.csv_output import format_csv, is_formula
+from hansa.core.csv_output import format_csv, is_formula
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.exports.sheets import Sheet, is_missing, list_sheets, make_file_stem, make_unique
 from hansa.presentation.number_formats import explain_mark

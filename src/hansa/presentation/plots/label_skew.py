@@ -5,13 +5,14 @@ from __future__ import annotations
 import colorsys
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from hansa.presentation.figure import make_figure
+from matplotlib.axes import Axes
+from matplotlib.patches import Patch
+
 from hansa.presentation.plots.chart import Cell, Chart, Plot, draw_cells, make_label
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
+from hansa.presentation.plots.inline_svg import make_document
+from hansa.presentation.plots.rendering import render_svg
 
 _MAX_LEGEND_LABELS: Final = 40
 _LEGEND_ROWS: Final = 14
@@ -20,12 +21,10 @@ _LEGEND_ROWS: Final = 14
 def render_label_counts(title: str, parties: Sequence[tuple[str, Sequence[int]]], labels: Sequence[str]) -> str:
     """Return an SVG document with a bar for each party, given as its name and its count of each label."""
     chart = Chart(title, "", (max(280, 14 * len(parties)), 240), partial(_draw, parties, labels))
-    return make_figure([Plot((), chart)]).svg
+    return make_document(render_svg([Plot((), chart)]))
 
 
 def _draw(parties: Sequence[tuple[str, Sequence[int]]], labels: Sequence[str], axes: Axes) -> None:
-    from matplotlib.patches import Patch
-
     cells = []
     for x, (name, counts) in enumerate(parties):
         bottom = 0

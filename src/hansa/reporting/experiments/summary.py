@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from hansa.artifacts import metric_series
 from hansa.artifacts.saved_run import SavedRun
-from hansa.data.readers.formats.csv_output import format_csv
+from hansa.core.csv_output import format_csv
 from hansa.errors import ConfigError, nearest
 from hansa.presentation.exports.data_frames import collect_rows
 from hansa.presentation.exports.paper_table import PaperTable

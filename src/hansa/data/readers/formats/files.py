@@ -13,11 +13,11 @@ from typing import Any, Final
 
 from hansa.config.file_patterns import get_root, match_tables
 from hansa.config.source_strings import find_scheme
+from hansa.core.csv_output import unescape_cell
 from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.detection.encoding import warn_of_guess
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.names import match_columns
-from hansa.data.readers.formats.csv_output import unescape_cell
 from hansa.data.readers.formats.excel import has_sheet, read_excel
 from hansa.data.readers.formats.feather import read_feather
 from hansa.data.readers.formats.json_lines import read_json_lines
