@@ -38,7 +38,8 @@ def test_public_path_imports_the_current_module_without_a_warning(old):
 
 def test_every_internal_path_has_a_successor():
     for new in INTERNAL.values():
-        assert SOURCE.joinpath(*new.split(".")[1:]).with_suffix(".py").is_file(), new
+        path = SOURCE.joinpath(*new.split(".")[1:])
+        assert path.with_suffix(".py").is_file() or (path / "__init__.py").is_file(), new
 
 
 def test_internal_path_warns_at_the_users_line(tmp_path):
