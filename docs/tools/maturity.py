@@ -1,4 +1,4 @@
-"""Generates the page on maturity from ``hansa/config/stability.toml``, which ``hansa list`` reads too."""
+"""Generates the page on maturity from ``hansa.config.stability``, which ``hansa list`` reads too."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ absent. However, each run of CI takes only a sample of the slow and the generate
 def describe_maturity(group: str, name: str) -> str:
     """Return the paragraph that states a component's maturity on its own page, one folder below this page."""
     evidence = find_evidence(group, name)
-    assert evidence is not None, f"stability.toml has no entry for {name}"
+    assert evidence is not None, f"the registry has no evidence for {name}"
 
     return f"**[Maturity](../maturity.md): {_format_label(evidence)}.** {evidence.explain()}"
 

@@ -50,7 +50,7 @@ def plugins(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("kind", registry.GROUPS)
 def test_every_built_in_name_has_one_family_and_a_short_summary(kind):
-    entries = [entry for summaries in catalog.CATALOG[kind].values() for entry in summaries.items()]
+    entries = [(name, summary) for name, (_, summary) in catalog.describe(kind).items()]
     assert sorted(registry.canonical_name(kind, name) for name, _ in entries) == sorted(registry.BUILT_IN[kind])
     assert all(0 < len(summary) <= 72 and summary.isascii() for _, summary in entries)
 

@@ -1,4 +1,4 @@
-"""The evidence in ``stability.toml`` is complete, and agrees with the tests and with the declared constructions."""
+"""The evidence for components and features is complete, and agrees with the tests and with the declared constructions."""
 
 import ast
 import re

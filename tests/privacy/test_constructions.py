@@ -9,7 +9,7 @@ import pytest
 import hansa as hs
 from hansa.aggregation import encrypted_sum, two_server_sum, verifiable_sum
 from hansa.config import registry
-from hansa.config.maturity import _STAGES
+from hansa.config.built_in_entries import COMPONENTS
 from hansa.config.spellings import renames_of
 from hansa.core.privacy import construction as c
 from hansa.core.privacy.events import Mechanism, SelfComposed, SkellamEvent
@@ -79,7 +79,10 @@ def test_every_builtin_privacy_stage_has_a_maturity():
         if kind.__module__.startswith(("hansa.aggregation.secure", "hansa.aggregation.dp"))
         or (isinstance(kind, type) and Mechanism in kind.__mro__)
     }
-    assert protective == set(_STAGES)
+    assert protective == {name for name, stage in COMPONENTS["stages"].items() if stage.constructions}
+
+    constants = {name for group in COMPONENTS.values() for entry in group.values() for name in entry.constructions}
+    assert all(isinstance(getattr(c, name), c.Construction) for name in constants)
 
 
 def test_statement_lists_sparse_graph_only_for_large_runs():

@@ -15,10 +15,10 @@ import pytest
 import hansa as hs
 from hansa import analytics as queries
 from hansa.config import registry
+from hansa.config.built_in_entries import COMPONENTS
 from hansa.presentation.answer_view import make_view
 from hansa.presentation.number_formats import format_cell
 from hansa.presentation.plots.choice import PLOTS
-from hansa.reporting.answers import QUESTIONS
 from hansa.reporting.report import report
 from tests.reporting.test_report import Page
 
@@ -67,7 +67,7 @@ def analyze(name: str, folder: Path) -> Any:
 
 def test_every_registered_query_is_covered() -> None:
     assert {registry.standard_name("queries", name) for name in registry.BUILT_IN["queries"]} == {*QUERIES}
-    assert QUERIES.keys() == QUESTIONS.keys()
+    assert all(query.question for query in COMPONENTS["queries"].values())
     assert QUERIES.keys() - PLOTS.keys() == {"per_site"}  # its answer has the kind "groups"
 
 

@@ -1,277 +1,88 @@
-"""The import paths of Hansa's own components, by registry group and standard name; see :mod:`hansa.config.registry`."""
+"""Hansa's own components. Each is registered by one table in ``components/GROUP.toml``, under its standard name.
+
+The tables are plain data, so that listings, reports and policies import no component, and also know those whose library is not
+installed. :mod:`hansa.config.registry` adds the plugins and the former spellings.
+"""
 
 from __future__ import annotations
 
+import tomllib
 from collections.abc import Mapping
-from typing import Final
+from pathlib import Path
+from typing import Any, Final, Literal, final, get_args
 
-from hansa.config.source_strings import TABLE_SCHEMES
+import msgspec
 
-ENTRIES: Final[Mapping[str, Mapping[str, str]]] = {
-    "protocols": {
-        "fedsgd": "hansa.horizontal.optimization.fedsgd:FedSGD",
-        "fedavg": "hansa.horizontal.optimization.fedavg:FedAvg",
-        "fedprox": "hansa.horizontal.optimization.fedprox:FedProx",
-        "feddyn": "hansa.horizontal.optimization.feddyn:FedDyn",
-        "qfedavg": "hansa.horizontal.fairness.qfedavg:QFedAvg",
-        "perfedavg": "hansa.horizontal.personalization.perfedavg:PerFedAvg",
-        "pfedme": "hansa.horizontal.personalization.pfedme:PFedMe",
-        "fedper": "hansa.horizontal.personalization.fedper:FedPer",
-        "fedrep": "hansa.horizontal.personalization.fedrep:FedRep",
-        "fedbn": "hansa.horizontal.personalization.fedbn:FedBN",
-        "fedcm": "hansa.horizontal.optimization.fedcm:FedCM",
-        "mimelite": "hansa.horizontal.optimization.mimelite:MimeLite",
-        "fedex": "hansa.horizontal.optimization.fedex:FedEx",
-        "fedexp": "hansa.horizontal.optimization.fedexp:FedExP",
-        "fedbabu": "hansa.horizontal.personalization.fedbabu:FedBABU",
-        "rolora": "hansa.horizontal.lora.rolora:RoLoRA",
-        "fedex_lora": "hansa.horizontal.lora.fedex_lora:FedExLoRA",
-        "flora": "hansa.horizontal.lora.flora:FLoRA",
-        "hetlora": "hansa.horizontal.lora.hetlora:HetLoRA",
-        "lg_fedavg": "hansa.horizontal.personalization.lg_fedavg:LGFedAvg",
-        "fedlc": "hansa.horizontal.optimization.fedlc:FedLC",
-        "fedsam": "hansa.horizontal.optimization.fedsam:FedSAM",
-        "apfl": "hansa.horizontal.personalization.apfl:APFL",
-        "adabest": "hansa.horizontal.optimization.adabest:AdaBest",
-        "term": "hansa.horizontal.fairness.term:TERM",
-        "afl": "hansa.horizontal.fairness.afl:AFL",
-        "ifca": "hansa.horizontal.personalization.ifca:IFCA",
-        "moon": "hansa.horizontal.optimization.moon:MOON",
-        "ditto": "hansa.horizontal.personalization.ditto:Ditto",
-        "fedavgm": "hansa.horizontal.optimization.fedopt:FedAvgM",
-        "fedadagrad": "hansa.horizontal.optimization.fedopt:FedAdagrad",
-        "fedadam": "hansa.horizontal.optimization.fedopt:FedAdam",
-        "fedyogi": "hansa.horizontal.optimization.fedopt:FedYogi",
-        "scaffold": "hansa.horizontal.optimization.scaffold:Scaffold",
-        "fednova": "hansa.horizontal.optimization.fednova:FedNova",
-        "fedbuff": "hansa.horizontal.fedbuff:FedBuff",
-        "cyclic": "hansa.horizontal.cyclic:Cyclic",
-        "cross_site": "hansa.horizontal.cross_site:CrossSiteEvaluation",
-        "driver": "hansa.driver.protocol:Driven",
-        "flower": "hansa.driver.flower:FlowerServer",
-        "federaser": "hansa.horizontal.federaser:FedEraser",
-        "hierarchical": "hansa.horizontal.hierarchical.protocol:Hierarchical",
-        "fleet": "hansa.fleet.protocols.training:Fleet",
-        "fleet_statistics": "hansa.fleet.protocols.analytics:FleetStatistics",
-        "d_psgd": "hansa.decentralized.d_psgd:DecentralizedSGD",
-        "gradient_tracking": "hansa.decentralized.gradient_tracking:GradientTracking",
-        "exact_diffusion": "hansa.decentralized.exact_diffusion:ExactDiffusion",
-        "d2": "hansa.decentralized.d2:D2",
-        "push_sum": "hansa.decentralized.push_sum:PushSum",
-        "gosgd": "hansa.decentralized.gosgd:GoSGD",
-        "choco": "hansa.decentralized.choco:Choco",
-        "psi": "hansa.vertical:PSI",
-        "unbalanced_psi": "hansa.vertical:UnbalancedPSI",
-        "secureboost": "hansa.vertical:SecureBoost",
-        "boosting": "hansa.horizontal.gbdt.server:FederatedGBDT",
-        "scorecard": "hansa.vertical:Scorecard",
-        "joint_prediction": "hansa.vertical:JointPrediction",
-        "online_prediction": "hansa.vertical:OnlinePrediction",
-        "prediction_service": "hansa.vertical:PredictionService",
-        "information_value": "hansa.vertical:InformationValue",
-        "joint_correlation": "hansa.vertical:JointCorrelation",
-        "feature_selection": "hansa.vertical:FeatureSelection",
-        "split_learning": "hansa.vertical:SplitLearning",
-        "vertical_regression": "hansa.vertical:VerticalRegression",
-        "mpc_regression": "hansa.vertical:MPCRegression",
-        "transfer_learning": "hansa.vertical:TransferLearning",
-        "fedmd": "hansa.distillation:FedMD",
-        "feddf": "hansa.distillation:FedDF",
-        "fedgkt": "hansa.distillation:FedGKT",
-        "one_shot": "hansa.distillation:OneShot",
-        "analysis": "hansa.analytics:Analysis",
-    },
-    "learners": {
-        "torch": "hansa.learners:Torch",
-        "jax": "hansa.learners:Jax",
-        "keras": "hansa.learners:Keras",
-        "lightning": "hansa.learners:Lightning",
-        "hugging_face": "hansa.learners:HuggingFace",
-        "torch_loop": "hansa.learners:TorchLoop",
-        "script": "hansa.learners:Script",
-        "sklearn": "hansa.learners:Sklearn",
-        "flower": "hansa.learners:Flower",
-        "linear": "hansa.learners:Linear",
-        "softmax": "hansa.learners:Softmax",
-        "mlp": "hansa.learners:MLP",
-        "pretrained": "hansa.learners:Pretrained",
-        "boosted_trees": "hansa.learners:BoostedTrees",
-        "xgboost": "hansa.learners:XGBoost",
-        "lightgbm": "hansa.learners:LightGBM",
-    },
-    "stages": {
-        "clip": "hansa.aggregation.clipping:Clip",
-        "adaptive_clip": "hansa.aggregation.adaptive_clipping:AdaptiveClip",
-        "mean": "hansa.aggregation.weighted_mean:WeightedMean",
-        "arc": "hansa.aggregation.robust:ARC",
-        "meamed": "hansa.aggregation.robust:Meamed",
-        "bulyan": "hansa.aggregation.robust:Bulyan",
-        "centered_clip": "hansa.aggregation.robust:CenteredClip",
-        "median": "hansa.aggregation.robust:Median",
-        "trimmed_mean": "hansa.aggregation.robust:TrimmedMean",
-        "krum": "hansa.aggregation.robust:Krum",
-        "mda": "hansa.aggregation.robust:MDA",
-        "caf": "hansa.aggregation.robust:CAF",
-        "multi_krum": "hansa.aggregation.robust:MultiKrum",
-        "worker_momentum": "hansa.aggregation.robust:WorkerMomentum",
-        "screen": "hansa.aggregation.robust:Screen",
-        "quarantine": "hansa.aggregation.robust:Quarantine",
-        "nnm": "hansa.aggregation.robust:NNM",
-        "norm_bound": "hansa.aggregation.robust:NormBound",
-        "bucketing": "hansa.aggregation.robust:Bucketing",
-        "fed_mgda": "hansa.aggregation.robust:FedMGDA",
-        "geometric_median": "hansa.aggregation.robust:GeometricMedian",
-        "dnc": "hansa.aggregation.robust:DnC",
-        "fltrust": "hansa.aggregation.robust:FLTrust",
-        "flame": "hansa.aggregation.robust:Flame",
-        "foolsgold": "hansa.aggregation.robust:FoolsGold",
-        "secure_sum": "hansa.aggregation:SecureSum",
-        "secure_groups": "hansa.aggregation:SecureGroups",
-        "encrypted_sum": "hansa.aggregation:EncryptedSum",
-        "verifiable_sum": "hansa.aggregation:VerifiableSum",
-        "two_server_sum": "hansa.aggregation:TwoServerSum",
-        "helper_sum": "hansa.aggregation:HelperSum",
-        "gaussian": "hansa.aggregation:Gaussian",
-        "dp_ftrl": "hansa.aggregation:DPFTRL",
-        "local_gaussian": "hansa.aggregation:LocalGaussian",
-        "local_laplace": "hansa.aggregation:LocalLaplace",
-        "duchi": "hansa.aggregation:Duchi",
-        "priv_unit": "hansa.aggregation:PrivUnit",
-        "skellam": "hansa.aggregation:Skellam",
-        "discrete_gaussian": "hansa.aggregation:DiscreteGaussian",
-        "quantize": "hansa.aggregation.compression.quantization:Quantize",
-        "soteria": "hansa.aggregation:Soteria",
-        "top_k": "hansa.aggregation.compression.top_k:TopK",
-        "random_k": "hansa.aggregation.compression.random_k:RandomK",
-        "count_sketch": "hansa.aggregation.compression.count_sketch:CountSketch",
-        "zstd": "hansa.aggregation.compression.zstd:Zstd",
-        "signsgd": "hansa.aggregation.compression.sign_sgd:SignSGD",
-        "powersgd": "hansa.aggregation.compression.power_sgd:PowerSGD",
-    },
-    "partitioners": {
-        "iid": "hansa.data:IID",
-        "dirichlet": "hansa.data:Dirichlet",
-        "shards": "hansa.data:Shards",
-        "label_limited": "hansa.data:LabelLimited",
-        "quantity_skew": "hansa.data:QuantitySkew",
-        "feature_skew": "hansa.data:FeatureSkew",
-        "by_column": "hansa.data:ByColumn",
-    },
-    "sources": {
-        "npz": "hansa.data.sources:npz",
-        **{scheme: f"hansa.data.readers.formats.table_sources:{scheme}" for scheme in TABLE_SCHEMES},
-        "partition": "hansa.data.memory_mapped:Stored",
-        "sklearn": "hansa.data.sources:sklearn",
-        "hf": "hansa.data.sources:hf",
-        "python": "hansa.data.sources:python",
-        "loader": "hansa.data.local_data:read_loader",
-        "site": "hansa.data.local_data:read_site",
-        "folder": "hansa.data.lazy.folder_source:read_folder",
-        "text": "hansa.data.lazy.text_source:read_text",
-    },
-    "samplings": {
-        "uniform": "hansa.horizontal.engine.sampling:Uniform",
-        "weighted": "hansa.horizontal.engine.sampling:Weighted",
-        "poisson": "hansa.horizontal.engine.sampling:Poisson",
-        "round_robin": "hansa.horizontal.engine.sampling:RoundRobin",
-        "fixed": "hansa.horizontal.engine.sampling:Fixed",
-    },
-    "topologies": {
-        "ring": "hansa.decentralized.topology:Ring",
-        "torus": "hansa.decentralized.topology:Torus",
-        "grid": "hansa.decentralized.topology:Grid",
-        "complete": "hansa.decentralized.topology:Complete",
-        "star": "hansa.decentralized.topology:Star",
-        "exponential": "hansa.decentralized.topology:Exponential",
-        "hypercube": "hansa.decentralized.topology:Hypercube",
-        "mixed_radix": "hansa.decentralized.topology:MixedRadix",
-        "random_pairs": "hansa.decentralized.topology:RandomPairs",
-        "random_targets": "hansa.decentralized.topology:RandomTargets",
-        "erdos_renyi": "hansa.decentralized.topology:ErdosRenyi",
-        "small_world": "hansa.decentralized.topology:SmallWorld",
-    },
-    "queries": {
-        "statistics": "hansa.analytics:Statistics",
-        "correlation": "hansa.analytics:Correlation",
-        "principal_components": "hansa.analytics:PrincipalComponents",
-        "histogram": "hansa.analytics:Histogram",
-        "quantiles": "hansa.analytics:Quantiles",
-        "table_one": "hansa.analytics:TableOne",
-        "contingency": "hansa.analytics:Contingency",
-        "comparison": "hansa.analytics:GroupComparison",
-        "regression": "hansa.analytics:Regression",
-        "survival": "hansa.analytics:Survival",
-        "cox": "hansa.analytics:Cox",
-        "performance": "hansa.analytics:Performance",
-        "balance": "hansa.analytics:Balance",
-        "gaussian_mixture": "hansa.analytics:GaussianMixture",
-        "kmeans": "hansa.analytics:KMeans",
-        "quantile_sketch": "hansa.analytics:QuantileSketch",
-        "frequent_values": "hansa.analytics:HeavyHitters",
-        "frequency_sketch": "hansa.analytics:FrequencySketch",
-        "distinct_values": "hansa.analytics:DistinctValues",
-        "quality": "hansa.analytics:DataQuality",
-        "drift": "hansa.analytics:Drift",
-        "attrition": "hansa.analytics:Attrition",
-        "meta_analysis": "hansa.analytics:MetaAnalysis",
-        "mixed_model": "hansa.analytics:MixedModel",
-        "per_site": "hansa.analytics:PerSite",
-        "study": "hansa.analytics:Study",
-        "validation": "hansa.analytics:Validation",
-    },
-    "correlations": {
-        "tree": "hansa.privacy.dp_ftrl:Tree",
-        "banded": "hansa.privacy.dp_ftrl:Banded",
-        "blt": "hansa.privacy.dp_ftrl:BLT",
-    },
-    "metrics": {
-        "accuracy": "hansa.learners.metrics:accuracy",
-        "balanced_accuracy": "hansa.learners.metrics:balanced_accuracy",
-        "top5_accuracy": "hansa.learners.metrics:top5_accuracy",
-        "precision": "hansa.learners.metrics:precision",
-        "recall": "hansa.learners.metrics:recall",
-        "f1": "hansa.learners.metrics:f1",
-        "roc_auc": "hansa.learners.metrics:roc_auc",
-        "auc": "hansa.learners.metrics:roc_auc",
-        "pooled_roc_auc": "hansa.learners.evaluation.pooled_roc:pooled_roc_auc",
-        "calibration_error": "hansa.learners.evaluation.calibration:calibration_error",
-        "ks": "hansa.learners.metrics:ks",
-        "lift": "hansa.learners.metrics:lift",
-        "average_precision": "hansa.learners.metrics:average_precision",
-        "recall_at_1_percent": "hansa.learners.metrics:recall_at_1_percent",
-        "recall_at_5_percent": "hansa.learners.metrics:recall_at_5_percent",
-        "log_loss": "hansa.learners.metrics:log_loss",
-        "brier": "hansa.learners.metrics:brier",
-        "mean_squared_error": "hansa.learners.metrics:mean_squared_error",
-        "mse": "hansa.learners.metrics:mean_squared_error",
-        "root_mean_squared_error": "hansa.learners.metrics:root_mean_squared_error",
-        "rmse": "hansa.learners.metrics:root_mean_squared_error",
-        "mean_absolute_error": "hansa.learners.metrics:mean_absolute_error",
-        "mae": "hansa.learners.metrics:mean_absolute_error",
-        "mean_absolute_percentage_error": "hansa.learners.metrics:mean_absolute_percentage_error",
-        "mape": "hansa.learners.metrics:mean_absolute_percentage_error",
-        "c_index": "hansa.learners.boosting.concordance:c_index",
-        "r2": "hansa.learners.metrics:r2",
-    },
-    "budgets": {"privacy": "hansa.privacy:PrivacyBudget"},
-    "attacks": {
-        "sign_flip": "hansa.attacks.poisoning:SignFlip",
-        "random_update": "hansa.attacks.poisoning:RandomUpdate",
-        "free_rider": "hansa.attacks.poisoning:FreeRider",
-        "label_flip": "hansa.attacks.poisoning:LabelFlip",
-        "dynamic_label_flip": "hansa.attacks.poisoning:DynamicLabelFlip",
-        "backdoor": "hansa.attacks.poisoning:Backdoor",
-        "semantic_backdoor": "hansa.attacks.poisoning:SemanticBackdoor",
-        "edge_case_backdoor": "hansa.attacks.poisoning:EdgeCaseBackdoor",
-        "alie": "hansa.attacks.poisoning:ALIE",
-        "inner_product": "hansa.attacks.poisoning:InnerProduct",
-        "min_max": "hansa.attacks.poisoning:MinMax",
-        "min_sum": "hansa.attacks.poisoning:MinSum",
-        "tailored": "hansa.attacks.poisoning:Tailored",
-        "mimic": "hansa.attacks.poisoning:Mimic",
-        "mpaf": "hansa.attacks.poisoning:MPAF",
-    },
-}
+Group = Literal[
+    "protocols",
+    "learners",
+    "stages",
+    "partitioners",
+    "sources",
+    "samplings",
+    "topologies",
+    "correlations",
+    "queries",
+    "metrics",
+    "budgets",
+    "attacks",
+]
+
+
+@final
+class Component(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What is known of a built-in component without importing it.
+
+    Args:
+        path: its import path, ``package.module:Name``.
+        family, summary: its heading and its line in ``hansa list``.
+        evidence: how it was tested, with the keys of :class:`hansa.config.stability.Evidence` except ``names``; or the name
+            of the component whose evidence covers this one too.
+        extra, imports, extra_is_optional: what it imports only at run time; see :class:`hansa.config.extras.Need`.
+        constructions: the constants of :mod:`hansa.core.privacy.construction` that a protocol or stage uses.
+            :mod:`hansa.config.maturity` has those that depend on a setting.
+        question: what a query asks, with its settings as fields.
+        estimator: what a query estimates, as a noun phrase with the fields ``columns``, ``rows`` and ``by``. An estimator
+            with variants has a function in :mod:`hansa.reporting.methods.estimators` instead.
+        reveals: a sentence on what a query's sums reveal beyond its result. The field ``names`` stands for the analyses.
+        is_model: whether a query fits the coefficients of a formula, and gives its answer its own name as the kind.
+        has_own_groups: whether a query interprets ``by`` itself, and is not repeated in each group.
+    """
+
+    path: str
+    family: str
+    summary: str
+    evidence: dict[str, Any] | str
+    extra: str = ""
+    imports: tuple[str, ...] = ()
+    extra_is_optional: bool = False
+    constructions: tuple[str, ...] = ()
+    question: str = ""
+    estimator: str = ""
+    reveals: str = ""
+    is_model: bool = False
+    has_own_groups: bool = False
+
+
+def _read_group(group: str) -> tuple[dict[str, Component], dict[str, str]]:
+    """Return a group's components in the order of its file, and their import paths in the registry's order."""
+    file = Path(__file__).with_name("components") / f"{group}.toml"
+    tables = tomllib.loads(file.read_text(encoding="utf-8"))
+    released_order = tables.pop("released_order", ())
+
+    components = msgspec.convert(tables, dict[str, Component])
+    return components, {name: components[name].path for name in (*released_order, *components)}
+
+
+_TABLES: Final = {group: _read_group(group) for group in get_args(Group)}
+
+COMPONENTS: Final = {group: components for group, (components, _) in _TABLES.items()}
+"""The components by group and standard name, in the order in which they are listed."""
+
+ENTRIES: Final = {group: paths for group, (_, paths) in _TABLES.items()}
+"""Their import paths, in the order of :func:`hansa.config.registry.names`."""
+
+QUERIES: Final = COMPONENTS["queries"]
 
 UNLISTED: Final[Mapping[str, Mapping[str, str]]] = {
     "learners": {"exported": "hansa.fleet.protocols.exported:Exported"},

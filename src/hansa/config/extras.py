@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from hansa.config import registry
+from hansa.config.built_in_entries import COMPONENTS
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.errors import ConfigError, MissingExtra
 
@@ -70,18 +71,6 @@ CONSOLE: Final = from_site("starlette", "uvicorn")
 GATEWAY: Final = from_site("aiohttp", "uvloop", "joserfc")
 _ACCOUNTANT: Final = from_site("dp_accounting", optional=True)
 
-_RUN_TIME: Final[Mapping[str, tuple[Need, ...]]] = {
-    "Zstd": (from_site("zstandard"),),
-    "VerifiableSum": (Need("secp256k1", ("coincurve",)),),
-    "PrivUnit": (from_site("scipy"),),
-    "Pretrained": (Need("torch"),),
-    "Lightning": (Need("lightning", optional=True),),  # optional, because pytorch_lightning serves as well
-    "HuggingFace": (Need("lora", ("transformers", "accelerate")),),
-    **dict.fromkeys(("Contingency", "Cox", "GroupComparison", "MixedModel", "Regression"), (from_site("scipy"),)),
-    "TableOne": (from_site("scipy"),),
-    **dict.fromkeys(("Drift", "Survival"), (from_site("scipy", optional=True),)),
-}
-"""The dependencies that a component imports lazily at run time, keyed by class name."""
 _WITHOUT_PSI: Final = ("OnlinePrediction", "PredictionService", "Scorecard")
 """The vertical protocols that run no private set intersection."""
 _DP_SETTINGS: Final = ("record_level_dp", "row_noise", "dp_sgd", "private")
@@ -199,8 +188,9 @@ def part_needs(group: str, name: object) -> Iterator[Need]:
     except ConfigError:
         return
 
-    _, _, class_name = import_path.partition(":")
-    yield from _RUN_TIME.get(class_name, ())
+    for component in COMPONENTS[group].values():
+        if component.path == import_path and component.extra:
+            yield Need(component.extra, component.imports, component.extra_is_optional)
 
 
 def source_needs(source: object) -> Iterator[Need]:

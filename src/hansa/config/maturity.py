@@ -1,8 +1,8 @@
 """Which constructions and keys a plan's components use, and the settings that select published constructions.
 
 A *construction* is a cryptographic or DP building block, with its maturity; see :mod:`hansa.core.privacy.construction`.
-A plugin lists its own in the attribute ``constructions``. Those of the built-in components are listed here, by the
-component's registered name and its settings.
+A plugin lists its own in the attribute ``constructions``. Those of the built-in components are in their
+registry tables, and here as far as they depend on a setting.
 
 The lists are upper bounds: where the parties choose a construction at run time, all candidates are listed.
 """
@@ -16,6 +16,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from hansa.config import registry, schema
+from hansa.config.built_in_entries import COMPONENTS
 from hansa.core.learner import Learner, uses_dp_sgd
 from hansa.core.pipeline import stages
 from hansa.core.privacy import construction as c
@@ -23,37 +24,6 @@ from hansa.core.privacy.construction import KEY_LEVELS, Construction, KeyLevel
 from hansa.core.privacy.events import Mechanism
 from hansa.core.protocol import Aggregation, Protocol
 
-_NOISE: Final = (c.ADDITIVE_NOISE, c.ACCOUNTING)
-_DISTRIBUTED_NOISE: Final = (c.DISCRETE_NOISE, c.DISCRETE_ACCOUNTING, c.ACCOUNTING)
-_STAGES: Final[dict[str, tuple[Construction, ...]]] = {
-    "secure_sum": (c.SECAGG, c.RANDOM_CARRIES),
-    "secure_groups": (c.SECAGG, c.RANDOM_CARRIES),
-    "encrypted_sum": (c.RLWE_SUM, c.RANDOM_CARRIES),
-    "verifiable_sum": (c.NORM_PROOF, c.RANDOM_CARRIES),
-    "two_server_sum": (c.TWO_SERVER_SUM, c.RANDOM_CARRIES),
-    "helper_sum": (c.HELPER_SUM,),
-    "gaussian": _NOISE,
-    "local_gaussian": _NOISE,
-    "local_laplace": _NOISE,
-    "dp_ftrl": (c.DP_FTRL, *_NOISE),
-    "duchi": (c.LOCAL_RANDOMIZER,),
-    "priv_unit": (c.LOCAL_RANDOMIZER,),
-    "skellam": _DISTRIBUTED_NOISE,
-    "discrete_gaussian": _DISTRIBUTED_NOISE,
-}
-"""The constructions of each stage. :func:`_list_for_stage` has those that depend on a setting."""
-_PROTOCOLS: Final[dict[str, tuple[Construction, ...]]] = {
-    "unbalanced_psi": (c.UNBALANCED_PSI,),
-    "secureboost": (c.SECUREBOOST,),
-    "vertical_regression": (c.HE_REGRESSION, c.TARGET_NOISE, c.PAIRWISE_MASKS),
-    "mpc_regression": (c.BEAVER_TRIPLES, c.TARGET_NOISE, c.PAIRWISE_MASKS),
-    "transfer_learning": (c.HE_TRANSFER,),
-    "scorecard": (c.PAIRWISE_MASKS,),
-    "joint_prediction": (c.PAIRWISE_MASKS,),
-    "online_prediction": (c.PAIRWISE_MASKS,),
-    "prediction_service": (c.PAIRWISE_MASKS,),
-}
-"""The constructions that a protocol uses under all settings."""
 _SCHEMES: Final[dict[str | None, tuple[Construction, ...]]] = {
     "paillier": (c.SHORT_EXPONENT_PAILLIER,),
     "textbook-paillier": (c.PAILLIER,),
@@ -76,7 +46,7 @@ def list_constructions(
     """
     used = list(_list_for_protocol(protocol, inputs))
     if "learner" in protocol.uses and uses_dp_sgd(learner):
-        used += (c.DP_SGD, *_NOISE)
+        used += (c.DP_SGD, c.ADDITIVE_NOISE, c.ACCOUNTING)
 
     if "aggregation" in protocol.uses:
         for stage in stages(aggregation):
@@ -155,6 +125,12 @@ def _find_builtin_name(component: object, group: str) -> str:
     return ""
 
 
+def _list_registered(group: str, name: str) -> list[Construction]:
+    """Return the constructions in a built-in component's registry table; none for any other name."""
+    component = COMPONENTS[group].get(name)
+    return [getattr(c, constant) for constant in component.constructions] if component else []
+
+
 def _list_undeclared(component: object) -> tuple[Construction, ...]:
     """Return a placeholder for a plugin's component that does not say which constructions it uses."""
     return (Construction(type(component).__name__, "undeclared", alternative="use a built-in component"),)
@@ -167,8 +143,8 @@ def _list_for_stage(stage: Any) -> Iterator[Construction]:
         yield from stage.constructions
     elif name == "skellam" and stage.rdp_only:
         yield from (c.DISCRETE_NOISE, c.SKELLAM_RDP)
-    elif name in _STAGES:
-        yield from _STAGES[name]
+    elif registered := _list_registered("stages", name):
+        yield from registered
     elif isinstance(stage, Mechanism) or getattr(stage, "is_secure", False):
         yield from _list_undeclared(stage)
 
@@ -201,7 +177,7 @@ def _list_for_protocol(protocol: Any, inputs: Collection[str]) -> Iterator[Const
     elif hasattr(protocol, "align"):
         yield from _list_for_psi(protocol.align, inputs)
 
-    yield from _PROTOCOLS.get(name, ())
+    yield from _list_registered("protocols", name)
     if hasattr(protocol, "scheme"):
         yield from _SCHEMES[protocol.scheme]
     if getattr(protocol, "label_epsilon", None) is not None:

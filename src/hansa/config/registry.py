@@ -22,26 +22,11 @@ from contextvars import ContextVar
 from functools import cache
 from importlib.metadata import EntryPoint, entry_points
 from types import ModuleType
-from typing import Any, Final, Literal, get_args
+from typing import Any, Final, get_args
 
 from hansa.config import spellings
-from hansa.config.built_in_entries import ENTRIES, UNLISTED
+from hansa.config.built_in_entries import ENTRIES, UNLISTED, Group
 from hansa.errors import ConfigError, nearest
-
-Group = Literal[
-    "protocols",
-    "learners",
-    "stages",
-    "partitioners",
-    "sources",
-    "samplings",
-    "topologies",
-    "correlations",
-    "queries",
-    "metrics",
-    "budgets",
-    "attacks",
-]
 
 GROUPS: Final[tuple[str, ...]] = get_args(Group)
 

@@ -1,5 +1,6 @@
-"""Whether each built-in component is stable or experimental, which follows from the evidence in ``stability.toml``.
+"""Whether each built-in component is stable or experimental, which follows from the evidence in its registry table.
 
+``stability.toml`` has the evidence for the features that have no name in the registry.
 ``hansa list`` and the manual's page on maturity both read this module. It imports no component.
 """
 
@@ -14,6 +15,7 @@ from typing import Final, Literal, final
 import msgspec
 
 from hansa.config import registry, spellings
+from hansa.config.built_in_entries import COMPONENTS
 
 Maturity = Literal["stable", "experimental"]
 Oracle = Literal["outside", "definition", "own", "properties"]
@@ -93,7 +95,18 @@ class Evidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def load_evidence() -> Mapping[str, tuple[Evidence, ...]]:
     """Return the evidence for each registry group, and for :data:`FEATURES`."""
     text = files("hansa.config").joinpath("stability.toml").read_text(encoding="utf-8")
-    return msgspec.convert(tomllib.loads(text), dict[str, tuple[Evidence, ...]])
+    tables = {group: _collect_evidence(group) for group in COMPONENTS} | tomllib.loads(text)
+    return msgspec.convert(tables, dict[str, tuple[Evidence, ...]])
+
+
+def _collect_evidence(group: str) -> list[dict[str, object]]:
+    """Return each table of evidence in a group, with the names of all components that it covers."""
+    tables = []
+    for name, component in COMPONENTS[group].items():
+        if isinstance(component.evidence, dict):
+            covered = [other_name for other_name, other in COMPONENTS[group].items() if other.evidence == name]
+            tables.append({**component.evidence, "names": [name, *covered]})
+    return tables
 
 
 def find_evidence(group: str, name: str) -> Evidence | None:

@@ -6,10 +6,11 @@ import math
 import re
 from typing import Final, NamedTuple
 
+from hansa.config.built_in_entries import QUERIES
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.number_formats import format_interval, format_p_value
 
-MODEL_KINDS: Final = ("regression", "cox", "mixed_model")
+MODEL_KINDS: Final = tuple(name for name, query in QUERIES.items() if query.is_model)
 INTERCEPT: Final = "(intercept)"
 _RATIOS: Final = ("odds_ratio", "rate_ratio", "hazard_ratio")
 _LEVEL: Final = re.compile(r"(?:C\(([^,()]+)(?:,.*)?\)|([^][()]+))\[T\.(.+)\]")

@@ -15,7 +15,9 @@ from markupsafe import Markup
 
 from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
+from hansa.config.built_in_entries import QUERIES
 from hansa.presentation.answer_html import render_for_report, render_further_tables, render_table
+from hansa.presentation.effects import MODEL_KINDS
 from hansa.presentation.html_blocks import EMPTY, figures, key_value_table, paragraph, paragraphs, preformatted
 from hansa.presentation.number_formats import DASH, format_cell
 from hansa.presentation.plots.choice import COLLECTIONS, draw_table
@@ -33,37 +35,6 @@ _MAX_INLINE_CSV: Final = 1 << 20
 _STACKED_KINDS: Final = (*COLLECTIONS, "table_one", "meta_analysis")
 """The kinds of answer whose own table is not what a reader looks for first."""
 
-QUESTIONS: Final[Mapping[str, str]] = {
-    "statistics": "What are the count, mean and standard deviation of {columns}?",
-    "histogram": "How is {column} distributed?",
-    "quantiles": "What are the quantiles {shares} of {columns}?",
-    "quantile_sketch": "What are the approximate quantiles {shares} of {columns}?",
-    "table_one": "What are the characteristics {columns} of the cohort{grouping}?",
-    "correlation": "How are {columns} correlated?",
-    "quality": "How many values of {columns} are missing or out of range?",
-    "contingency": "Are {rows} and {columns} independent?",
-    "comparison": "Does the mean of {column} differ by {by}?",
-    "attrition": "How many rows remain after each criterion of the cohort?",
-    "drift": "Does the distribution of {column} differ between the parties?",
-    "regression": "How does {target} depend on {columns} in a {family} regression?",
-    "survival": "What is the survival curve over {time}, with the event {event}{grouping}?",
-    "balance": "How balanced are {columns} between the arms of {treatment}?",
-    "cox": "How does the hazard of {event} over {time} depend on {columns}?",
-    "mixed_model": "How does {target} depend on {columns}, with a random intercept per site?",
-    "meta_analysis": "What does each site estimate, and what is the pooled effect?",
-    "performance": "How well does {prediction} predict {target}?",
-    "validation": "How well does the model predict rows that it was not fitted on?",
-    "principal_components": "What are the principal components of {columns}?",
-    "kmeans": "Which {clusters} clusters does k-means find in {columns}?",
-    "gaussian_mixture": "Which mixture of {groups} Gaussians fits {columns}?",
-    "frequent_values": "Which values of {column} are the most frequent?",
-    "frequency_sketch": "Which values of {column} occur at least {least} times?",
-    "distinct_values": "How many distinct values of {columns} are there?",
-    "per_site": "What is the answer to the query {query} at each site?",
-    "study": "What do the study's analyses find?",
-}
-"""Each built-in query as a question, with its settings as fields."""
-
 
 def describe_question(name: str, settings: Mapping[str, Any]) -> str:
     """Return a query as a question; for a user's own query, its name.
@@ -74,10 +45,10 @@ def describe_question(name: str, settings: Mapping[str, Any]) -> str:
     fields = defaultdict(lambda: "…", {key: format_setting(value) for key, value in settings.items()})
     fields["query"] = facts.look_up("queries", facts.get_table(settings, "query").get("name")).name
     fields["grouping"] = f", by {settings['by']}" if settings.get("by") else ""
-    if name in ("regression", "cox", "mixed_model") and settings.get("formula"):
+    if name in MODEL_KINDS and settings.get("formula"):
         return f"What are the coefficients of the model {settings['formula']}?"
-    if name in QUESTIONS:
-        return QUESTIONS[name].format_map(fields)
+    if name in QUERIES:
+        return QUERIES[name].question.format_map(fields)
     return f"The query {name or 'of the plan'}."
 
 

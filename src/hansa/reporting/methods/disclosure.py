@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from functools import partial
+from typing import NamedTuple
 
 from hansa.artifacts.saved_run import SavedRun
+from hansa.config.built_in_entries import ENTRIES, QUERIES
 from hansa.presentation.answer_view import AnswerView
+from hansa.presentation.effects import MODEL_KINDS
 from hansa.privacy import phrases
 from hansa.privacy.statement import Statement
 from hansa.reporting import facts
 from hansa.reporting.methods.estimators import SITE_COLUMNS, Settings, get_name, list_inner_queries, list_names
-
-_MODELS: Final = ("regression", "cox", "mixed_model")
 
 
 class Analysis(NamedTuple):
@@ -156,24 +157,19 @@ def _describe_event_times(analyses: Sequence[Analysis]) -> list[str]:
     return sentences
 
 
+def _reveals(sentence: str, query: Settings) -> bool:
+    name = get_name(query)
+    return name in QUERIES and QUERIES[name].reveals == sentence
+
+
 def _describe_further_sums(analyses: Sequence[Analysis]) -> list[str]:
     """Return the sentences on what the sums of some estimators reveal beyond their results."""
     sentences = []
-    if names := _select(analyses, lambda query: get_name(query) in ("quantiles", "table_one")):
-        sentences.append(
-            f"Any quantile in {names} is the value of a single record or lies between two, and its search showed the server"
-            " counts of records in narrow ranges of values."
-        )
+    for sentence in dict.fromkeys(QUERIES[name].reveals for name in ENTRIES["queries"]):
+        if sentence and (names := _select(analyses, partial(_reveals, sentence))):
+            sentences.append(sentence.format(names=names))
 
-    if names := _select(analyses, lambda query: get_name(query) in ("performance", "validation")):
-        sentences.append(f"For {names}, the server saw counts of records in ranges of the prediction.")
-
-    if names := _select(analyses, lambda query: get_name(query) == "mixed_model"):
-        sentences.append(
-            f"From the sums for {names}, the server may be able to infer each site's size and means, if the sites are few."
-        )
-
-    if _select(analyses, lambda query: get_name(query) in _MODELS):
+    if _select(analyses, lambda query: get_name(query) in MODEL_KINDS):
         sentences.append(
             "To fit a model, the sites received the levels of its factors, pooled means and standard deviations, and the"
             " parameters of every iteration."

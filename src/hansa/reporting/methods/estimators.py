@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
+from hansa.config.built_in_entries import QUERIES
 from hansa.reporting.facts import format_setting, get_table, look_up
 
 Settings: TypeAlias = Mapping[str, Any]
@@ -16,8 +17,6 @@ _PROPENSITY_WEIGHTS: Final = {
     "overlap": "overlap weights",
 }
 _MODEL_VALUES: Final = {"mean": "the prediction", "link": "the linear predictor", "residual": "the residual"}
-_OWN_GROUPS: Final = ("comparison", "survival", "table_one", "validation")
-"""The queries for which ``by`` does not mean that the whole query is repeated in each group."""
 
 
 def get_name(query: Settings) -> str:
@@ -63,16 +62,19 @@ def describe_estimator(query: Settings, variables: Settings) -> str:
     if name in _DESCRIBERS:
         phrase = _DESCRIBERS[name](query, variables)
     elif name == "attrition" and query.get("by_site"):
-        phrase = f"{_PHRASES[name]} at each site"
-    elif name in _PHRASES:
+        phrase = f"{QUERIES[name].estimator} at each site"
+    elif name in QUERIES and QUERIES[name].estimator:
         columns = query.get("columns", query.get("column", ""))
-        phrase = _PHRASES[name].format(columns=format_setting(columns), rows=query.get("rows"), by=query.get("by"))
+        phrase = QUERIES[name].estimator.format(
+            columns=format_setting(columns), rows=query.get("rows"), by=query.get("by")
+        )
     else:
         phrase = f"the query {name}"
 
     if weights:
         phrase += f", weighted by {weights}"
-    if query.get("by") and name not in _OWN_GROUPS:
+    has_own_groups = name in QUERIES and QUERIES[name].has_own_groups
+    if query.get("by") and not has_own_groups:
         phrase += f", separately for each value of {query['by']}"
     return phrase
 
@@ -230,22 +232,3 @@ _DESCRIBERS: Final[Mapping[str, Callable[[Settings, Settings], str]]] = {
     "table_one": _describe_table_one,
     "balance": _describe_balance,
 }
-_PHRASES: Final = {
-    "attrition": "the number of records that remain after each criterion",
-    "statistics": "the counts, means and standard deviations of {columns}",
-    "histogram": "a histogram of {columns}",
-    "quantiles": "quantiles of {columns}",
-    "quantile_sketch": "approximate quantiles of {columns} from a DDSketch",
-    "correlation": "the Pearson correlations of {columns}",
-    "quality": "the numbers of missing and out-of-range values of {columns}",
-    "contingency": "a contingency table of {rows} and {columns}, with the chi-squared test",
-    "comparison": "a comparison of the means of {columns} between the values of {by}",
-    "drift": "a test of whether the distribution of {columns} differs between the sites",
-    "principal_components": "the principal components of {columns}",
-    "kmeans": "a k-means clustering of {columns}",
-    "gaussian_mixture": "a Gaussian mixture of {columns}, fitted by expectation maximization",
-    "frequent_values": "the most frequent values of {columns}",
-    "frequency_sketch": "the frequent values of {columns} from a sketch",
-    "distinct_values": "an estimate of the number of distinct values of {columns}",
-}
-"""The phrases of the queries whose estimator has no variants."""
