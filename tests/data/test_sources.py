@@ -350,10 +350,9 @@ def test_hugging_face_folder(tmp_path: Path) -> None:
         assert message in str(caught.value)
 
 
-def test_missing_extras_are_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_extras_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, source, extra in (
         ("sklearn", "sklearn:wine", "sklearn"),
-        ("pyarrow", f"parquet:{write(tmp_path, PLAIN, 't.parquet')}?target=sick", "parquet"),
         ("datasets", "hf:mnist", "hf"),
     ):
         monkeypatch.setitem(sys.modules, module, None)

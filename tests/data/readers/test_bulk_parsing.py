@@ -11,7 +11,7 @@ import hansa as hs
 from hansa.data.readers import column_types
 from hansa.data.readers.bulk_dates import parse_dates
 from hansa.data.readers.bulk_numbers import parse_numbers
-from hansa.data.readers.cells.byte_strings import encode_strings, group_equal
+from hansa.data.readers.cells.byte_strings import encode_strings
 from hansa.data.readers.detection import evidence
 from hansa.errors import DataError
 from tests.ci.seed import choose
@@ -158,6 +158,7 @@ def describe(folder, options):
 
 @pytest.mark.slow
 def test_generated_columns_are_read_as_by_the_general_parsers(tmp_path, monkeypatch):
+    monkeypatch.setattr(column_types, "_MIN_BULK_ROWS", 0)
     read_in_bulk = column_types._read_in_bulk
     bulk_columns = []
 
@@ -207,18 +208,6 @@ def test_decimal_commas_have_the_bits_of_float():
     numbers = [round(rng.gauss(0, 1) * 10 ** rng.randint(-8, 12), rng.randint(0, 20)) for _ in range(2000)]
     strings = encode_strings([repr(number).replace(".", ",") for number in numbers])
     assert parse_numbers(strings, ",", frozenset()).tobytes() == np.array(numbers).tobytes()
-
-
-@pytest.mark.parametrize("n_distinct", [1, 7, 3000])
-@pytest.mark.parametrize("prefix", ["", "a prefix of several words "])
-def test_equal_strings_are_grouped_as_by_a_dictionary(n_distinct, prefix):
-    rng = random.Random(0)
-    texts = [f"{prefix}{rng.randrange(n_distinct)}" for _ in range(3000)]
-    first_rows, codes = group_equal(encode_strings(texts))
-
-    code_by_text = {text: code for code, text in enumerate(dict.fromkeys(texts))}
-    assert codes.tolist() == [code_by_text[text] for text in texts]
-    assert np.array_equal(first_rows, np.unique(codes, return_index=True)[1])
 
 
 @pytest.mark.parametrize("text", ["2024-01-01\0", "\ud800", "x" * 65])

@@ -5,10 +5,10 @@ from __future__ import annotations
 import gzip
 import pickle
 import random
-import re
+import subprocess
+import sys
 import warnings
 from decimal import Decimal
-from itertools import compress
 
 import numpy as np
 import pytest
@@ -19,8 +19,7 @@ from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.raw_table import concatenate_tables
 from hansa.data.readers.table_digest import digest_tables
-from hansa.data.readers.tokenizing import blocks, decimals, large_csv, text_columns
-from hansa.data.readers.tokenizing.fields import PADDING, Fields, pad
+from hansa.data.readers.tokenizing import blocks, large_csv, text_columns
 from hansa.errors import DataError
 from tests.ci.seed import EXHAUSTIVE, choose
 
@@ -119,40 +118,38 @@ def test_generated_files_match_the_reference_parser(tmp_path, stream):
     assert streamed > len(seeds) / 5
 
 
-@pytest.mark.parametrize("longest", [8, 15, 25])
-def test_vectorized_decimals_have_the_bits_of_float(longest):
-    rng, count = random.Random(0), 200_000 if EXHAUSTIVE else 5000
-    alphabets = ["0123456789"] * 3 + ["0123456789.", "09.", "9.", "0.", "0123456789.-/:e " + "é" * (longest > 8)]
-    texts = ["".join(rng.choices(rng.choice(alphabets), k=rng.randint(0, longest))) for _ in range(count)]
-    for value in (rng.random() * 10 ** rng.randint(-3, 14) for _ in range(count)):
-        midpoint = (Decimal(value) + Decimal(np.nextafter(value, np.inf))) / 2  # the hardest values to round
-        texts += [repr(value)[:longest], f"{midpoint:f}"[: min(longest, 20)]]
-    texts += [
-        text + rng.choice(["e-", "E+", "e", "e.", "e1"]) + str(rng.randrange(120)).zfill(2) for text in texts[:count]
-    ]
-    texts = [rng.choice(["", "-"]) + text for text in texts]
-    lengths = np.array([len(text.encode()) for text in texts])
-    starts = PADDING + np.cumsum(lengths + 1) - lengths - 1
-    values, parsed = decimals.parse_decimals(Fields(pad(",".join(texts).encode()), starts, lengths))
-    assert values[parsed].tobytes() == np.array([*map(float, compress(texts, parsed))]).tobytes()
-    assert parsed[count : 3 * count].mean() > 0.85
-    assert all(
-        re.fullmatch(r"(-\d*|0|[1-9]\d*)?(\.\d+)?(?<=\d)([eE][-+]\d\d)?", text) for text in compress(texts, parsed)
-    )
-
-
-def test_numbers_with_exponents_have_the_bits_of_float():
+def test_numbers_have_the_bits_of_float(tmp_path, stream):
+    stream(True)
     rng = random.Random(0)
     texts = []
-    for _ in range(200_000 if EXHAUSTIVE else 3000):
-        value = rng.uniform(1, 10) * 10 ** rng.randint(-98, 13)
-        midpoint = (Decimal(value) + Decimal(np.nextafter(value, np.inf))) / 2
-        digits, exponent = f"{midpoint:.{rng.randint(15, 18)}e}".split("e")
-        texts += [f"{value:.{rng.randint(0, 18)}e}", f"{digits}E{int(exponent):+03}"]
+    for _ in range(20_000 if EXHAUSTIVE else 200):
+        value = rng.uniform(-10, 10) * 10 ** rng.randint(-98, 13)
+        midpoint = (Decimal(value) + Decimal(np.nextafter(value, np.inf))) / 2  # the hardest values to round
+        texts += [repr(value), f"{midpoint:.{rng.randint(15, 30)}E}", f"{midpoint:f}"[:25]]
+    texts += ["0e+00", "-0", "-07", "7.", ".5", "+1", " 2 ", "1.e3", "1e-400", "5e-324"]
 
-    values, parsed = decimals.parse_decimals(Fields.from_byte_strings(np.array(texts, "S32")))
-    assert values[parsed].tolist() == [*map(float, compress(texts, parsed))]
-    assert parsed.mean() > 0.99
+    (tmp_path / "t.csv").write_text("dose,y\n" + "".join(f"{text},1\n" for text in texts))
+    column = read_csv(tmp_path / "t.csv", CsvDialect()).columns["dose"]
+    assert column.values.tobytes() == np.array([*map(float, texts)]).tobytes()
+
+
+@pytest.mark.slow
+def test_small_file_needs_no_pyarrow_and_large_file_no_pandas(tmp_path):
+    for name, repeats in [("small", 1), ("large", 80)]:
+        rows = "".join(f"{row or 'NA'};{row},5;{1500 + row}-01-31;north\n" for row in range(600))
+        (tmp_path / f"{name}.csv").write_text("count;dose;day;site\n" + rows * repeats)
+
+    program = """
+import sys
+import hansa as hs
+
+hs.data.load("csv:small.csv", missing="mean")
+assert "pyarrow" not in sys.modules
+
+hs.data.load("csv:large.csv", missing="mean")
+assert "pyarrow.csv" in sys.modules and "pandas" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
 
 
 def test_late_code_with_leading_zero_keeps_the_column_as_text(tmp_path, stream):

@@ -20,7 +20,7 @@ from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.flattening import flatten_column, flatten_objects
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
-from hansa.errors import DataError, MissingExtra
+from hansa.errors import DataError
 
 
 def is_frame(value: object) -> bool:
@@ -42,7 +42,6 @@ def read_frame(frame: Any, drop: Collection[str], name: str, index_levels: Colle
 
     Raises:
         DataError: there are too many columns, or a column has no flat form.
-        MissingExtra: the frame is not from pandas, and pyarrow is not installed.
     """
     if is_pandas_frame(frame):
         limits.check_columns(name, len(frame.columns))
@@ -77,10 +76,8 @@ def read_arrow(columns: list[tuple[str, Any]], rows: int, drop: Collection[str],
 
 
 def _to_arrow(frame: Any, name: str) -> Any:
-    try:
-        import pyarrow as pa
-    except ImportError as error:
-        raise MissingExtra("a data frame", "parquet") from error
+    import pyarrow as pa
+
     try:
         return pa.table(frame)
     except (pa.ArrowException, ValueError, TypeError) as error:

@@ -16,7 +16,10 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.data.readers.cells.byte_strings import decode_strings, group_equal, view_characters
+from hansa.data.readers.cells.arrow_strings import (
+    encode_dictionary,
+)
+from hansa.data.readers.cells.byte_strings import to_arrow, view_characters
 from hansa.data.readers.cells.typed import ByteCells, NumberCells, match_cells, to_byte_strings
 from hansa.data.readers.column_source import ColumnSource, Floats
 from hansa.data.readers.detection.dates import DAY_FIRST, MONTH_FIRST
@@ -83,12 +86,12 @@ def parse_dates(strings: Array, missing: frozenset[str]) -> tuple[Floats, str] |
     digits = view_characters(strings) - ord("0")  # smaller bytes wrap around
     digits *= digits < 10
     shapes = (view_characters(strings) - digits).view(strings.dtype).reshape(-1)
-    first_rows, shape_codes = group_equal(shapes)
-    if len(first_rows) > _MAX_SHAPES:
+    distinct_shapes, shape_codes = encode_dictionary(to_arrow(shapes))
+    if len(distinct_shapes) > _MAX_SHAPES:
         return None
 
     # A marker such as 9999-12-31 has the shape of a date.
-    matches = [_SPELLING.fullmatch(shape) for shape in decode_strings(shapes[first_rows])]
+    matches = [_SPELLING.fullmatch(shape) for shape in distinct_shapes]
     is_date = np.array([match is not None for match in matches], bool).take(shape_codes)
     for marker in filter(_SPELLING.fullmatch, missing):
         is_date &= strings != marker.encode()

@@ -16,22 +16,24 @@ from typing import Final
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.data.readers.cells.byte_strings import decode_strings, view_characters
-from hansa.data.readers.cells.typed import ByteCells, DictionaryCells, Mask, match_cells, to_byte_strings
+from hansa.data.readers.cells.arrow_strings import (
+    build_strings,
+    match_strings,
+    parse_floats,
+    view_buffers,
+)
+from hansa.data.readers.cells.byte_strings import decode_strings, to_arrow, view_characters
+from hansa.data.readers.cells.typed import ByteCells, Mask, match_cells, to_byte_strings
 from hansa.data.readers.column_source import ColumnSource, Floats
 from hansa.data.readers.detection.evidence import ColumnFormat, split_by_file
 from hansa.data.readers.detection.number_format import detect_numbers
 from hansa.data.readers.detection.values import Cells
-from hansa.data.readers.tokenizing.decimals import parse_decimals
-from hansa.data.readers.tokenizing.fields import Fields
 from hansa.errors import DataError
 
 _SPELLING: Final = re.compile(r"-?(0|[1-9]\d*)([.,]\d+)?([eE][-+]?\d+)?", re.ASCII)
 _MAY_BE_GROUPED: Final = re.compile(r"-?[1-9]\d{0,2}[.,]\d{3}([eE].*)?")
 """Matches a number such as 1,234, whose mark may also be a thousands separator."""
 _SAMPLE_ROWS: Final = 256
-_ROWS_PER_TILE: Final = 1 << 15
-"""The numbers that are parsed together: enough to outweigh the cost of NumPy's calls, and few enough for the CPU cache."""
 
 
 def read_numbers(source: ColumnSource) -> tuple[Floats, tuple[ColumnFormat, ...]] | None:
@@ -73,28 +75,18 @@ def parse_numbers(strings: Array, mark: str, missing: frozenset[str]) -> Floats 
     >>> parse_numbers(np.array([b"-12,5", b"-", b"1E3"], "S8"), ",", frozenset(["-"])).tolist()
     [-12.5, nan, 1000.0]
     """
-    numbers = np.empty(len(strings))
-    is_parsed = np.empty(len(strings), bool)
-    for start in range(0, len(strings), _ROWS_PER_TILE):
-        tile = slice(start, start + _ROWS_PER_TILE)
-        numbers[tile], is_parsed[tile] = parse_decimals(Fields.from_byte_strings(strings[tile]), mark)
+    spelling = rf"-?((0|[1-9]\d*)([{mark}]\d+)?([eE][-+]?\d+)?|[{mark}]\d+)"
+    texts = to_arrow(strings)
+    is_number = match_strings(texts, spelling)
+    if not match_cells(ByteCells(strings[~is_number]), missing).all():
+        return None
 
-    # The other cells are parsed once each.
-    other_rows = np.flatnonzero(~is_parsed)
-    others = DictionaryCells.encode(ByteCells(strings[other_rows]))
-    other_mark = "." if mark == "," else ","
-    values = []
-    for text in others.distinct:
-        if text in missing:
-            values.append(np.nan)
-        elif _SPELLING.fullmatch(text) and other_mark not in text:
-            values.append(float(text.replace(mark, ".")))
-        else:
-            return None
-    numbers[other_rows] = np.array(values).take(others.codes)
+    octets, offsets = view_buffers(texts)
+    with_points = octets.tobytes().replace(b",", b".")
+    numbers = parse_floats(build_strings(with_points, offsets), is_number)
 
     # A marker such as -9 has been parsed as a number.
-    numeric_markers = frozenset(text for text in missing if not text.strip("-.,0123456789") and text.strip("-.,"))
+    numeric_markers = frozenset(filter(re.compile(spelling).fullmatch, missing))
     if numeric_markers:
         numbers[match_cells(ByteCells(strings), numeric_markers)] = np.nan
     return numbers

@@ -54,6 +54,8 @@ from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.value_format import MISSING, ValueFormat
 from hansa.errors import DataError
 
+_MIN_BULK_ROWS: Final = 1000
+"""The general parsers read a shorter column in less time than it takes to import PyArrow."""
 _LEADING_ZERO: Final = re.compile(r"\n0[0-9]{2}")
 """Finds a cell such as 042 in a column that is joined by newlines."""
 _PROBED_ROWS: Final = 16
@@ -142,6 +144,9 @@ def _read_plain(source: ColumnSource) -> Column | None:
 
 def _read_in_bulk(source: ColumnSource) -> Column | None:
     """Read a column of commonly spelled dates or numbers without examining each cell, or return None."""
+    if len(source.values) < _MIN_BULK_ROWS:
+        return None
+
     dates = bulk_dates.read_dates(source)
     if dates is not None:
         return _mask_missing_codes(source, *dates)

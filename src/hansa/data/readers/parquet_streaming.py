@@ -44,7 +44,6 @@ def load(source: str, options: Mapping[str, Any], features_path: Path) -> Datase
 
     Raises:
         DataError: a value is missing, or the files have different columns.
-        MissingExtra: pyarrow is not installed.
     """
     scheme, pattern, query = split_source(source)
     merged_options = {**dict(parse_qsl(query)), **options}

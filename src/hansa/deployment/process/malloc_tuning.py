@@ -1,9 +1,10 @@
-"""glibc malloc tuning to reduce resident memory and page faults; a no-op with other C libraries."""
+"""Allocator tuning to reduce memory use and page faults. That of glibc's malloc is a no-op with other C libraries."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import os
 import sys
 
 _M_TRIM_THRESHOLD = -1
@@ -24,6 +25,18 @@ def tune_for_packets() -> None:
             mallopt(_M_ARENA_MAX, 1)
             mallopt(_M_MMAP_THRESHOLD, 4 << 20)
             mallopt(_M_TRIM_THRESHOLD, 24 << 20)
+
+
+def shrink_arrow_reserve() -> None:
+    """Keep mimalloc, PyArrow's allocator, from reserving 1 GiB of address space. Call this before PyArrow is imported."""
+    os.environ.setdefault("MIMALLOC_ARENA_RESERVE", "64MiB")
+
+
+def use_one_arena() -> None:
+    """Make later threads, such as PyArrow's, share malloc's arena. Each would otherwise reserve 64 MiB of address space."""
+    if sys.platform == "linux":
+        with contextlib.suppress(AttributeError):
+            ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
 def release() -> None:

@@ -34,7 +34,7 @@ from hansa.core.message import Message
 from hansa.core.platforms import CPU_FALLBACK
 from hansa.core.threads import limit_threads
 from hansa.deployment.process.limits import limit_memory, raise_file_limit
-from hansa.deployment.process.malloc_tuning import release
+from hansa.deployment.process.malloc_tuning import release, shrink_arrow_reserve, use_one_arena
 from hansa.deployment.process.signals import die_with
 from hansa.deployment.wire.worker_messages import Delivery, Describe, Measure, Pause, Setup, Signed
 from hansa.deployment.worker import fork_server, pipe
@@ -70,6 +70,7 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
     os.umask(0o077)
     raise_file_limit()  # each mapped message holds a descriptor, and a whole cohort's may be mapped
     hide_paths()
+    shrink_arrow_reserve()  # a run's memory limit may apply to the address space
     if is_fork_server:
         preload()  # before PyTorch is imported, because a use of it could start threads or a GPU, which a fork breaks
     for module in ("hansa.plan", *arguments[1:]):
@@ -232,6 +233,7 @@ def _apply_limits(setup: Setup) -> None:
                 f"the memory limit of {setup.memory} bytes is below the {baseline} bytes of address space that a "
                 "worker needs to start; raise [limits] memory"
             )
+        use_one_arena()
         limit_memory(setup.memory, lambda: _exit(_EXIT_FAILED, f"exceeded the memory limit of {setup.memory} bytes"))
 
 

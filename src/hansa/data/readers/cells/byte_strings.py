@@ -12,11 +12,16 @@ from typing import Final
 import numpy as np
 
 from hansa.core.tensor import Array
+from hansa.data.readers.cells.arrow_strings import (
+    ArrowStrings,
+    build_strings,
+    compute,
+    measure_longest,
+    view_buffers,
+)
 
 MAX_BYTES: Final = 64
 """The longest text that is stored in this way. Every cell takes as much memory as the column's longest."""
-_GOLDEN_RATIO: Final = 0x9E3779B97F4A7C15
-"""The usual multiplier of a multiplicative hash: 2^64 divided by the golden ratio."""
 
 
 def round_up_to_words(length: int) -> int:
@@ -54,50 +59,18 @@ def view_words(strings: Array) -> Array:
     return strings.view(np.uint64).reshape(len(strings), strings.itemsize // 8)
 
 
-def group_equal(strings: Array) -> tuple[Array, Array]:
-    """Return the first row of each distinct string, in ascending order, and each row's index into those rows.
+def to_arrow(strings: Array) -> ArrowStrings:
+    """Return byte strings as an Arrow array, without their padding.
 
-    >>> first_rows, codes = group_equal(np.array([b"west", b"east", b"west", b""], "S8"))
-    >>> first_rows.tolist(), codes.tolist()
-    ([0, 1, 3], [0, 1, 0, 2])
+    >>> from_arrow(to_arrow(np.array([b"west", b""], "S16")))
+    array([b'west', b''], dtype='|S8')
     """
-    words = view_words(strings)
-    if len(words) and (words[1:] == words[:-1]).all():
-        return np.zeros(1, np.intp), np.zeros(len(words), np.intp)
-
-    # A row that shares its slot with another string is hashed again, differently. Equal strings always stay together.
-    leaders, collided = _find_leaders(words, attempt=0)
-    attempt = 1
-    while len(collided):
-        new_leaders, still_collided = _find_leaders(words.take(collided, axis=0), attempt)
-        leaders[collided] = collided.take(new_leaders)
-        collided = collided.take(still_collided)
-        attempt += 1
-
-    first_rows = np.flatnonzero(leaders == np.arange(len(words)))
-    code_by_row = np.empty(len(words), np.intp)
-    code_by_row[first_rows] = np.arange(len(first_rows))
-    return first_rows, code_by_row.take(leaders)
+    offsets = np.arange(0, strings.nbytes + 1, strings.itemsize, np.int64)
+    return compute("ascii_rtrim", build_strings(np.ascontiguousarray(strings), offsets), "\0")
 
 
-def _find_leaders(words: Array, attempt: int) -> tuple[Array, Array]:
-    """Hash rows into a table; return the first row in each row's slot, and the rows that differ from that leader."""
-    multiplier = _GOLDEN_RATIO * (2 * attempt + 1) % 2**64
-    hashes = words[:, 0] * multiplier
-    for word in words.T[1:]:
-        hashes ^= hashes >> 29
-        hashes += word
-        hashes *= multiplier
-
-    slot_bits = max(len(words).bit_length(), 1)
-    hashes >>= 64 - slot_bits
-    slots = hashes.view(np.int64)
-
-    leader_by_slot = np.full(1 << slot_bits, len(words))
-    np.minimum.at(leader_by_slot, slots, np.arange(len(words)))
-    leaders = leader_by_slot.take(slots)
-
-    differs = words.take(leaders, axis=0) != words
-    if not differs.any():
-        return leaders, np.empty(0, np.intp)
-    return leaders, np.flatnonzero(np.logical_or.reduce(differs.T.copy()))
+def from_arrow(texts: ArrowStrings) -> Array:
+    """Invert :func:`to_arrow`."""
+    size = round_up_to_words(measure_longest(texts))
+    octets, _ = view_buffers(compute("ascii_rpad", texts, size, "\0"))  # this kernel counts bytes, not characters
+    return np.frombuffer(octets, f"S{size}", len(texts))

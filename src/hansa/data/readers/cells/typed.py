@@ -23,7 +23,10 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.tensor import Array
-from hansa.data.readers.cells.byte_strings import decode_strings, encode_strings, group_equal, view_words
+from hansa.data.readers.cells.arrow_strings import (
+    encode_dictionary,
+)
+from hansa.data.readers.cells.byte_strings import decode_strings, encode_strings, to_arrow, view_words
 
 Mask = npt.NDArray[np.bool_]
 _CELLS_PER_CHUNK: Final = 1 << 14
@@ -315,8 +318,9 @@ class DictionaryCells(TypedCells):
             return strings
 
         if isinstance(strings, ByteCells):
-            first_rows, codes = group_equal(strings.values)
-            distinct = decode_strings(strings.values[first_rows])
+            distinct, codes = encode_dictionary(to_arrow(strings.values))
+            first_rows = np.full(len(distinct), len(codes))
+            np.minimum.at(first_rows, codes, np.arange(len(codes)))
             return DictionaryCells(distinct, codes.astype(np.min_scalar_type(len(distinct))), first_rows)
 
         code_by_text = {text: code for code, text in enumerate(dict.fromkeys(strings))}

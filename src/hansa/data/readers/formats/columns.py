@@ -67,7 +67,8 @@ def build_table(
     Raises:
         DataError: there are no rows, a name is duplicated, or a column holds nested or binary values.
     """
-    pa = import_library("pyarrow", f"reading {where}", "parquet")
+    import pyarrow as pa
+
     limits.check_columns(where, len(names))
     names = [normalize("NFC", name.strip()) for name in names]
     duplicates = [name for name, count in Counter(names).items() if count > 1]

@@ -9,7 +9,6 @@ from typing import Any
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.flattening import drop_unmapped
-from hansa.data.readers.formats.columns import import_library
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
@@ -20,8 +19,9 @@ def read_feather(path: Path, options: TableOptions, *, whole_index: bool = False
 
     With ``whole_index``, every named level of a pandas index is kept, also if no option names it.
     """
-    pa = import_library("pyarrow", f"reading {path}", "parquet")
-    feather = import_library("pyarrow.feather", f"reading {path}", "parquet")
+    import pyarrow as pa
+    from pyarrow import feather
+
     try:
         with pa.OSFile(str(path)) as file:
             magic = file.read(4)

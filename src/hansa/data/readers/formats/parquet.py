@@ -21,7 +21,6 @@ from hansa.config.source_strings import find_scheme
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import list_unwanted_index, read_arrow, restore_range_index
 from hansa.data.readers.flattening import drop_unmapped
-from hansa.data.readers.formats.columns import import_library
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_evidence import list_named_columns
@@ -51,7 +50,6 @@ def read_parquet(path: Path, options: TableOptions, *, root: Path | None = None,
 
     Raises:
         DataError: the data is not Parquet or exceeds a limit, or a column has no flat form.
-        MissingExtra: pyarrow is not installed.
     """
     index_levels = None if whole_index else list_named_columns(options)
     table = ParquetTable(path, root, index_levels)
@@ -73,11 +71,14 @@ class ParquetTable:
     """
 
     def __init__(self, path: Path, root: Path | None = None, index_levels: Collection[str] | None = None) -> None:
+        import pyarrow as pa
+        from pyarrow import dataset, fs
+
         self.path = path
         self._index_levels = index_levels
-        self._pa = import_library("pyarrow", f"source parquet:{path}", "parquet")
-        self._ds = import_library("pyarrow.dataset", f"source parquet:{path}", "parquet")
-        self._filesystem = import_library("pyarrow.fs", f"source parquet:{path}", "parquet").LocalFileSystem()
+        self._pa = pa
+        self._ds = dataset
+        self._filesystem = fs.LocalFileSystem()
 
         self._parts = _list_parts(path) if path.is_dir() else [path]
         key_root = root if root is not None and path.is_relative_to(root) else path

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.data.readers.flattening import drop_unmapped, flatten_values
-from hansa.data.readers.formats.columns import build_table, convert_decimal, import_library
+from hansa.data.readers.formats.columns import build_table, convert_decimal
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.row_screening import is_screening
@@ -65,7 +65,6 @@ class QueryResult:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._pa = import_library("pyarrow", f"reading the query on {name}", "parquet")
         self._names: list[str] = []
         self._chunks: list[list[Any]] = []
         self._rows = 0
@@ -117,15 +116,18 @@ class QueryResult:
             values = [_to_utc(value) if isinstance(value, dt.datetime) else value for value in values]
 
         if kinds in _ARROW_TYPES:
+            import pyarrow as pa
+
             try:
-                return self._pa.array(values, from_pandas=float in kinds)  # NaN is missing
-            except (self._pa.ArrowException, OverflowError):
+                return pa.array(values, from_pandas=float in kinds)  # NaN is missing
+            except (pa.ArrowException, OverflowError):
                 pass  # an integer is beyond int64, or beyond 2**53 next to floats
         return list(values)
 
     def _join(self, chunks: Sequence[Any]) -> Any:
         """Return a whole column as a ``ChunkedArray`` if its batches have one Arrow type, and otherwise as a list."""
-        pa = self._pa
+        import pyarrow as pa
+
         if not any(isinstance(chunk, list) for chunk in chunks):
             kinds = {chunk.type for chunk in chunks} - {pa.null()} or {pa.null()}
             if len(kinds) == 1:

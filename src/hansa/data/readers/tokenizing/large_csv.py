@@ -27,7 +27,6 @@ from hansa.core.tensor import Array
 from hansa.data.readers.cells.typed import NumberCells, match_cells
 from hansa.data.readers.tokenizing.blocks import IrregularCsv, Tokenizer
 from hansa.data.readers.tokenizing.decompression import iter_line_chunks
-from hansa.data.readers.tokenizing.fields import PADDING, pad
 from hansa.data.readers.tokenizing.plain_numbers import parse_plain_texts
 from hansa.data.readers.tokenizing.text_columns import TextColumnBuilder, copy_cells
 from hansa.errors import DataError
@@ -155,7 +154,7 @@ def _read_first_pass(body: CsvBody, numeric: Sequence[int]) -> _FirstPass:
     texts: dict[int, TextColumnBuilder] = {}
     for column, fields in first.texts.items():
         if column in first.numbers:
-            heads[column] = copy_cells(fields.select(slice(_HEAD_ROWS)))
+            heads[column] = copy_cells(fields[:_HEAD_ROWS])
         else:
             texts[column] = TextColumnBuilder()
 
@@ -210,9 +209,9 @@ def _read_texts(body: CsvBody, columns: Collection[int]) -> dict[int, Sequence[s
 
 
 def _iter_utf8_blocks(body: CsvBody) -> Iterator[bytes]:
-    """Yield the padded blocks as UTF-8 in NFC, which is the text that the reference parser sees."""
+    """Yield the blocks as UTF-8 in NFC, which is the text that the reference parser sees."""
     for data in _iter_blocks(body, _choose_block_size(body.width)):
-        if data.find(b"\0", PADDING, -PADDING) >= 0:
+        if b"\0" in data:
             raise IrregularCsv
         if data.isascii():
             yield data
@@ -234,7 +233,7 @@ def _choose_block_size(width: int) -> int:
 
 
 def _iter_blocks(body: CsvBody, size: int) -> Iterator[bytes]:
-    """Yield the lines after ``body.skipped`` in padded blocks of about ``size`` bytes that end outside quotes."""
+    """Yield the lines after ``body.skipped`` in blocks of about ``size`` bytes that end outside quotes."""
     pending = bytearray()
     skipped = 0
     search_size = size
@@ -249,7 +248,7 @@ def _iter_blocks(body: CsvBody, size: int) -> Iterator[bytes]:
             while skipped == body.skipped and len(pending) >= search_size:
                 end = find_block_end(pending, search_size)
                 if end:
-                    yield pad(memoryview(pending)[:end])
+                    yield bytes(memoryview(pending)[:end])
                     del pending[:end]
                     search_size = size
                 else:  # a single row is longer
@@ -262,7 +261,7 @@ def _iter_blocks(body: CsvBody, size: int) -> Iterator[bytes]:
         del pending[-1]
     if pending:
         pending += b"\n"
-        yield pad(pending)
+        yield bytes(pending)
 
 
 def _remove_lines(data: bytearray, count: int) -> int:

@@ -2,6 +2,7 @@
 
 A column is *plain* if each cell is a default missing-value marker, or a number below 1e15 in magnitude without a leading
 zero. Any other column may hold codes or long ids, so it is kept as text. The values are those of ``float``.
+A table's data version depends on which of its columns are plain, so a change of this rule would void owners' approvals.
 """
 
 from __future__ import annotations
@@ -13,33 +14,73 @@ from typing import Final
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.data.readers.tokenizing.decimals import parse_decimals
-from hansa.data.readers.tokenizing.fields import Fields
+from hansa.data.readers.cells.arrow_strings import (
+    ArrowStrings,
+    concatenate_strings,
+    encode_dictionary,
+    parse_floats,
+    select_strings,
+    view_buffers,
+)
 from hansa.data.readers.value_format import MISSING
 
 _MAX_PLAIN: Final = 1e15
 _LEADING_ZERO: Final = re.compile(r"\n0[^.\n]")
+_SCIENTIFIC_ZERO: Final = re.compile(r"0[eE][-+][0-9]{2}")
+"""R writes 0e+00 among small numbers. Its zero is not the leading zero of a code."""
 _NAN_FOR_MISSING: Final = dict.fromkeys(MISSING, "nan")
 
 
-def parse_plain_columns(fields: Fields, n_columns: int) -> list[Array | None]:
-    """Parse columns whose fields follow each other. Missing values are NaN, and a column that is not plain is None."""
-    values, is_parsed = parse_decimals(fields)
-    values = values.reshape(n_columns, -1)
-    is_parsed = is_parsed.reshape(n_columns, -1)
+def parse_plain_columns(columns: list[ArrowStrings]) -> list[Array | None]:
+    """Parse columns of equal length. Missing values are NaN, and a column that is not plain is None."""
+    values = _parse_plain_fields(concatenate_strings(columns))
+    if values is None:
+        return list(map(_parse_plain_fields, columns))
+    return list(values.reshape(len(columns), -1))
+
+
+def _parse_plain_fields(fields: ArrowStrings) -> Array | None:
+    is_usual = _find_usual_numbers(fields)
+    try:
+        values = parse_floats(fields, is_usual)
+    except ValueError:
+        return None
+
+    if (np.abs(values) >= _MAX_PLAIN).any():
+        return None
+    if is_usual.all():
+        return values
 
     # The other fields are left to float. They are mostly a few markers of missing values, which are parsed once each.
-    columns: list[Array | None] = list(values)
-    for column in np.flatnonzero(~is_parsed.all(axis=1)).tolist():
-        rows = np.flatnonzero(~is_parsed[column])
-        texts, codes = fields.select(rows + column * values.shape[1]).decode_distinct()
-        numbers = parse_plain_texts(texts)
-        if numbers is None:
-            columns[column] = None
-        else:
-            values[column][rows] = numbers.take(codes)
+    texts, codes = encode_dictionary(select_strings(fields, ~is_usual))
+    numbers = parse_plain_texts(["0" if _SCIENTIFIC_ZERO.fullmatch(text) else text for text in texts])
+    if numbers is None:
+        return None
 
-    return columns
+    values[~is_usual] = numbers.take(codes)
+    return values
+
+
+def _find_usual_numbers(fields: ArrowStrings) -> Array:
+    """Return the mask of the fields that begin and end like ``-12.5``, without a leading zero.
+
+    PyArrow and ``float`` agree on these. A regular expression would take longer than parsing them.
+    """
+    octets, offsets = view_buffers(fields)
+    if not len(octets):
+        return np.zeros(len(fields), bool)
+
+    starts, ends = offsets[:-1], offsets[1:]
+    lengths = ends - starts
+    first = octets.take(starts, mode="clip")
+    second = octets.take(starts + 1, mode="clip")
+    last = octets.take(ends - 1, mode="clip")
+
+    begins_like_number = (first >= ord("-")) & (first <= ord("9"))  # this range includes the point
+    ends_with_digit = (last >= ord("0")) & (last <= ord("9"))
+    has_leading_zero = (first == ord("0")) & (lengths > 1) & (second != ord("."))
+    is_usual: Array = (lengths > 0) & begins_like_number & ends_with_digit & ~has_leading_zero
+    return is_usual
 
 
 def parse_plain_texts(texts: Sequence[str]) -> Array | None:
