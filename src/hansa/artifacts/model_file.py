@@ -35,7 +35,7 @@ from hansa.core.file_format import TENSORS_KEY
 from hansa.core.initial_model import LAYOUT_KEY, InitialModel, serialize_layout
 from hansa.core.learner import Learner, SupportsUnsharedTensors
 from hansa.core.params import Layout, Params
-from hansa.core.platforms import replace_file
+from hansa.core.platforms import replacing
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import BFLOAT16, Array, upcast
 from hansa.data.signature.signature import UNKNOWN, Signature
@@ -181,17 +181,16 @@ def update_metadata(path: Path, entries: Mapping[str, str]) -> None:
     """
     model_digest.verify(path)
 
-    temporary = path.with_name(f"{path.name}.new")
-    with path.open("rb") as source, temporary.open("wb") as target:
-        header = json.loads(source.read(_read_header_size(source)))
-        text = model_digest.encode_header(header, {**header.get("__metadata__", {}), **entries})
-        text += b" " * (-len(text) % 8)  # keeps the tensors aligned
+    with replacing(path) as temporary:
+        with path.open("rb") as source, temporary.open("wb") as target:
+            header = json.loads(source.read(_read_header_size(source)))
+            text = model_digest.encode_header(header, {**header.get("__metadata__", {}), **entries})
+            text += b" " * (-len(text) % 8)  # keeps the tensors aligned
 
-        target.write(len(text).to_bytes(_SIZE_BYTES, "little") + text)
-        shutil.copyfileobj(source, target)
+            target.write(len(text).to_bytes(_SIZE_BYTES, "little") + text)
+            shutil.copyfileobj(source, target)
 
-    model_digest.fill_in(temporary)
-    replace_file(temporary, path)
+        model_digest.fill_in(temporary)
 
 
 def _serialize_format(layout: Layout) -> dict[str, str]:
@@ -237,20 +236,18 @@ def copy(source: Path, target: Path, params: Params) -> None:
 
 def save(path: Path, tensors: Mapping[str, Array], metadata: Mapping[str, str], *, with_digest: bool = True) -> None:
     """Write tensors and metadata deterministically, replacing any existing file atomically."""
-    temporary = path.with_name(f"{path.name}.new")
-    arrays = {name: np.asarray(tensor, order="C") for name, tensor in tensors.items()}
+    with replacing(path) as temporary:
+        arrays = {name: np.asarray(tensor, order="C") for name, tensor in tensors.items()}
 
-    if with_digest:
-        # The header is rewritten in place, so it needs room for the digest, and for the space that marks it.
-        placeholder = {model_digest.KEY: "0" * (model_digest.DIGEST_LENGTH + 1)}
-        save_file(arrays, temporary, {**metadata, **placeholder})
-        _rewrite_header(temporary, model_digest.encode_header)
-        model_digest.fill_in(temporary)
-    else:
-        save_file(arrays, temporary, dict(metadata))
-        _rewrite_header(temporary, _encode_plain_header)
-
-    replace_file(temporary, path)
+        if with_digest:
+            # The header is rewritten in place, so it needs room for the digest, and for the space that marks it.
+            placeholder = {model_digest.KEY: "0" * (model_digest.DIGEST_LENGTH + 1)}
+            save_file(arrays, temporary, {**metadata, **placeholder})
+            _rewrite_header(temporary, model_digest.encode_header)
+            model_digest.fill_in(temporary)
+        else:
+            save_file(arrays, temporary, dict(metadata))
+            _rewrite_header(temporary, _encode_plain_header)
 
 
 def _encode_plain_header(header: Mapping[str, Any], metadata: Mapping[str, str]) -> bytes:

@@ -20,7 +20,7 @@ from hansa.artifacts import formats, part_file
 from hansa.artifacts.run_files import is_complete
 from hansa.core.file_format import HEADER_SIZE
 from hansa.core.message import Message, decode, parts
-from hansa.core.platforms import map_file, replace_file
+from hansa.core.platforms import map_file, replacing
 from hansa.errors import ConfigError, MessageError
 
 FILE: Final = "states.bin"
@@ -50,8 +50,7 @@ def write(folder: Path, states: Mapping[str, Message]) -> None:
     if not other_states:
         return
 
-    temporary = folder / f"{FILE}.new"
-    with temporary.open("wb") as file:
+    with replacing(folder / FILE) as temporary, temporary.open("wb") as file:
         file.write(formats.STATES.header() + bytes(_DIGEST_LENGTH))
         digest = hashlib.sha256()
         for party, state in other_states.items():
@@ -66,8 +65,6 @@ def write(folder: Path, states: Mapping[str, Message]) -> None:
 
         file.seek(HEADER_SIZE)
         file.write(digest.hexdigest().encode())
-
-    replace_file(temporary, folder / FILE)
 
 
 def read(folder: Path, kinds: Iterable[type[Message]]) -> SavedStates:

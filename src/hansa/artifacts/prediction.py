@@ -21,7 +21,7 @@ from hansa.core.examples import has_index_names
 from hansa.core.learner import Learner, Scale, SupportsOutputScale, SupportsPredict
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, softmax
 from hansa.data import FederatedData
 from hansa.data.readers import inference_rows
 from hansa.data.readers.raw_table import RawTable
@@ -272,10 +272,7 @@ def probabilities(learner: Learner, params: Params, x: Array, output: Array) -> 
 
     if scale == "probabilities":
         return output
-
-    exp_logits = np.exp(output - output.max(axis=1, keepdims=True))
-    probs: Array = exp_logits / exp_logits.sum(axis=1, keepdims=True)
-    return probs
+    return softmax(output)
 
 
 def _get_output_scale(learner: Learner, params: Params, x: Array) -> Scale:

@@ -8,6 +8,8 @@ import os
 import shutil
 import sys
 import time
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -73,16 +75,46 @@ def replace_file(source: Path, target: Path) -> None:
     source.replace(target)
 
 
-def write_atomically(path: Path, *content: bytes | memoryview, durable: bool = False) -> None:
-    """Replace a file that has one writer, by way of ``NAME.new``. With ``durable``, flush the content to disk first."""
-    temporary = path.with_name(f"{path.name}.new")
-    with temporary.open("wb") as file:
+@contextlib.contextmanager
+def replacing(path: Path, *, unique: bool = False, overwrite: bool = True) -> Iterator[Path]:
+    """Yield a temporary path to write to. It becomes ``path`` atomically, or is deleted if the block raises.
+
+    Args:
+        path: the destination, whose folder must exist.
+        unique: whether the temporary name is random and hidden, which allows several writers. Otherwise it is
+            ``NAME.new``, so that the next write reuses what a crash left behind.
+        overwrite: if false, an existing file raises ``FileExistsError``.
+    """
+    temporary = path.with_name(f".{path.name}.{os.urandom(8).hex()}" if unique else f"{path.name}.new")
+    try:
+        yield temporary
+        if overwrite:
+            replace_file(temporary, path)
+        else:
+            os.link(temporary, path)  # unlike a rename, this fails where the name is taken
+            temporary.unlink()
+    except BaseException:
+        with contextlib.suppress(OSError):
+            temporary.unlink()
+        raise
+
+
+def write_atomically(
+    path: Path, *content: bytes | memoryview, durable: bool = False, private: bool = False, overwrite: bool = True
+) -> None:
+    """Write a file by way of :func:`replacing`. With ``durable``, flush the content to disk before the rename.
+
+    A ``private`` file is created with the mode 0600 under a unique name. Any other must have only one writer.
+    """
+    opener = partial(os.open, mode=0o600 if private else 0o666)
+    with (
+        replacing(path, unique=private, overwrite=overwrite) as temporary,
+        open(temporary, "xb" if private else "wb", opener=opener) as file,
+    ):
         file.writelines(content)
         if durable:
             file.flush()
             fsync(file.fileno())
-
-    replace_file(temporary, path)
 
 
 def map_file(path: Path) -> memoryview:

@@ -339,8 +339,10 @@ def softmax(logits: Array) -> Array:
     [[0.5, 0.5], [1.0, 0.0]]
     """
     wide = logits.astype(np.float64)
-    exps = np.exp(wide - wide.max(axis=1, keepdims=True))
-    return exps / exps.sum(axis=1, keepdims=True)
+    wide -= wide.max(axis=1, keepdims=True)
+    np.exp(wide, out=wide)
+    wide /= wide.sum(axis=1, keepdims=True)
+    return wide
 
 
 def stacked(rows: Sequence[Array]) -> Array:

@@ -25,7 +25,7 @@ from hansa.core.party import Roster
 from hansa.core.rng import Key
 from hansa.core.study import Study
 from hansa.data import conversion
-from hansa.data.federated import FederatedData, Origin, Packed, Partition, mask_test_rows
+from hansa.data.federated import FederatedData, Origin, Packed, Partition
 from hansa.data.raw import (
     PartyTables,
     RawData,
@@ -34,7 +34,13 @@ from hansa.data.raw import (
     keep_source,
 )
 from hansa.data.standardization import build_recipe, standardize_features
-from hansa.data.train_test_split import count_test_rows, get_split_column, split_at_random, split_party_rows
+from hansa.data.train_test_split import (
+    count_test_rows,
+    get_split_column,
+    mask_test_rows,
+    split_at_random,
+    split_party_rows,
+)
 from hansa.errors import DataError, nearest
 
 Array = npt.NDArray[Any]

@@ -21,6 +21,7 @@ from hansa.core.held_out import HeldOut
 from hansa.core.study import Study
 from hansa.core.table import Table
 from hansa.data.raw import Address, RawData
+from hansa.data.train_test_split import mask_test_rows
 from hansa.errors import DataError
 
 Array = npt.NDArray[Any]
@@ -182,19 +183,6 @@ class FederatedData(ABC):
     @abstractmethod
     def example(self) -> Examples:
         """A few training examples that give shapes and dtypes; their ``base`` is the full arrays, if those exist."""
-
-
-def mask_test_rows(offsets: npt.NDArray[np.int64], train: npt.NDArray[np.integer]) -> npt.NDArray[np.bool_]:
-    """Return a mask of the test positions in ``offsets[0]:offsets[-1]``: those after each party's ``train`` rows.
-
-    >>> mask_test_rows(np.array([0, 3, 5]), np.array([2, 2])).tolist()
-    [False, False, True, False, False]
-    """
-    # The mask is the running sum of +1 where a party's test rows begin, and -1 where they end.
-    step = np.zeros(int(offsets[-1] - offsets[0]) + 1, np.int8)
-    np.add.at(step, offsets[:-1] - offsets[0] + train, 1)
-    np.add.at(step, offsets[1:] - offsets[0], -1)
-    return np.cumsum(step[:-1], dtype=np.int8).astype(bool)
 
 
 @final

@@ -16,12 +16,12 @@ from hansa.core.held_out import HeldOut
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.data.dataset import Assignment
-from hansa.data.federated import FederatedData, Packed, mask_test_rows
+from hansa.data.federated import FederatedData, Packed
 from hansa.data.imputation import compute_training_mean, replace_fills
 from hansa.data.memory_mapped import Stored
 from hansa.data.raw import RawData
 from hansa.data.standardization import build_recipe, standardize_features
-from hansa.data.train_test_split import assign_group_folds
+from hansa.data.train_test_split import assign_group_folds, mask_test_rows
 from hansa.errors import DataError, nearest
 
 

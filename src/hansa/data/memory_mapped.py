@@ -37,8 +37,9 @@ from hansa.core.file_format import KEY, FileFormat
 from hansa.core.party import Roster
 from hansa.core.study import Study
 from hansa.core.table import Column, ColumnKind, Table
-from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
+from hansa.data.federated import FederatedData, Origin, Packed
 from hansa.data.raw import PartyTables, RawData
+from hansa.data.train_test_split import mask_test_rows
 from hansa.errors import DataError
 
 Array = npt.NDArray[Any]

@@ -23,13 +23,13 @@ import numpy.typing as npt
 from hansa.core import fitted_steps
 from hansa.core.examples import Examples, suggest_remedy
 from hansa.data.dataset import Assignment
-from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
+from hansa.data.federated import FederatedData, Origin, Packed
 from hansa.data.generated import LazyFederatedData
 from hansa.data.lazy.parties import LocalParties
 from hansa.data.memory_mapped import Stored
 from hansa.data.row_hash import derive_key, hash_names, score_rows
 from hansa.data.standardization import build_recipe, standardize_features
-from hansa.data.train_test_split import choose_test_groups
+from hansa.data.train_test_split import choose_test_groups, mask_test_rows
 from hansa.errors import ConfigError, DataError
 
 Array = npt.NDArray[Any]

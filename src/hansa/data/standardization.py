@@ -18,8 +18,8 @@ import numpy.typing as npt
 
 from hansa.core.examples import Examples
 from hansa.core.party import Roster
-from hansa.data.federated import mask_test_rows
 from hansa.data.raw import RawData
+from hansa.data.train_test_split import mask_test_rows
 from hansa.errors import DataError
 
 Array = npt.NDArray[Any]

@@ -39,6 +39,19 @@ def count_test_rows(sizes: IntArray, fraction: float) -> IntArray:
     return np.asarray(np.minimum(rounded, np.maximum(sizes - 1, 0)))
 
 
+def mask_test_rows(offsets: npt.NDArray[np.int64], train: npt.NDArray[np.integer]) -> npt.NDArray[np.bool_]:
+    """Return a mask of the test positions in ``offsets[0]:offsets[-1]``: those after each party's ``train`` rows.
+
+    >>> mask_test_rows(np.array([0, 3, 5]), np.array([2, 2])).tolist()
+    [False, False, True, False, False]
+    """
+    # The mask is the running sum of +1 where a party's test rows begin, and -1 where they end.
+    step = np.zeros(int(offsets[-1] - offsets[0]) + 1, np.int8)
+    np.add.at(step, offsets[:-1] - offsets[0] + train, 1)
+    np.add.at(step, offsets[1:] - offsets[0], -1)
+    return np.cumsum(step[:-1], dtype=np.int8).astype(bool)
+
+
 def get_split_column(split: str) -> str:
     """Return the column that a ``split_by`` value names, or an empty string.
 
@@ -227,9 +240,7 @@ def _require_no_group_leakage(
     rows: Array, offsets: IntArray, train_sizes: IntArray, groups: Array, column: str
 ) -> None:
     """Reject a group that has training rows at one party and test rows at another."""
-    sizes = np.diff(offsets)
-    position_in_party = np.arange(len(rows)) - np.repeat(offsets[:-1], sizes)
-    is_test = position_in_party >= np.repeat(train_sizes, sizes)
+    is_test = mask_test_rows(offsets, train_sizes)
     if len(np.intersect1d(groups[rows[is_test]], groups[rows[~is_test]])):
         raise DataError(
             f"split_by=group:{column}: a group has training rows at one party and test rows at another; "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -12,11 +11,12 @@ from typing import Final, final
 
 import msgspec
 
-from hansa.core.platforms import fsync
+from hansa.core.platforms import fsync, write_atomically
 from hansa.device.ledger import Ledger
 from hansa.errors import StoreError
 
 _TEMPORARY_PREFIX: Final = "."
+"""How the temporary name of a private file begins; see :func:`~hansa.core.platforms.replacing`."""
 _ABANDONED_SECONDS: Final = 3600.0
 """The age from which a temporary file counts as left behind by a crash, and not as another process's."""
 
@@ -108,16 +108,7 @@ def _explaining_failure(folder: Path) -> Iterator[None]:
 
 def _write_durably(path: Path, content: bytes) -> None:
     """Replace a file, so that it has either its old or its new content after a power failure."""
-    descriptor, temporary_name = tempfile.mkstemp(prefix=_TEMPORARY_PREFIX, dir=path.parent)
-    try:
-        with open(descriptor, "wb") as file:
-            file.write(content)
-            file.flush()
-            fsync(descriptor)
-        os.replace(temporary_name, path)
-    finally:
-        Path(temporary_name).unlink(missing_ok=True)
-
+    write_atomically(path, content, durable=True, private=True)
     _sync_folder(path.parent)
 
 

@@ -36,7 +36,7 @@ import numpy as np
 
 from hansa.config import registry, validation
 from hansa.core.examples import Examples, LocalData
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, softmax
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.learners.metric_calls import call_metric
 from hansa.learners.metric_direction import guess_direction
@@ -676,11 +676,8 @@ def probabilities(logits: Array) -> Array:
     >>> probabilities(np.array([[0.0, 0.0], [1000.0, 0.0]])).tolist()
     [0.5, 0.0]
     """
-    wide = logits.astype(np.float64)
-    wide -= wide.max(axis=1, keepdims=True)
-    np.exp(wide, out=wide)
-    wide /= wide.sum(axis=1, keepdims=True)
-    return wide[:, 1] if wide.shape[1] == 2 else wide
+    probs = softmax(logits)
+    return probs[:, 1] if probs.shape[1] == 2 else probs
 
 
 def measure(metrics: Mapping[str, Metric], target: Array, score: Array, *, numbers: bool = False) -> dict[str, float]:

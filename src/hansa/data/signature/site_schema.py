@@ -15,7 +15,7 @@ from msgspec import structs
 from hansa.core.examples import has_index_names
 from hansa.core.table.run_schema import ColumnSchema, RunSchema, Scale, Variables, Vocabulary
 from hansa.core.tensor import Array
-from hansa.data.federated import FederatedData, Packed, mask_test_rows
+from hansa.data.federated import FederatedData, Packed
 from hansa.data.readers.categorical_columns import MAX_CATEGORIES, sort_categories
 from hansa.data.readers.derived.variables import get_recorded_study
 from hansa.data.readers.detection.categories import fold, parse_boolean
@@ -31,6 +31,7 @@ from hansa.data.signature.alignment import align, decode_categories, is_binary
 from hansa.data.signature.signature import Signature
 from hansa.data.signature.vocabularies import list_frequent, make_vocabulary, spell_locally
 from hansa.data.standardization import moments
+from hansa.data.train_test_split import mask_test_rows
 from hansa.errors import DataError
 
 _MOMENTS: Final = ("mean", "deviation", "parties", "features")

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, final
 
+from hansa.core.platforms import replacing
 from hansa.deployment.node.node import Node
 from hansa.deployment.operations.notifications.notifier import sample_gauges
 from hansa.deployment.process.address import Address
@@ -126,10 +125,9 @@ def scrape_metrics(machine: Hub | Node) -> str:
 
 def write_address(path: Path, text: str) -> None:
     """Write an address to a file, atomically, so that a process that waits for the file never reads a part of it."""
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
-        temporary.write_text(f"{text}\n", encoding="ascii")
-        os.replace(temporary, path)
+        with replacing(path, unique=True) as temporary:
+            temporary.write_text(f"{text}\n", encoding="ascii")
     except OSError as error:
         raise StoreError(f"{path} cannot be written: {reason(error)}") from None
 

@@ -7,14 +7,13 @@ content, even after a power failure.
 from __future__ import annotations
 
 import os
-import secrets
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from hansa.core.platforms import fsync
+from hansa.core.platforms import write_atomically
 from hansa.deployment.process.disk import sync
 from hansa.errors import IdentityError, StoreError
 
@@ -34,16 +33,8 @@ def write_private(path: Path, data: bytes, *, replace: bool = False) -> None:
         IdentityError: the file exists and ``replace`` is False.
         StoreError: the write failed.
     """
-    temp_path = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
-        try:
-            _write_synced(temp_path, data)
-            if replace:
-                os.replace(temp_path, path)
-            else:
-                os.link(temp_path, path)  # unlike a rename, this fails where the name is taken
-        finally:
-            temp_path.unlink(missing_ok=True)
+        write_atomically(path, data, durable=True, private=True, overwrite=replace)
         sync(path.parent)
     except FileExistsError:
         raise IdentityError(f"{path} already exists and is not overwritten; move it away first") from None
@@ -95,14 +86,6 @@ def private_folder(path: Path) -> Path:
     if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise IdentityError(f"others can write to the folder {path}; run: chmod 700 {path}")
     return path
-
-
-def _write_synced(path: Path, data: bytes) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-    with open(descriptor, "wb") as file:
-        file.write(data)
-        file.flush()
-        fsync(descriptor)
 
 
 def _require_owner_only(path: Path, status: os.stat_result) -> None:

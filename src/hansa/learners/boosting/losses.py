@@ -29,7 +29,7 @@ from typing import Final, Literal, TypeAlias, final, get_args
 
 import numpy as np
 
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, softmax
 from hansa.errors import DataError
 
 LossName: TypeAlias = Literal["log_loss", "squared_error", "absolute_error", "poisson", "cox"]
@@ -67,11 +67,6 @@ def _sigmoid(scores: Array) -> Array:
     return 0.5 + 0.5 * np.tanh(0.5 * scores[:, 0])
 
 
-def _softmax(scores: Array) -> Array:
-    exponentials = np.exp(scores - scores.max(axis=1, keepdims=True))
-    return exponentials / exponentials.sum(axis=1, keepdims=True)
-
-
 def _class_priors(y: Array, weights: Array) -> Array:
     """Return the weighted class frequencies; an absent class counts as half a row of weight 1."""
     counts = np.bincount(y, weights)
@@ -90,13 +85,13 @@ def _logistic_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array,
 
 
 def _softmax_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array, Array]:
-    p = _softmax(scores)
+    p = softmax(scores)
     one_hot = y[:, None] == np.arange(scores.shape[1])
     return p - one_hot, p * (1 - p)
 
 
 def _softmax_loss(scores: Array, y: Array, weights: Array) -> Array:
-    return -np.log(np.maximum(_softmax(scores)[np.arange(len(y)), y], 1e-300))
+    return -np.log(np.maximum(softmax(scores)[np.arange(len(y)), y], 1e-300))
 
 
 def _exp(scores: Array) -> Array:
@@ -188,7 +183,7 @@ LOSSES: Final[Mapping[str, Loss]] = {
         start=lambda y, weights: np.log(_class_priors(y, weights)),
         gradient_hessian=_softmax_grad_hess,
         pointwise=_softmax_loss,
-        inverse_link=_softmax,
+        inverse_link=softmax,
     ),
     "squared_error": Loss(
         start=lambda y, weights: np.average(y, weights=weights, keepdims=True),

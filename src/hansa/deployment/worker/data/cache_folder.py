@@ -19,7 +19,6 @@ import os
 import secrets
 import shutil
 import struct
-import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -28,6 +27,7 @@ from typing import Any, Final, NamedTuple, final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from hansa.core.platforms import replacing
 from hansa.deployment.worker.packages import digest_packages
 
 FOLDER: Final = "table-cache"
@@ -139,17 +139,14 @@ class DatasetCache:
                 return
 
             # An entry appears only when it is complete. It is not synced, because no entry outlives the node's process.
-            descriptor, draft = tempfile.mkstemp(dir=self._folder)
-            try:
-                with open(descriptor, "wb") as file:
+            with replacing(self._locate(entry), unique=True) as draft:
+                draft.touch(0o600, exist_ok=False)
+                with draft.open("wb") as file:
                     for index, part in enumerate(parts):
                         nonce = secrets.token_bytes(12)
                         ciphertext = cipher.encrypt(nonce, part, b"%d" % index)
                         file.write(_PART_HEADER.pack(len(ciphertext), nonce))
                         file.write(ciphertext)
-                os.replace(draft, self._locate(entry))
-            finally:
-                _delete(Path(draft))
 
     def _make_room(self, entry: EntryId, size: int) -> bool:
         """Delete the entries of the files' earlier content, then the least recently used; return whether ``size`` fits."""
