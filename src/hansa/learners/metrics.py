@@ -22,14 +22,16 @@ Across parties, a metric equals its value on the pooled examples wherever possib
 
 A built-in metric is a function that the decorator ``_metric`` turns into a :class:`Metric`. If it declares ``sums``, the
 function receives those sufficient statistics instead of targets and scores. A learner uses the module in two steps:
-:func:`resolved` turns its settings into metrics by name, and :func:`measure` computes them.
+:func:`resolved` turns its settings into metrics by name, and :func:`measure` computes them. For sample weights,
+:func:`bind_weights` comes between the two.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial, update_wrapper
 from typing import Any, Final, Literal, TypeAlias, final
 
 import numpy as np
@@ -166,6 +168,40 @@ def _metric(
     return lambda function: Metric(function, better, reads, sums)
 
 
+def bind_weights(metrics: Mapping[str, Metric], weights: Array | None) -> Mapping[str, Metric]:
+    """Return the metrics for rows with sample weights, under which a row of weight 2 counts as two rows.
+
+    Each metric's ``sums``, or else its function, must have the parameter ``weights``.
+
+    >>> measure(bind_weights({"mae": mae}, np.array([3.0, 1.0])), np.zeros(2), np.array([1.0, 5.0]))
+    {'mae': 2.0}
+    """
+    if weights is None:
+        return metrics
+
+    def bind(function: Any) -> Callable[..., Any]:
+        return update_wrapper(partial(function, weights=weights), function)
+
+    return {
+        name: replace(metric, sums=bind(metric.sums))
+        if metric.sums
+        else replace(metric, function=bind(metric.function))
+        for name, metric in metrics.items()
+    }
+
+
+def _mean(per_example: Array, weights: Array | None) -> float:
+    """Return the mean of one or several values for each example."""
+    if weights is None:
+        return float(per_example.mean())
+    return float(np.average(per_example, axis=0, weights=weights).mean())
+
+
+def _weigh(per_example: Array, weights: Array | None) -> Array:
+    """Multiply each example's values by its weight."""
+    return per_example if weights is None else (per_example.T * weights).T
+
+
 # Classification metrics.
 
 
@@ -236,11 +272,11 @@ def _mean_ratio(numerators: Array, denominators: Array, defined: Array) -> float
 
 
 @_metric("larger")
-def accuracy(target: Array, score: Array) -> float:
+def accuracy(target: Array, score: Array, *, weights: Array | None = None) -> float:
     """Return the fraction of correctly classified examples, or of correct labels in a multilabel task."""
     if _is_multilabel(target, score):
-        return float(((score > 0.5) == (target > 0.5)).mean())
-    return float((decided(score) == target).mean())
+        return _mean((score > 0.5) == (target > 0.5), weights)
+    return _mean(decided(score) == target, weights)
 
 
 @_metric("larger")
@@ -296,35 +332,35 @@ def _one_vs_rest(target: Array, score: Array) -> Iterator[tuple[Array, Array]]:
         yield target == 1, score
 
 
-def _macro_average(target: Array, score: Array, binary_metric: Callable[[Array, Array], float]) -> float:
+def _macro_average(
+    target: Array, score: Array, binary_metric: Callable[[Array, Array], float], *, weights: Array | None = None
+) -> float:
     """Macro-average a binary metric over the classes or labels that have both positive and negative examples."""
     per_class = []
     for positive, column in _one_vs_rest(target, score):
-        if 0 < positive.sum() < len(positive):
+        if _weigh(positive, weights).any() and _weigh(~positive, weights).any():
             per_class.append(binary_metric(positive, column))
     return float(np.mean(per_class)) if per_class else float("nan")
 
 
 @_metric("larger")
-def roc_auc(target: Array, score: Array) -> float:
+def roc_auc(target: Array, score: Array, *, weights: Array | None = None) -> float:
     """Return the probability that a positive example scores above a negative one; a tie counts half.
 
     Source: Hanley and McNeil, "The meaning and use of the area under a receiver operating characteristic (ROC) curve",
-    Radiology 1982; by mid-ranks, as the Mann-Whitney statistic.
+    Radiology 1982; computed as the Mann-Whitney statistic.
     """
 
     def binary_metric(positive: Array, column: Array) -> float:
-        # Equal scores share the mean of their ranks.
-        _, inverse, counts = np.unique(column, return_inverse=True, return_counts=True)
-        mid_ranks = np.cumsum(counts) - (counts - 1) / 2.0
-        ranks = mid_ranks[inverse.ravel()]
+        _, ranks = np.unique(column, return_inverse=True)
+        positives = np.bincount(ranks.ravel(), _weigh(positive, weights))
+        negatives = np.bincount(ranks.ravel(), _weigh(~positive, weights))
 
-        n_positive = int(positive.sum())
-        n_negative = len(positive) - n_positive
-        u_statistic = ranks[positive].sum() - n_positive * (n_positive + 1) / 2.0
-        return float(u_statistic / (n_positive * n_negative))
+        negatives_below = negatives.cumsum() - negatives / 2
+        u_statistic = (positives * negatives_below).sum()
+        return float(u_statistic / (positives.sum() * negatives.sum()))
 
-    return _macro_average(target, score, binary_metric)
+    return _macro_average(target, score, binary_metric, weights=weights)
 
 
 @_metric("larger")
@@ -332,51 +368,43 @@ def average_precision(target: Array, score: Array) -> float:
     """Return the average precision ``sum_k (R_k - R_{k-1}) P_k``, with recall R and precision P at threshold k."""
 
     def binary_metric(positive: Array, column: Array) -> float:
-        order = np.argsort(-column, kind="stable")
-        cumulative_tp = np.cumsum(positive[order])
-        n_positive = cumulative_tp[-1]
-
-        # Equal scores share one threshold, which lies after the last of them.
-        is_threshold = np.append(np.diff(column[order]) != 0, True)
-        tp = cumulative_tp[is_threshold]
-        predicted = np.flatnonzero(is_threshold) + 1
-
-        added_tp = np.diff(tp, prepend=0)
-        return float((added_tp * tp / predicted).sum() / n_positive)
+        rows, positives = _cumulative_counts(positive, column)
+        return float((np.diff(positives) * positives[1:] / rows[1:]).sum() / positives[-1])
 
     return _macro_average(target, score, binary_metric)
 
 
-def _cumulative_counts(positive: Array, column: Array) -> tuple[Array, Array]:
+def _cumulative_counts(positive: Array, column: Array, *, weights: Array | None = None) -> tuple[Array, Array]:
     """Return cumulative counts of examples and of positives at each distinct score, descending, with a leading 0."""
     _, ranks = np.unique(-column, return_inverse=True)
     ranks = ranks.ravel()
-    rows = np.append(0.0, np.bincount(ranks).cumsum())
-    positives = np.append(0.0, np.bincount(ranks, positive).cumsum())
+    rows = np.append(0.0, np.bincount(ranks, weights).cumsum())
+    positives = np.append(0.0, np.bincount(ranks, _weigh(positive, weights)).cumsum())
     return rows, positives
 
 
 @_metric("larger")
-def ks(target: Array, score: Array) -> float:
+def ks(target: Array, score: Array, *, weights: Array | None = None) -> float:
     """Return the Kolmogorov-Smirnov statistic: the maximum of ``|TPR - FPR|`` over all thresholds."""
 
     def binary_metric(positive: Array, column: Array) -> float:
-        rows, positives = _cumulative_counts(positive, column)
+        rows, positives = _cumulative_counts(positive, column, weights=weights)
         negatives = rows - positives
         return float(np.abs(positives / positives[-1] - negatives / negatives[-1]).max())
 
-    return _macro_average(target, score, binary_metric)
+    return _macro_average(target, score, binary_metric, weights=weights)
 
 
 @_metric("larger")
-def lift(target: Array, score: Array) -> float:
+def lift(target: Array, score: Array, *, weights: Array | None = None) -> float:
     """Return the top-decile lift: the positive rate among the highest-scoring 10%, divided by the overall rate."""
 
     def binary_metric(positive: Array, column: Array) -> float:
-        lift_by_decile = gains(positive, column)["lift"]
-        return float(lift_by_decile[0])
+        rows, positives = _cumulative_counts(positive, column, weights=weights)
+        captured = np.interp(0.1 * rows[-1], rows, positives) / positives[-1]
+        return float(captured / 0.1)
 
-    return _macro_average(target, score, binary_metric)
+    return _macro_average(target, score, binary_metric, weights=weights)
 
 
 def recall_at_alert_rate(rate: float) -> Metric:
@@ -438,7 +466,7 @@ def gains(target: Array, score: Array, parts: int = 10) -> dict[str, Array]:
 
 
 @_metric("smaller", "probabilities")
-def log_loss(target: Array, score: Array) -> float:
+def log_loss(target: Array, score: Array, *, weights: Array | None = None) -> float:
     """Return the mean of ``-log p(true class)``, with probabilities clipped at 2.2e-16 as in scikit-learn."""
     score = score.astype(np.float64, copy=False)
     if score.ndim == 2 and target.ndim == 1:
@@ -447,7 +475,7 @@ def log_loss(target: Array, score: Array) -> float:
         p_true = np.where(target > 0.5, score, 1.0 - score)
 
     eps = np.finfo(np.float64).eps
-    return float(-np.log(np.clip(p_true, eps, 1.0 - eps)).mean())
+    return -_mean(np.log(np.clip(p_true, eps, 1.0 - eps)), weights)
 
 
 @_metric("smaller", "probabilities")
@@ -467,24 +495,24 @@ def _errors(target: Array, predicted: Array) -> Array:
     return predicted.astype(np.float64) - target
 
 
-def _moments(target: Array, predicted: Array) -> Array:
+def _moments(target: Array, predicted: Array, *, weights: Array | None = None) -> Array:
     """Return n, ``sum y``, ``sum y^2`` and the residual sum of squares, as a flattened array of shape (4, outputs)."""
-    rss = np.square(_errors(target, predicted)).reshape(len(target), -1).sum(axis=0)
+    errors = _errors(target, predicted).reshape(len(target), -1)
     y = target.reshape(len(target), -1).astype(np.float64)
-    count = np.full(len(rss), float(len(target)))
-    return np.concatenate([count, y.sum(axis=0), np.square(y).sum(axis=0), rss])
+    terms = (np.ones_like(y), y, np.square(y), np.square(errors))
+    return np.concatenate([_weigh(term, weights).sum(axis=0) for term in terms])
 
 
 @_metric("smaller", "numbers")
-def mean_squared_error(target: Array, predicted: Array) -> float:
+def mean_squared_error(target: Array, predicted: Array, *, weights: Array | None = None) -> float:
     """Return the mean of the squared errors."""
-    return float(np.square(_errors(target, predicted)).mean())
+    return _mean(np.square(_errors(target, predicted)), weights)
 
 
 @_metric("smaller", "numbers")
-def mean_absolute_error(target: Array, predicted: Array) -> float:
+def mean_absolute_error(target: Array, predicted: Array, *, weights: Array | None = None) -> float:
     """Return the mean of the absolute errors."""
-    return float(np.abs(_errors(target, predicted)).mean())
+    return _mean(np.abs(_errors(target, predicted)), weights)
 
 
 @_metric("smaller", "numbers")

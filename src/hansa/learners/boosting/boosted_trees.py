@@ -23,12 +23,12 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
 from hansa.learners import metrics as measures
 from hansa.learners.boosting.binning import Bins
+from hansa.learners.boosting.concordance import c_index
 from hansa.learners.boosting.encoding import INFERRED_LOSS, decode_trees, encode_trees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize, refit_medians
 from hansa.learners.boosting.losses import LOSS_NAMES, LOSSES, LossName, check_numeric_targets, get_max_step
 from hansa.learners.boosting.packed_trees import PackedTrees, ScoreCache
-from hansa.learners.boosting.weighted_metrics import measure_weighted, require_weighted
 from hansa.learners.training.loss_checks import are_regression_targets, infer_class_count
 
 _SCORES: Final = ScoreCache()
@@ -186,7 +186,14 @@ class BoostedTrees:
 
     def check_weights(self) -> None:
         """Check that the metrics support sample weights."""
-        require_weighted(measures.resolved("BoostedTrees.metrics", self.metrics or (), numbers=None))
+        of_classes = (measures.accuracy, measures.roc_auc, measures.log_loss)
+        of_numbers = (measures.mse, measures.rmse, measures.mae, measures.r2, c_index)
+        for name, metric in measures.resolved("BoostedTrees.metrics", self.metrics or (), numbers=None).items():
+            if metric not in of_classes + of_numbers:
+                raise ConfigError(
+                    f"the metric {name!r} does not support sample weights; use accuracy, roc_auc, log_loss, mse, rmse,"
+                    " mae, r2 or c_index"
+                )
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return the mean ``loss``, and the metrics: by default ``accuracy``, ``mse`` and ``mae``, or ``c_index``."""
@@ -204,7 +211,9 @@ class BoostedTrees:
         if data.weights is None:
             metrics = measures.measure(self._resolve_metrics(), y, loss.inverse_link(scores), numbers=self.numbers)
         elif weights.any():
-            metrics = measure_weighted(self._resolve_metrics(), y, loss.inverse_link(scores), weights)
+            self.check_weights()
+            weighted = measures.bind_weights(self._resolve_metrics(), weights)
+            metrics = measures.measure(weighted, y, loss.inverse_link(scores))
         else:
             return dict.fromkeys(("loss", *self._resolve_metrics()), float("nan"))
 

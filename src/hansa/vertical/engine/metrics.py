@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import numpy as np
 
@@ -13,7 +13,7 @@ from hansa.core.party import Party
 from hansa.core.tensor import Array
 from hansa.learners.boosting.concordance import compute_c_index
 from hansa.learners.evaluation.metric_checks import check_metrics
-from hansa.learners.metrics import measure, values
+from hansa.learners.metrics import bind_weights, mae, measure, mse, r2, values
 
 Targets: TypeAlias = Literal["classes", "numbers", "counts", "medians", "times"]
 """The kind of target that a model predicts."""
@@ -26,22 +26,6 @@ METRICS: Final[Mapping[Targets, tuple[str, ...]]] = {
     "times": ("c_index",),
 }
 """The metrics for each kind of target."""
-_LIFT_FRACTION: Final = 0.1
-"""Lift is measured in the top decile of the scores."""
-
-
-class _RankingMetrics(NamedTuple):
-    """How well scores rank one class above the others.
-
-    Args:
-        roc_auc: the area under the ROC curve.
-        ks: the Kolmogorov-Smirnov statistic, the largest gap between the true and the false positive rate.
-        lift: the frequency of the class in the top decile of the scores, relative to its frequency in all rows.
-    """
-
-    roc_auc: float
-    ks: float
-    lift: float
 
 
 def compute_metrics(kind: Targets, target: Array, predicted: Array, weights: Array | None = None) -> dict[str, float]:
@@ -56,11 +40,9 @@ def compute_metrics(kind: Targets, target: Array, predicted: Array, weights: Arr
         measured = {"c_index": compute_c_index(target, predicted, weights)}
     elif kind != "classes":
         measured = measure_errors(target.astype(np.float64), predicted.reshape(target.shape), weights)
-    elif weights is not None:
-        measured = _measure_weighted_classes(target, predicted.astype(np.float64), weights / weights.sum())
     else:
         metrics = {name: registry.find("metrics", name) for name in METRICS[kind]}
-        measured = values(measure(metrics, target, predicted))
+        measured = values(measure(bind_weights(metrics, weights), target, predicted))
 
     return {f"test_{name}": measured[name] for name in METRICS[kind]}
 
@@ -85,66 +67,14 @@ def check_guest_metrics(me: Party, metrics: Mapping[str, float], rows: Array, ta
 
 def measure_errors(target: Array, predicted: Array, weights: Array | None) -> dict[str, float]:
     """Return the weighted regression metrics for targets and predictions of equal shape."""
-    errors = (predicted - target).reshape(len(target), -1)
-    shifted = (target - target[0]).reshape(errors.shape)  # a large offset would cancel the digits of the variance
+    # A large offset would cancel the digits of the variance in R^2, so the targets are centered.
+    errors = predicted - target
+    shifted = target - target[0]
     centered = shifted - np.average(shifted, axis=0, weights=weights)
-    mse = np.average(errors**2, axis=0, weights=weights)
-    variance = np.average(centered**2, axis=0, weights=weights)
-    mae = np.average(np.abs(errors), axis=0, weights=weights)
 
-    # R^2 is averaged over the outputs that are not constant.
-    r2 = float("nan")
-    if variance.any():
-        varies = variance > 0
-        r2 = float((1 - mse[varies] / variance[varies]).mean())
-
-    return {"root_mean_squared_error": float(np.sqrt(mse.mean())), "mean_absolute_error": float(mae.mean()), "r2": r2}
-
-
-def _measure_weighted_classes(target: Array, predicted: Array, weights: Array) -> dict[str, float]:
-    """Return the classification metrics for weights that sum to 1; ranking metrics are macro-averaged."""
-    labels = target.astype(np.intp)
-    if predicted.ndim == 1:  # the probability of class 1
-        probs = np.column_stack([1 - predicted, predicted])
-        ranked_classes = [1]
-    else:
-        probs = predicted
-        ranked_classes = list(range(probs.shape[1]))
-
-    per_class = [_measure_ranking(probs[:, label], labels == label, weights) for label in ranked_classes]
-    defined = [metrics for metrics in per_class if metrics is not None]
-    if defined:
-        roc_auc, ks, lift = np.mean(defined, axis=0).tolist()
-    else:
-        roc_auc = ks = lift = float("nan")
-
-    eps = np.finfo(np.float64).eps
-    label_probs = np.clip(probs[np.arange(len(labels)), labels], eps, 1 - eps)
+    metrics = bind_weights({"mse": mse, "mae": mae, "r2": r2}, weights)
     return {
-        "roc_auc": roc_auc,
-        "ks": ks,
-        "lift": lift,
-        "accuracy": float(weights @ (probs.argmax(axis=1) == labels)),
-        "log_loss": float(-weights @ np.log(label_probs)),
+        "root_mean_squared_error": float(np.sqrt(metrics["mse"](target, predicted))),
+        "mean_absolute_error": metrics["mae"](target, predicted),
+        "r2": metrics["r2"](centered, centered + errors),
     }
-
-
-def _measure_ranking(scores: Array, is_positive: Array, weights: Array) -> _RankingMetrics | None:
-    """Return the metrics of a weighted ROC curve; None unless both positives and negatives have weight."""
-    # Rows with equal scores share a rank, and so one point of the curve.
-    _, ranks = np.unique(-scores, return_inverse=True)
-
-    # The weights of the true and false positives at each threshold, from the highest. They end at the classes' totals.
-    tp = np.append(0.0, np.bincount(ranks, weights * is_positive).cumsum())
-    fp = np.append(0.0, np.bincount(ranks, weights * ~is_positive).cumsum())
-    if not tp[-1] or not fp[-1]:
-        return None
-
-    tpr = tp / tp[-1]
-    fpr = fp / fp[-1]
-    selected_fraction = tp + fp  # the weights sum to 1
-    return _RankingMetrics(
-        roc_auc=float(np.trapezoid(tpr, fpr)),
-        ks=float(np.abs(tpr - fpr).max()),
-        lift=float(np.interp(_LIFT_FRACTION, selected_fraction, tpr) / _LIFT_FRACTION),
-    )
