@@ -344,8 +344,7 @@ def test_file_is_parsed_again_after_an_upgrade(node, path, monkeypatch):
 
 
 def test_full_disk_leaves_no_entry_and_fails_no_run(node, path, monkeypatch):
-    def open_on_full_disk(descriptor, mode):
-        os.close(descriptor)
+    def open_on_full_disk(draft, mode):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(cache_folder, "open", open_on_full_disk, raising=False)

@@ -12,7 +12,8 @@ import io
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, final
+from functools import cached_property
+from typing import Any, Final, NamedTuple, final
 
 import numpy as np
 
@@ -50,7 +51,7 @@ class Block(NamedTuple):
 
 
 @final
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Tokenizer:
     """Tokenizes the blocks of one file. A block is UTF-8 text without NUL, whose lines end with LF or CRLF.
 
@@ -81,10 +82,23 @@ class Tokenizer:
         texts = {column: columns[column] for column in textual}
         return Block(_read_numbers(columns, list(numeric)), texts, row_lines, n_lines)
 
+    @cached_property
+    def _arrow_options(self) -> tuple[Any, Any, Any]:
+        """The options under which PyArrow returns every field as it is spelled."""
+        import pyarrow as pa
+        from pyarrow.csv import ConvertOptions, ParseOptions, ReadOptions
+
+        names = list(map(str, range(self.width)))
+        return (
+            ReadOptions(column_names=names, use_threads=False),
+            ParseOptions(delimiter=self.delimiter),
+            ConvertOptions(column_types=dict.fromkeys(names, pa.large_string()), null_values=[], check_utf8=False),
+        )
+
     def _split_with_arrow(self, data: bytes, line_ends: Array) -> list[ArrowStrings] | None:
         """Return the fields of each column, or None unless each line is a row that :mod:`csv` would split alike."""
         import pyarrow as pa
-        from pyarrow.csv import ConvertOptions, ParseOptions, ReadOptions, open_csv
+        from pyarrow.csv import open_csv
 
         # PyArrow would remove a byte-order mark, although the block is not the start of the file.
         if data.startswith(codecs.BOM_UTF8) or not _has_regular_quotes(data, self.delimiter):
@@ -97,14 +111,10 @@ class Tokenizer:
 
         # Unlike read_csv, open_csv leaves the process's signal handlers alone. It briefly reserves the block's size for
         # each column, which PyArrow's default allocator handles well, but which would fragment glibc's heap.
-        names = list(map(str, range(self.width)))
+        read_options, parse_options, convert_options = self._arrow_options
+        read_options.block_size = len(data)
         try:
-            reader = open_csv(
-                buffer,
-                ReadOptions(column_names=names, block_size=len(data), use_threads=False),
-                ParseOptions(delimiter=self.delimiter),
-                ConvertOptions(column_types=dict.fromkeys(names, pa.large_string()), check_utf8=False),
-            )
+            reader = open_csv(pa.BufferReader(buffer), read_options, parse_options, convert_options)
             columns: list[ArrowStrings] = reader.read_next_batch().columns
         except (pa.ArrowInvalid, StopIteration):
             return None
@@ -114,7 +124,8 @@ class Tokenizer:
 
         # Only a long line can have a long field, and lines are faster to measure.
         limit = csv.field_size_limit()
-        if np.diff(line_ends, prepend=0).max() > limit and max(map(measure_longest, columns)) > limit:
+        longest_line = np.diff(line_ends).max(initial=line_ends[0])
+        if longest_line > limit and max(map(measure_longest, columns)) > limit:
             return None
 
         return columns

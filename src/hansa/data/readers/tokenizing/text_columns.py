@@ -50,17 +50,20 @@ class TextColumnBuilder:
     def __init__(self) -> None:
         self._parts: list[Sequence[str]] = []
         self._pending: list[ArrowStrings] = []  # the fields of the blocks after the last part
+        self._pending_rows = 0
         self._has_long_text = False
 
     def extend(self, fields: ArrowStrings) -> None:
         """Append a block's fields."""
-        if sum(map(len, self._pending)) >= _ROWS_PER_PART and len(fields):
+        if self._pending_rows >= _ROWS_PER_PART and len(fields):
             self._store_pending()
         self._pending.append(fields)
+        self._pending_rows += len(fields)
 
     def _store_pending(self) -> None:
         fields = concatenate_strings(self._pending)
         self._pending = []
+        self._pending_rows = 0
 
         self._has_long_text |= measure_longest(fields) > MAX_BYTES
         if len(compute("unique", fields[:_SAMPLE_ROWS])) <= _MAX_SAMPLED_CATEGORIES:

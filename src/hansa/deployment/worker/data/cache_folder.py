@@ -141,7 +141,7 @@ class DatasetCache:
             # An entry appears only when it is complete. It is not synced, because no entry outlives the node's process.
             with replacing(self._locate(entry), unique=True) as draft:
                 draft.touch(0o600, exist_ok=False)
-                with draft.open("wb") as file:
+                with open(draft, "wb") as file:
                     for index, part in enumerate(parts):
                         nonce = secrets.token_bytes(12)
                         ciphertext = cipher.encrypt(nonce, part, b"%d" % index)
