@@ -67,8 +67,6 @@ HOUR: Final = 3600.0
 """The longest sleep between two checks whether a certificate is due, in seconds."""
 RETRY_DELAY: Final = 60.0
 """Seconds before retrying a failed certificate renewal or checkpoint publication."""
-_ADDRESS_LINES: Final = {"listen": 'listen = "127.0.0.1:7400"', "address": 'address = ""', "tunnel": 'listen = ""'}
-"""The line of the ``hub.toml`` template that holds each address."""
 
 
 def hub_settings(home: Path, listen: str = "", address: str = "", *, tunnel: str = "") -> HubSettings:
@@ -103,15 +101,15 @@ def hub_settings(home: Path, listen: str = "", address: str = "", *, tunnel: str
 
 def _hub_text(overrides: Mapping[str, object]) -> str:
     """Return the ``hub.toml`` template with these addresses substituted."""
-    text = template_hub()
-    for name, value in overrides.items():
-        # The line break keeps `listen` from matching the end of another key, such as `metrics_listen`.
-        line = "\n" + _ADDRESS_LINES[name]
-        assert line in text
-        key, _, _ = line.partition(" = ")
-        text = text.replace(line, f'{key} = "{value}"', 1)
+    import tomlkit
 
-    return text
+    document: Any = tomlkit.parse(template_hub())
+    for name, address in overrides.items():
+        if name == "tunnel":
+            document["tunnel"]["listen"] = str(address)
+        else:
+            document[name] = str(address)
+    return tomlkit.dumps(document)
 
 
 def found_federation(home: Path, federation: str, operator: str, settings: HubSettings) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from hansa.core.site import EXCHANGE_FOLDER
 from hansa.core.untrusted_folder import UntrustedFolder
@@ -60,7 +60,6 @@ from hansa.monitoring.spans import AddSpan
 
 NODE_FILE = "node.toml"
 """The name of the settings file in a node's home."""
-_GATEWAY_ADDRESS_LINE: Final = 'listen = "127.0.0.1:7500"'
 _PRELOADS: Final = {"torch": "torch", "sklearn": "sklearn.linear_model"}
 """The package that a worker preloads for each learner, before it is assigned a party."""
 
@@ -99,17 +98,19 @@ def gateway_settings(home: Path, listen: str = "") -> NodeSettings:
     address = Address.of(listen) if listen else None
     file = home / NODE_FILE
     if has_identity(home) and (not file.exists() or file.read_bytes() == template_node().encode()):
-        text = template_gateway()
+        import tomlkit
+
+        document: Any = tomlkit.parse(template_gateway())
         if address is not None:
-            text = text.replace(_GATEWAY_ADDRESS_LINE, f'listen = "{address}"', 1)
-        write_private(file, text.encode(), replace=True)
+            document["gateway"]["listen"] = str(address)
+        write_private(file, tomlkit.dumps(document).encode(), replace=True)
 
     settings = node_settings(home)
     if address is not None:
         return replace(settings, gateway=replace(settings.gateway, listen=address))
     if settings.gateway.listen is None:
         raise ConfigError(
-            f"{file} describes a node that is no gateway; set [gateway] {_GATEWAY_ADDRESS_LINE} there, or delete the "
+            f'{file} describes a node that is no gateway; set [gateway] listen = "127.0.0.1:7500" there, or delete the '
             "file to get a gateway's settings and policy"
         )
     return settings
