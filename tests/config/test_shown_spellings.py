@@ -41,6 +41,11 @@ ONLY_IN_CONTEXT = {
 """The former spellings that are also words or current names, each with a pattern of its former use."""
 
 
+def strip_layout(text):
+    """Remove the margins, line breaks and quotes in which ``help()`` differs between versions of Python."""
+    return re.sub(r"""[\s|'"\\]""", "", text)
+
+
 def compile_former_words():
     """Return a pattern of the former spellings that can be recognised without knowing their table."""
     words = {former for names in spellings.NAMES.values() for former in names.values()}
@@ -164,4 +169,5 @@ def test_help_shows_the_standard_spelling(group):
             signature = str(inspect.signature(documented))
             assert not formers & set(re.findall(r"(\w+): ", signature)), name
             assert not re.search(r"missing: \S+ = 'refuse'", signature), name
-            assert signature in pydoc.render_doc(documented, renderer=pydoc.plaintext) or not formers
+            shown = pydoc.render_doc(documented, renderer=pydoc.plaintext)
+            assert strip_layout(signature) in strip_layout(shown) or not formers

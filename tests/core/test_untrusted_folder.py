@@ -133,12 +133,12 @@ def test_deep_and_read_only_tree_is_rejected_and_removed(folder, tmp_path):
 
 def test_answer_reads_like_safetensors_and_survives_truncation(folder):
     dtypes = ("?", "u1", "i1", "u2", "i2", "u4", "i4", "u8", "i8", "f2", "f4", "f8")
-    tensors = {dtype: np.arange(6000).reshape(2, -1).astype(dtype) for dtype in dtypes}
+    tensors = {dtype: np.arange(40_000).reshape(2, -1).astype(dtype) for dtype in dtypes}  # above the read buffer
     tensors |= {"scalar": np.array(1.5), "empty": np.zeros((0, 3))}
     folder.publish("answer", save(tensors, {"key": "value"}))
 
-    with folder.open("answer", 10**6) as stream:
-        answer = TensorFile(stream, 10**6)
+    with folder.open("answer", 10**7) as stream:
+        answer = TensorFile(stream, 10**7)
         assert answer.metadata() == {"key": "value"}
         for name, tensor in tensors.items():
             np.testing.assert_array_equal(answer.get_tensor(name), tensor, strict=True)

@@ -6,7 +6,6 @@ the records, :mod:`hansa._compat.former_attributes` derives the attributes in tu
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
@@ -16,6 +15,7 @@ from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, F
 from hansa.core.capabilities.lookup import find_declaration
 from hansa.core.capabilities.optimizer import OptimizerInfo
 from hansa.core.capabilities.records import Capabilities, Requirements, TrainingSetting
+from hansa.core.introspection import get_signature
 from hansa.core.learner import (
     SupportsGradients,
     SupportsPredict,
@@ -135,7 +135,7 @@ def _describe_optimizer(learner: Any) -> OptimizerInfo | None:
 
 def _read_settings(learner: Any) -> dict[str, TrainingSetting]:
     """Return the training settings that the learner has under their usual names."""
-    parameters = inspect.signature(type(learner).__init__).parameters
+    parameters = get_signature(type(learner).__init__).parameters
 
     kinds: dict[str, type] = {"batch_size": int, "epochs": int}
     if _describe_optimizer(learner) is not None:

@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar, cast, final
 
 from hansa.config.signatures import with_both_spellings
 from hansa.config.spellings import COMPONENTS, Renames, given_twice, renames_in, renames_of
+from hansa.core.introspection import get_annotations, get_signature
 from hansa.core.renames.classes import list_former_fields
 from hansa.core.renames.keywords import accept_former_keywords
 from hansa.errors import ConfigError
@@ -149,7 +150,7 @@ def _adapt_subclasses(base: Any) -> None:
 def _rename_overrides(subclass: Any) -> None:
     """Make a field that a subclass declares under its standard name override the inherited field."""
     renames = renames_of(subclass)
-    annotations = inspect.get_annotations(subclass)
+    annotations = get_annotations(subclass)
     overridden = renames.settings.keys() & annotations.keys()
     if not overridden:
         return
@@ -170,7 +171,7 @@ class _ConstructorSignature:
         if _IS_ADAPTED not in vars(owner):
             _adapt_generated_methods(owner)
 
-        signature = inspect.signature(owner.__init__)
+        signature = get_signature(owner.__init__)
         _, *parameters_after_self = signature.parameters.values()
         return signature.replace(parameters=parameters_after_self)
 
@@ -226,7 +227,7 @@ def _accept_keywords(
         return ConfigError(f"{title}: {given_twice(standard, former)}")
 
     call = accept_former_keywords(function, renames.settings, fields=fields, make_error=make_error)
-    vars(call)["__signature__"] = with_both_spellings(_with_plain_defaults(inspect.signature(function)), renames)
+    vars(call)["__signature__"] = with_both_spellings(_with_plain_defaults(get_signature(function)), renames)
     return call
 
 

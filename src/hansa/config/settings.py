@@ -22,6 +22,7 @@ from hansa.config.docstrings import parse_descriptions
 from hansa.config.schema import list_setting_fields, resolve_hints
 from hansa.config.spellings import renames_of
 from hansa.core.capabilities import TrainingSetting
+from hansa.core.introspection import get_signature
 from hansa.core.terms import PartyCount, PartyShare, Quorum
 from hansa.errors import ConfigError
 
@@ -88,7 +89,7 @@ def _read_defaults(part: Any) -> dict[str, Any]:
         return {field.name: _get_default(field) for field in list_setting_fields(part)}
 
     defaults = {}
-    parameters = list(inspect.signature(part).parameters.values())
+    parameters = list(get_signature(part).parameters.values())
     for parameter in parameters[1:]:
         if parameter.kind is not parameter.VAR_KEYWORD:
             defaults[parameter.name] = REQUIRED if parameter.default is parameter.empty else parameter.default

@@ -10,7 +10,6 @@ from __future__ import annotations
 import difflib
 import glob
 import importlib
-import inspect
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -25,6 +24,7 @@ import numpy as np
 
 from hansa.config import registry
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact, split_path, split_source
+from hansa.core.introspection import get_signature
 from hansa.core.study import Study
 from hansa.data.dataset import Dataset, arrays
 from hansa.data.federated import FederatedData
@@ -188,13 +188,13 @@ def _parse_sql_options(location: str, query: str) -> tuple[str, list[tuple[str, 
 
 def _is_sql_option(key: str) -> bool:
     """Return whether a key is meant for the ``sql`` source. A misspelled option counts, because a driver may ignore it."""
-    options = inspect.signature(table_sources.sql).parameters
+    options = get_signature(table_sources.sql).parameters
     return bool(difflib.get_close_matches(key, options, n=1, cutoff=_MISSPELLING_SIMILARITY))
 
 
 def _require_options(source_name: str, function: Source, names: Collection[str]) -> None:
     """Raise a :class:`DataError` unless a reader accepts every option. Its first parameter is the location, not an option."""
-    parameters = list(inspect.signature(function).parameters.values())[1:]
+    parameters = list(get_signature(function).parameters.values())[1:]
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
         return
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -10,6 +9,7 @@ from hashlib import sha256
 from typing import Any, Final, final
 
 from hansa.artifacts.manifest import Manifest
+from hansa.core.introspection import get_signature
 from hansa.errors import ConfigError
 from hansa.plan import DataSpec, Plan
 from hansa.search.grid_design import Configuration
@@ -123,7 +123,7 @@ def make_cell(
 
 def _check_arguments(function: Any, keywords: Mapping[str, Any]) -> None:
     try:
-        inspect.signature(function).bind(0, **keywords)
+        get_signature(function).bind(0, **keywords)
     except TypeError as error:
         parameters = ", ".join(["seed", *keywords])
         raise ConfigError(f"the data function must take the arguments ({parameters}): {error}") from None

@@ -22,6 +22,7 @@ from typing import Any, Final, NoReturn, final
 from hansa._compat.importer import warn_deprecated
 from hansa._compat.v0_1 import stages
 from hansa._compat.v0_1.renames import Function, add_method, declare_former, on_subclass, resolve
+from hansa.core.introspection import get_annotations, get_signature
 
 _ROLE_ORDER: Final = ("program", "receives", "starts", "invitations", "many", "peers", "saves", "continuous")
 """The positional parameters of ``Role`` in 0.1.0."""
@@ -87,7 +88,7 @@ def _adapt_role(role: Any) -> None:
 
         current_init(self, *args, **kwargs)
 
-    signature = inspect.signature(current_init)
+    signature = get_signature(current_init)
     parameters = {**signature.parameters, "many": signature.parameters["several"].replace(name="many")}
     declare_former(initialize, signature.replace(parameters=[parameters[name] for name in ("self", *_ROLE_ORDER)]))
     role.__init__ = initialize
@@ -218,7 +219,7 @@ def adapt_party(module: ModuleType) -> None:
         warn_deprecated(f"the Party {kind.__name__} without secret, sign and verify", "a class that implements them")
         for name, default in (("agreement", bytes(32)), ("inputs", MappingProxyType({}))):
             is_defined = any(name in vars(base) for base in kind.__mro__)
-            if not is_defined and name not in inspect.get_annotations(kind):
+            if not is_defined and name not in get_annotations(kind):
                 setattr(kind, name, default)
 
     on_subclass(party, adapt_subclass)

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeAlias, TypeVar, final
 
 from hansa._compat.importer import warn_deprecated
 from hansa._compat.v0_1 import tables
+from hansa.core.introspection import get_annotations, get_signature
 
 Function: TypeAlias = Callable[..., Any]
 T = TypeVar("T")
@@ -114,7 +115,7 @@ def accept_keywords(function: Function, renamed: Mapping[str, str]) -> Function:
                 kwargs[renamed[old]] = kwargs.pop(old)
         return function(*args, **kwargs)
 
-    signature = inspect.signature(function)
+    signature = get_signature(function)
     declare_former(call, *(_with_former_name(signature, {old: new}) for old, new in renamed.items()))
     return call
 
@@ -125,7 +126,7 @@ def _attach_method(kind: type, old: str, new: str, keywords: Mapping[str, str]) 
     def call(self: object, *args: Any, **kwargs: Any) -> Any:
         return getattr(self, new)(*args, **{keywords.get(name, name): value for name, value in kwargs.items()})
 
-    vars(call)["__signature__"] = _with_former_name(inspect.signature(getattr(kind, new)), keywords)
+    vars(call)["__signature__"] = _with_former_name(get_signature(getattr(kind, new)), keywords)
     add_method(kind, old, call, f"{kind.__name__}.{new}")
 
 
@@ -183,7 +184,7 @@ class Computed:
         # A dataclass takes whatever its class inherits under a field's name for that field's default, so the attribute
         # is hidden on a class that declares such a field.
         if instance is None:
-            is_field_of_owner = self._on_class and self._name in inspect.get_annotations(owner)
+            is_field_of_owner = self._on_class and self._name in get_annotations(owner)
             if not self._on_class or is_field_of_owner:
                 raise AttributeError(self._name)
 
@@ -206,7 +207,7 @@ def _accept_order(kind: Any, order: list[str], markers: Mapping[str, type | str]
     the former type shows that a call means the former order.
     """
     current_init = kind.__init__
-    signature = inspect.signature(current_init)
+    signature = get_signature(current_init)
     current_order = list(signature.parameters)[1:]
 
     # The two orders agree on the first `n_shared` parameters.

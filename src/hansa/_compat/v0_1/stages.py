@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple, get_args
 from hansa._compat.importer import warn_deprecated
 from hansa._compat.v0_1.renames import Computed, Function, declare_former, on_subclass, resolve
 from hansa._compat.v0_1.stage_flow import check_flow, derive_flow
+from hansa.core.introspection import get_signature
 from hansa.errors import ConfigError
 
 
@@ -92,7 +93,7 @@ def _adapt_subclass(kind: Any, translators: Mapping[str, Function]) -> bool:
 def _takes(method: Function, count: int) -> bool:
     """Return whether a method can be called with ``count`` positional arguments after ``self``."""
     try:
-        inspect.signature(method).bind(*range(count + 1))
+        get_signature(method).bind(*range(count + 1))
     except TypeError:
         return False
     return True
@@ -162,7 +163,7 @@ def _accept_former_call(kind: Any, name: str, former_call: Function) -> None:
     dispatch = wraps(method)(_make_dispatcher(name, method, call_former))
 
     # Introspection shows the current signature, with the state optional because a former call omits it.
-    *required, state_parameter = inspect.signature(method).parameters.values()
+    *required, state_parameter = get_signature(method).parameters.values()
     vars(dispatch)["__signature__"] = inspect.Signature([*required, state_parameter.replace(default=None)])
     declare_former(dispatch, _signature(former))
     setattr(kind, name, dispatch)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, Final, TypeVar
@@ -10,6 +9,7 @@ from typing import Any, Final, TypeVar
 from hansa.core.capabilities.records import Capabilities, Requirements
 from hansa.core.capabilities.updates import UpdateHandling
 from hansa.core.capabilities.weights import WeightHandling
+from hansa.core.introspection import get_signature
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.site import uses_site
 
@@ -98,7 +98,7 @@ def find_declaration(component: Any, method: str, kind: type[Record]) -> Record 
 
 def _needs_arguments(function: Callable[..., object]) -> bool:
     try:
-        inspect.signature(function).bind()
+        get_signature(function).bind()
     except TypeError:
         return True
     return False

@@ -17,6 +17,7 @@ import numpy as np
 from msgspec import structs
 
 from hansa.core.examples import Examples, LocalData
+from hansa.core.introspection import get_signature
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.core.update import Update
@@ -137,7 +138,7 @@ def applies_scaling(learner_class: T) -> T:
     """
     wrap = cache(_wrap_method)  # a method and its former name stay one object
     for name, method in list(vars(learner_class).items()):
-        if inspect.isfunction(method) and not name.startswith("_") and "params" in inspect.signature(method).parameters:
+        if inspect.isfunction(method) and not name.startswith("_") and "params" in get_signature(method).parameters:
             setattr(learner_class, name, wrap(method))
 
     learner_class.applies_scaling = True  # type: ignore[attr-defined]
@@ -146,7 +147,7 @@ def applies_scaling(learner_class: T) -> T:
 
 def _wrap_method(method: Callable[..., Any]) -> Callable[..., Any]:
     """Return a method that passes on a model without its scaling, so that calls between methods scale only once."""
-    names = list(inspect.signature(method).parameters)
+    names = list(get_signature(method).parameters)
     position = names.index("params")
 
     @wraps(method)

@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping
 from types import MemberDescriptorType
 from typing import Any, Final, TypeVar, final
 
+from hansa.core.introspection import get_annotations, get_signature
 from hansa.core.renames.keywords import accept_former_keywords
 from hansa.core.renames.table import FormerNames
 
@@ -77,14 +78,14 @@ def _add_other_name(kind: type, standard: str, former: str) -> None:
                 _define_like(kind, new_name=other, parent=parent, name=name, is_standard=name == standard)
                 return
 
-    if standard in inspect.get_annotations(kind):  # declared, but without a value
+    if standard in get_annotations(kind):  # declared, but without a value
         setattr(kind, former, _OtherName(former, standard, _MISSING))
 
 
 def _define_like(kind: type, new_name: str, parent: type, name: str, *, is_standard: bool) -> None:
     """Define ``new_name`` in ``kind`` as ``name`` is defined in ``parent``. ``is_standard`` says which name ``name`` is."""
     definition = vars(parent)[name]
-    is_field = name in inspect.get_annotations(parent)
+    is_field = name in get_annotations(parent)
     is_method_or_property = hasattr(type(definition), "__get__") and not is_field
     if is_method_or_property:
         setattr(kind, new_name, definition)
@@ -152,7 +153,7 @@ def _keep_former_fields(base: Any, former_names: Mapping[str, str]) -> None:
             object.__setattr__(self, name, value)
 
     # inspect.signature prefers a class's __new__ to its __init__, so it must show the constructor's parameters.
-    vars(new)["__signature__"] = inspect.signature(base.__init__)
+    vars(new)["__signature__"] = get_signature(base.__init__)
     base.__new__ = staticmethod(new)
     base.__setstate__ = set_state
 

@@ -14,6 +14,7 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
+from hansa.core.introspection import get_signature
 from hansa.core.renames.signatures import with_former_names
 
 Function: TypeAlias = Callable[..., Any]
@@ -38,7 +39,7 @@ def accept_former_keywords(
         fields: for a constructor, the names of the dataclass's fields.
         make_error: maps both names of a parameter that was given twice to the exception to raise; by default a ``TypeError``.
     """
-    signature = inspect.signature(function)
+    signature = get_signature(function)
     standard_names = {former: standard for standard, former in former_names.items()}
 
     # This maps both names of a parameter to the one that the function declares.

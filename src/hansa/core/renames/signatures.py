@@ -21,6 +21,11 @@ class _RenamedParameter(inspect.Parameter):
     def __str__(self) -> str:
         return str(self.standard)
 
+    def _format(self, **options: Any) -> str:
+        # From Python 3.14 on, a signature prints its parameters with this method.
+        standard: Any = self.standard
+        return str(standard._format(**options))
+
 
 def as_released(standard: inspect.Parameter, name: str, default: Any) -> inspect.Parameter:
     """Return a parameter that has the ``name`` and ``default`` of an earlier release, and prints as ``standard``."""

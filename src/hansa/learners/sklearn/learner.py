@@ -12,7 +12,6 @@ Throughout the module, ``classes`` is the number of classes, or None for a regre
 
 from __future__ import annotations
 
-import inspect
 import re
 import warnings
 from collections.abc import Mapping, Sequence
@@ -33,6 +32,7 @@ from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields, plain_value, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples
+from hansa.core.introspection import get_signature
 from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
 from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
@@ -286,7 +286,7 @@ class Sklearn:
 
         estimator = _make_estimator(self)
         train = estimator.fit if isinstance(estimator, SOLVER_MODELS) else estimator.partial_fit
-        if "sample_weight" not in inspect.signature(train).parameters:
+        if "sample_weight" not in get_signature(train).parameters:
             raise ConfigError(
                 f"{_estimator_name(self)} does not support sample weights in scikit-learn {sklearn.__version__}; install 1.7 or later, or use MLP"
             )
@@ -352,7 +352,7 @@ def _store_by_import_path(learner: Sklearn) -> None:
 
 def _get_changed_settings(estimator: Any) -> dict[str, Any]:
     """Return the settings that differ from their defaults, except ``random_state``."""
-    parameters = inspect.signature(type(estimator)).parameters
+    parameters = get_signature(type(estimator)).parameters
     changed = {}
     for name, value in estimator.get_params(deep=False).items():
         default = parameters[name].default
@@ -369,7 +369,7 @@ def _make_estimator(learner: Sklearn) -> Any:
         raise _unsupported_error(learner.estimator)
 
     params = dict(learner.params)
-    parameters = inspect.signature(kind).parameters
+    parameters = get_signature(kind).parameters
     for key in params:
         if key not in parameters:
             raise ConfigError(f"{_estimator_name(learner)} has no setting {key!r}; {nearest(key, parameters)}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import inspect
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Mapping
@@ -17,6 +16,7 @@ from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Capabilities, check_work
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import ADDED_LAYERS, require_finite
+from hansa.core.introspection import get_signature
 from hansa.core.learner import LocalWork, Metrics
 from hansa.core.learner.work import apply_start_value
 from hansa.core.model.layers import LayerGroup
@@ -273,7 +273,7 @@ class HuggingFace:
         return self.trainer
 
     def _gets_datasets(self, data: LocalData) -> bool:
-        return data.has_loader and "train_dataset" in inspect.signature(self._get_factory()).parameters
+        return data.has_loader and "train_dataset" in get_signature(self._get_factory()).parameters
 
     def _call_factory(self, model: nn.Module, data: LocalData, trains: bool) -> Any:
         if self._gets_datasets(data):

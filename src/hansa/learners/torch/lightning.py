@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -18,6 +17,7 @@ from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples, LocalData
+from hansa.core.introspection import get_signature
 from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
 from hansa.core.learner.work import apply_start_value
 from hansa.core.model.layers import LayerGroup
@@ -433,7 +433,7 @@ def _validate_with_training_step(module: Any) -> None:
     """Make ``Trainer.validate`` run ``training_step``, with the batch transfer hooks but without logging."""
     vars(module).update(dict.fromkeys(_MUTED, lambda *_, **__: None))
     step = module.training_step
-    takes_index = len(inspect.signature(module.training_step).parameters) > 1
+    takes_index = len(get_signature(module.training_step).parameters) > 1
 
     def validation_step(batch: Any, batch_idx: int, dataloader_idx: int = 0) -> Any:
         return step(batch, batch_idx) if takes_index else step(batch)

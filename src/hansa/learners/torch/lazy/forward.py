@@ -30,6 +30,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
+from hansa.core.introspection import get_signature
 from hansa.errors import ConfigError, DataError
 from hansa.learners.torch.engines.step.batch import Batch, Prediction
 from hansa.learners.torch.loop.batches import get_input_dtype
@@ -71,7 +72,7 @@ class ModelCaller:
         self._by_keyword = module.model if isinstance(module, Adapted) else module  # the module that takes keywords
 
         try:
-            parameters = list(inspect.signature(self._by_keyword.forward).parameters.values())
+            parameters = list(get_signature(self._by_keyword.forward).parameters.values())
         except ValueError:  # a traced module has no signature
             parameters = []
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -12,6 +11,7 @@ import torch
 from torch import nn
 
 from hansa.client.torch.gradient_hook import GradientHook
+from hansa.core.introspection import get_signature
 from hansa.core.learner import LocalWork
 from hansa.errors import ConfigError
 from hansa.learners.torch.loop.context import ClientContext
@@ -30,7 +30,7 @@ class _StepLimitReached(BaseException):
 def call_loop(name: str, function: Loop, module: nn.Module, batches: Iterable[Any], context: ClientContext) -> Any:
     """Call the user's function, with the context if it requires a third argument."""
     loop = import_object(function, f"TorchLoop.{name}") if isinstance(function, str) else function
-    signature = inspect.signature(loop)
+    signature = get_signature(loop)
     parameter = signature.parameters.get("context")
     if parameter is not None and parameter.kind is parameter.KEYWORD_ONLY and parameter.default is parameter.empty:
         return loop(module, batches, context=context)

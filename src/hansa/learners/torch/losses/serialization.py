@@ -10,7 +10,6 @@ Settings such as class weights are thus saved in the plan file and covered by it
 
 from __future__ import annotations
 
-import inspect
 import sys
 import types
 from collections.abc import Callable, Mapping
@@ -25,6 +24,7 @@ from torch import nn
 
 from hansa.config import registry
 from hansa.config.schema import ASIDE
+from hansa.core.introspection import get_signature
 from hansa.errors import ConfigError, nearest
 
 NAMED: Final[Mapping[str, type[nn.Module]]] = {
@@ -117,7 +117,7 @@ def build_loss(name: str, settings: Mapping[str, Any]) -> Callable[..., Any]:
     if not isinstance(kind, type):
         return partial(kind, **to_tensor_settings(settings)) if settings else kind
 
-    parameters = [parameter for parameter in inspect.signature(kind).parameters if parameter not in _DEPRECATED_ARGS]
+    parameters = [parameter for parameter in get_signature(kind).parameters if parameter not in _DEPRECATED_ARGS]
     for setting in settings:
         if setting not in parameters:
             raise ConfigError(f"Torch.loss {name!r} has no setting {setting!r}; {nearest(setting, parameters)}")
@@ -235,7 +235,7 @@ def _settings(loss: nn.Module) -> dict[str, Any] | None:
     """Recover the loss's non-default constructor arguments; None if they do not reproduce it."""
     kind = type(loss)
     settings = {}
-    for name, parameter in inspect.signature(kind).parameters.items():
+    for name, parameter in get_signature(kind).parameters.items():
         value = getattr(loss, name, parameter.default)
         is_variadic = parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
         if name in _DEPRECATED_ARGS or value is parameter.default or is_variadic:

@@ -6,12 +6,13 @@ over the batch axis.
 
 from __future__ import annotations
 
-import inspect
 import warnings
 from typing import Any, Final
 
 from torch import fx, nn
 from torch.nn.modules.batchnorm import _BatchNorm
+
+from hansa.core.introspection import get_signature
 
 _REDUCING: Final = frozenset(
     (
@@ -76,7 +77,7 @@ def trace_inputs(module: nn.Module) -> fx.Graph | None:
     """Return the FX graph of a ``forward`` with any number of inputs; None if it cannot be traced."""
     try:
         # FX would trace a flag as true, whatever its default.
-        defaults = {name: p.default for name, p in inspect.signature(module.forward).parameters.items()}
+        defaults = {name: p.default for name, p in get_signature(module.forward).parameters.items()}
         flags = {name: default for name, default in defaults.items() if isinstance(default, bool | int | float | str)}
         with warnings.catch_warnings(action="ignore"):
             return fx.Tracer().trace(module, flags or None)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, final
 
@@ -11,6 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Sampler, TensorDataset
 
 from hansa.core.examples import Examples, LocalData
+from hansa.core.introspection import get_signature
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
 from hansa.learners.torch.model.loading import import_object
@@ -39,7 +39,7 @@ def call_with_options(setting: str, factory: str | Callable[..., Any], data: Exa
     """
     function = import_object(factory, setting) if isinstance(factory, str) else factory
     options = require_options(setting, data).options
-    signature = inspect.signature(function)
+    signature = get_signature(function)
     try:
         call = signature.bind(*arguments, **options)
     except TypeError as error:
@@ -72,7 +72,7 @@ def call_with_datasets(factory: Callable[..., Any], data: LocalData, trains: boo
         "eval_dataset": eval_dataset,
         "data_collator": getattr(source, "collate_fn", None),
     }
-    parameters = inspect.signature(factory).parameters
+    parameters = get_signature(factory).parameters
 
     return factory(model, **{name: value for name, value in offered.items() if name in parameters})
 
