@@ -99,13 +99,13 @@ def simulation_needs(
 
 def daemon_needs(file: Path) -> Iterator[Need]:
     """Yield what a hub or node requires for the settings in ``file``."""
-    settings = read_tables(file)
+    settings = to_standard(read_tables(file), file="hub.toml")  # a node spells these settings as a hub does
     store = subtable(settings, "store")
-    used = {  # a renamed setting may be in either spelling
+    used = {
         "starlette": settings.get("console"),
-        "opentelemetry": settings.get("otlp_endpoint") or settings.get("traces"),
+        "opentelemetry": settings.get("otlp_endpoint"),
         "psycopg": store.get("url"),
-        "obstore": store.get("object_store_url") or store.get("objects"),
+        "obstore": store.get("object_store_url"),
     }
     yield from (from_site(module) for module, value in used.items() if value)
 

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from hansa.config import registry
 from hansa.config.built_in_entries import COMPONENTS
+from hansa.config.respell import to_standard
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.errors import ConfigError, MissingExtra
 
@@ -73,8 +74,8 @@ _ACCOUNTANT: Final = from_site("dp_accounting", optional=True)
 
 _WITHOUT_PSI: Final = ("OnlinePrediction", "PredictionService", "Scorecard")
 """The vertical protocols that run no private set intersection."""
-_DP_SETTINGS: Final = ("record_level_dp", "row_noise", "dp_sgd", "private")
-"""The settings that need the accountant, in both spellings."""
+_DP_SETTINGS: Final = ("record_level_dp", "dp_sgd")
+"""The settings that need the accountant."""
 
 
 def require(what: str, needs: Iterable[Need]) -> None:
@@ -105,6 +106,7 @@ def plan_needs(table: Mapping[str, Any]) -> Iterator[Need]:
     This works on the raw TOML tables, because the plan cannot be built while a library is missing. Malformed tables are
     skipped; the plan parser reports them.
     """
+    table = to_standard(table)
     protocol = subtable(table, "protocol")
     learner = subtable(table, "learner")
     stages = table.get("aggregation")

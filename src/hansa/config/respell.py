@@ -61,13 +61,13 @@ def to_canonical(plan: Mapping[str, Any]) -> dict[str, Any]:
     return _respell_table(PLAN, plan, standard=False)
 
 
-def to_standard(plan: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the tables of a plan in the spelling to show to users.
+def to_standard(plan: Mapping[str, Any], *, file: str = PLAN) -> dict[str, Any]:
+    """Return the tables of a plan, or of a ``file`` such as ``"hub.toml"``, in the spelling to show to users.
 
     >>> to_standard({"protocol": {"name": "fedavg", "broadcast": "one_bit"}})
     {'protocol': {'name': 'fedavg', 'broadcast': 'signsgd'}}
     """
-    return _respell_table(PLAN, plan, standard=True)
+    return _respell_table(file, plan, standard=True)
 
 
 def match_spelling(plan: Mapping[str, Any], path: Sequence[str]) -> list[str]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from functools import cache
 from typing import Any, Final, Literal, TypeAlias, final
 
@@ -342,6 +342,16 @@ def renames_of(kind: Any) -> Renames:
     """Return the renames of a decorated class or function, or of a subclass; none for any other."""
     renames: Renames = getattr(kind, "__hansa_renames__", NONE)
     return renames
+
+
+def get_standard_value(component: object, setting: str) -> Any:
+    """Return a setting's value in the standard spelling. The attribute itself keeps the one that it was given."""
+    return renames_of(type(component)).standard_value(setting, getattr(component, setting))
+
+
+def list_standard_fields(component: Any) -> list[str]:
+    """Return the standard names of a dataclass instance's fields. Each is also an attribute."""
+    return [renames_of(type(component)).standard(item.name) for item in fields(component)]
 
 
 @cache

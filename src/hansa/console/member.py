@@ -192,7 +192,7 @@ class Member:
         self._require_owner()
         if not self.may_decide:
             raise NotAuthorized("an auditor may read requests, but not approve or reject them")
-        if answer not in ("approve", "reject", "refuse"):  # "refuse" is the former spelling of "reject"
+        if answer not in ("approve", "reject"):
             raise ConfigError("the answer must be 'approve' or 'reject'")
 
         is_approval = answer == "approve"

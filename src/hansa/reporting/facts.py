@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from hansa.artifacts.saved_run import SavedRun
 from hansa.config import catalog, registry
+from hansa.config.respell import to_standard
 from hansa.config.toml import tables_of
 from hansa.errors import ConfigError
 from hansa.privacy.data_versions import list_data_versions
@@ -125,8 +126,8 @@ def get_query(run: SavedRun) -> tuple[str, Mapping[str, Any]]:
 
 def get_min_rows(run: SavedRun) -> int:
     """Return the minimum cell size of an analysis; 0 if it is unknown."""
-    protocol = get_table(read_settings(run), "protocol")
-    min_rows = protocol.get("least_rows", protocol.get("min_rows"))  # the first is its canonical spelling
+    protocol = get_table(to_standard(read_settings(run)), "protocol")
+    min_rows = protocol.get("min_rows")
     return min_rows if isinstance(min_rows, int) else 0
 
 

@@ -12,12 +12,12 @@ import contextlib
 import hashlib
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Generic, TypeVar, final
 
 from hansa.config.source_strings import list_variables
-from hansa.config.spellings import renames_of
+from hansa.config.spellings import list_standard_fields
 from hansa.config.toml import read_toml_text
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
 from hansa.deployment.process.logs import Log
@@ -121,7 +121,7 @@ class SettingsReloader(Generic[S]):
     def _merge(self, loaded: S) -> tuple[S, list[str]]:
         """Return the settings with the reloadable tables of ``loaded``, and the names of its other changes."""
         start: S = self._at_start
-        names = [renames_of(type(loaded)).standard(item.name) for item in fields(loaded)]
+        names = list_standard_fields(loaded)
 
         tables = {name: getattr(loaded, name) for name in names if name in RELOADED}
         deferred = [name for name in names if name not in tables and getattr(loaded, name) != getattr(start, name)]

@@ -52,7 +52,7 @@ from hansa.horizontal.engine.commit import prepare_contribution
 from hansa.horizontal.engine.emulation import needs_emulation
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
 from hansa.horizontal.engine.finishing import is_finish_task
-from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines
+from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines, list_baselines
 from hansa.horizontal.engine.local_tensors import omit_local_tensors, omit_model, reduce_update
 from hansa.horizontal.engine.local_training import (
     assemble_model,
@@ -187,9 +187,9 @@ def _check_dp_sgd_coverage(algorithm: Algorithm, comparison: PersonalizationBase
     problem = ""
     if algorithm.models_to_score is not None:
         problem = "this algorithm uses the loss on the parties' training examples without noise; use FedAvg"
-    elif comparison is not None and "prior" in comparison.baselines:
+    elif "prior" in list_baselines(comparison):
         problem = "PersonalizationBaselines: 'prior' counts the parties' labels without noise; remove it from models"
-    elif comparison is not None and "neighbours" in comparison.baselines:
+    elif "knn_per" in list_baselines(comparison):
         problem = "PersonalizationBaselines: 'knn_per' uses the parties' examples without noise; remove it from models"
 
     if problem:

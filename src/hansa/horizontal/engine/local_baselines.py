@@ -15,7 +15,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.spellings import renames_of
+from hansa.config.spellings import get_standard_value, renames_of
 from hansa.core.capabilities import Feature, Requirements
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import Learner, LocalWork, SupportsPredict, uses_dp_sgd
@@ -33,8 +33,9 @@ from hansa.learners.evaluation.metric_checks import check_metrics
 from hansa.learners.metrics import WITHHELD, Metric, direction, split_count, values
 from hansa.learners.training.local_models import train_alone
 
-Baseline = Literal["common", "tuned", "prior", "local", "neighbours"]
 StandardBaseline = Literal["global", "finetuned", "prior", "local", "knn_per"]
+Baseline = Literal["common", "tuned", "prior", "local", "neighbours"]
+"""The labels of the baselines in metrics and random keys, which the setting ``models`` accepts too."""
 DEFAULT_BASELINES: Final[tuple[Baseline, ...]] = ("common", "tuned", "prior", "local")
 _WARM_START: Final = "hansa warm start"
 """The entry of an evaluation task's ``shared`` that holds the run's initial model."""
@@ -82,7 +83,7 @@ class PersonalizationBaselines:
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        for name in renames_of(type(self)).standard_value("models", self.models):
+        for name in list_baselines(self):
             validation.choice("PersonalizationBaselines.models", name, get_args(StandardBaseline))
 
         validation.count("PersonalizationBaselines.finetune_epochs", self.finetune_epochs)
@@ -91,29 +92,30 @@ class PersonalizationBaselines:
 
     def requirements(self) -> Requirements:
         """Return what the chosen baselines need of the learner and the data."""
+        models = list_baselines(self)
         features = set()
-        if "tuned" in self.baselines or "local" in self.baselines:
+        if "finetuned" in models or "local" in models:
             features.add(Feature.EPOCHS)
-        if "tuned" in self.baselines and self.finetune_lr_scale != 1:
+        if "finetuned" in models and self.finetune_lr_scale != 1:
             features.add(Feature.LR_SCALE)
 
         deferred_features = set()
         removable = "'finetuned' and 'local'"
-        if "neighbours" in self.baselines:
+        if "knn_per" in models:
             removable = "'finetuned', 'local' and 'knn_per'" if features else "'knn_per'"
             deferred_features.add(Feature.REPRESENTATIONS)
 
         needs_arrays = ""
-        if "prior" in self.baselines:
+        if "prior" in models:
             needs_arrays = "compares with the baseline 'prior', which reads individual examples"
-        elif "neighbours" in self.baselines:
+        elif "knn_per" in models:
             needs_arrays = "compares with the baseline 'knn_per', which reads individual examples"
 
         return Requirements(
             features=features,
             deferred_features=deferred_features,
             needs_arrays=needs_arrays,
-            without_predict="skips the baseline 'prior'" if "prior" in self.baselines else "",
+            without_predict="skips the baseline 'prior'" if "prior" in models else "",
             remedy=f"remove {removable} from its models",
             name="PersonalizationBaselines",
         )
@@ -121,13 +123,12 @@ class PersonalizationBaselines:
     @property
     def baselines(self) -> tuple[Baseline, ...]:
         """The models by the prefixes of their metrics, whichever spelling they were given in."""
-        baselines: tuple[Baseline, ...] = renames_of(type(self)).former_value("models", self.models)
-        return baselines
+        return tuple(map(get_label, list_baselines(self)))
 
     @property
     def finetuning(self) -> LocalWork | None:
         """The local training that gives the model ``finetuned``; None if that is not evaluated."""
-        if "tuned" not in self.baselines:
+        if "finetuned" not in list_baselines(self):
             return None
         return LocalWork(epochs=self.finetune_epochs, lr_scale=self.finetune_lr_scale)
 
@@ -137,8 +138,7 @@ class PersonalizationBaselines:
         Raises:
             ConfigError: such a baseline is requested.
         """
-        models = renames_of(type(self)).standard_value("models", self.models)
-        unsupported = [name for name in models if name != "local"]
+        unsupported = [name for name in list_baselines(self) if name != "local"]
         if partial and unsupported:
             raise ConfigError(
                 f"PersonalizationBaselines: there is no complete global model, so {unsupported[0]!r} cannot be evaluated;"
@@ -146,9 +146,20 @@ class PersonalizationBaselines:
             )
 
 
+def list_baselines(comparison: PersonalizationBaselines | None) -> tuple[StandardBaseline, ...]:
+    """Return the chosen baselines by their standard names."""
+    return () if comparison is None else tuple(get_standard_value(comparison, "models"))
+
+
+def get_label(name: StandardBaseline) -> Baseline:
+    """Return a baseline's label in metrics and random keys. Stored runs depend on it, so it follows no rename."""
+    label: Baseline = renames_of(PersonalizationBaselines).former_value("models", name)
+    return label
+
+
 def share_warm_start(comparison: PersonalizationBaselines | None, learner: Learner, me: Party) -> dict[str, Tensor]:
     """Return what the server adds to an evaluation task, so that the local models get the run's warm start too."""
-    if comparison is None or "local" not in comparison.baselines or me.inputs.keys().isdisjoint(("model", "layers")):
+    if "local" not in list_baselines(comparison) or me.inputs.keys().isdisjoint(("model", "layers")):
         return {}
     return {_WARM_START: get_initial_model(me, learner, me.rng("init"), fill_gaps(me.data.test)).tensor}
 
@@ -158,11 +169,11 @@ async def evaluate_baselines(
 ) -> dict[str, float]:
     """Return each baseline's metrics on the client's test set, prefixed with the baseline's name."""
     metrics: dict[str, float] = {}
-    for name in comparison.baselines:
+    for name in list_baselines(comparison):
         if name == "prior" and not isinstance(learner, SupportsPredict):  # the user was warned before round 1
             continue
 
-        if name == "neighbours":
+        if name == "knn_per":
             measured = await me.compute(evaluate_knn_per, learner, task.params, me.data.train, me.data.test)
             count = len(me.data.test)
         else:
@@ -173,23 +184,24 @@ async def evaluate_baselines(
         # A baseline is reported without its sufficient statistics, but they show what its metrics rest on.
         released, _ = check_metrics(me.data.output_checker, measured, me.data.test, count)
         metrics |= {
-            metric if metric == WITHHELD else f"{name}_{metric}": value for metric, value in values(released).items()
+            metric if metric == WITHHELD else f"{get_label(name)}_{metric}": value
+            for metric, value in values(released).items()
         }
 
     return metrics
 
 
 async def _build_baseline(
-    name: Baseline, comparison: PersonalizationBaselines, learner: Learner, me: Party, task: EvaluateTask
+    name: StandardBaseline, comparison: PersonalizationBaselines, learner: Learner, me: Party, task: EvaluateTask
 ) -> Params:
-    """Return the model of a baseline other than ``neighbours``."""
+    """Return the model of a baseline other than ``knn_per``."""
     round, params = task.round, task.params
-    if name == "common":
+    if name == "global":
         return params
     if name == "prior":
         return await _apply_label_prior(learner, me, round, params)
 
-    if name == "tuned":
+    if name == "finetuned":
         assert comparison.finetuning is not None
         work = comparison.finetuning
         start = params
@@ -200,10 +212,10 @@ async def _build_baseline(
 
         # Validation reads training rows without noise, and the user's own code may keep state between its rounds.
         if comparison.early_stopping and not uses_dp_sgd(learner) and not uses_site(learner):
-            key = me.rng(name, round)
+            key = me.rng(get_label(name), round)
             return await me.compute(train_alone, learner, start, me.data.train, key, round, comparison.local_epochs)
 
-    update: Update = await me.compute(learner.fit, start, me.data.train, work, me.rng(name, round))
+    update: Update = await me.compute(learner.fit, start, me.data.train, work, me.rng(get_label(name), round))
     return start + update.delta.array
 
 
@@ -216,11 +228,12 @@ def compute_win_rates(
     >>> compute_win_rates(scores, {})
     {'party_helped': 0.5}
     """
-    with_baseline = [scores for scores in parties.values() if any(name.startswith("common_") for name in scores)]
+    reference = f"{get_label('global')}_"
+    with_baseline = [scores for scores in parties.values() if any(name.startswith(reference) for name in scores)]
     if not with_baseline:
         return {}
 
-    metrics = [name.removeprefix("common_") for name in with_baseline[0] if name.startswith("common_")]
+    metrics = [name.removeprefix(reference) for name in with_baseline[0] if name.startswith(reference)]
     candidates = sorted((name for name in metrics if direction(name, metric_defs)), key=lambda name: name == "loss")
     if not candidates:
         return {}
@@ -228,11 +241,12 @@ def compute_win_rates(
     metric = candidates[0]
     sign = -1.0 if direction(metric, metric_defs) == "smaller" else 1.0
 
+    prefixes = [f"{get_label(name)}_" for name in get_args(StandardBaseline) if name != "global"]
     fractions: dict[str, float] = {}
-    for prefix in ("", "tuned_", "prior_", "local_", "neighbours_"):
+    for prefix in ("", *prefixes):
         key = f"{prefix}{metric}"
-        comparable = [scores for scores in with_baseline if key in scores and f"common_{metric}" in scores]
-        wins = [sign * scores[key] > sign * scores[f"common_{metric}"] for scores in comparable]
+        comparable = [scores for scores in with_baseline if key in scores and reference + metric in scores]
+        wins = [sign * scores[key] > sign * scores[reference + metric] for scores in comparable]
         if wins:
             fractions[f"party_{prefix}helped"] = float(np.mean(wins))
 

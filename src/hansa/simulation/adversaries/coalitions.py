@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, final
 
@@ -12,7 +12,7 @@ import numpy as np
 from hansa.attacks.poisoning import Attack, Insight, Scenario
 from hansa.attacks.poisoning.knowledge import choose_knowledge, describe_knowledge, find_missing_knowledge
 from hansa.config import schema
-from hansa.config.spellings import renames_of
+from hansa.config.spellings import list_standard_fields
 from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.plurals import format_count
@@ -100,11 +100,11 @@ def _load_examples(data: FederatedData, names: Sequence[str]) -> list[Examples]:
 def _list_filled_settings(attack: Attack, filled: Attack) -> list[str]:
     """Return the settings that ``fill_defaults`` changed, as a plan would write them."""
     settings = []
-    for field in fields(attack):
-        value = getattr(filled, field.name)
-        if value != getattr(attack, field.name):
+    for name in list_standard_fields(attack):
+        value = getattr(filled, name)
+        if value != getattr(attack, name):
             text = f"{value:.3g}" if isinstance(value, float) else repr(value)
-            settings.append(f"{renames_of(type(attack)).standard(field.name)} = {text}")
+            settings.append(f"{name} = {text}")
     return settings
 
 

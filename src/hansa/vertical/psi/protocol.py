@@ -29,7 +29,7 @@ from msgspec import structs
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.spellings import renames_of
+from hansa.config.spellings import get_standard_value
 from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.party import Party, broadcast
@@ -151,7 +151,7 @@ class PSI(Protocol):
     @property
     def standard_method(self) -> str | None:
         """``method`` in its standard spelling, whichever one it was given in."""
-        method: str | None = renames_of(PSI).standard_value("method", self.method)
+        method: str | None = get_standard_value(self, "method")
         return method
 
     @property
