@@ -277,8 +277,8 @@ def _configure_client() -> None:
     """
     variables = import_module("mlflow.environment_variables")
     for name, value in _CLIENT_SETTINGS.items():
-        variable = getattr(variables, name, None)  # older versions lack some
-        if variable is not None:
+        variable: Any = getattr(variables, name, None)  # older versions lack some
+        if hasattr(variable, "get"):
             variable.get = partial(_read_setting, name, value, variable.get)
 
     delivery.drop_library_logs(_LOGGERS)

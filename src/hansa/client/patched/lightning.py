@@ -13,7 +13,7 @@ from hansa.client.patched.base import Evaluated, FormerState, PatchedTrainer, Tr
 from hansa.client.round_spec import RoundSpec
 from hansa.client.session import get_session
 from hansa.client.torch.counting import estimate_batch, sum_over_ranks
-from hansa.client.torch.lightning_round import RoundCallback, make_callback
+from hansa.client.torch.lightning_round import RoundCallback, has_assigned_checkpoint, make_callback
 from hansa.client.torch.resuming import ResumePoint
 
 
@@ -59,9 +59,7 @@ class PatchedLightning(PatchedTrainer):
             fit(ckpt_path=ckpt_path)
             return
 
-        # Assigning to trainer.ckpt_path has the same effect as the argument.
-        is_assigned = self.trainer._checkpoint_connector._user_managed
-        if ckpt_path is not None or is_assigned:
+        if ckpt_path is not None or has_assigned_checkpoint(self.trainer):
             self.report_ignored_checkpoint("ckpt_path")
             self.trainer.ckpt_path = None
 

@@ -17,6 +17,7 @@ from transformers.trainer_callback import ExportableState
 
 from hansa.client.round_spec import UnsupportedTraining
 from hansa.client.torch.counting import count_sampled, estimate_batch, sum_over_ranks
+from hansa.client.torch.hf_private_api import bypass_checkpoint, get_total_loss, set_first_step
 from hansa.client.torch.resuming import (
     ResumePoint,
     advance_scheduler,
@@ -156,13 +157,12 @@ class RoundTrainer:
         if examples is None:
             examples = sum_over_ranks(max(callback.examples_by_pass), arguments.world_size)
 
-        return RoundResult(output, trainer._total_loss_scalar / max(1, taken), examples, state)
+        return RoundResult(output, get_total_loss(trainer) / max(1, taken), examples, state)
 
     def _prepare_resuming(self, saved: Mapping[str, Any], steps: int) -> None:
         """Make the trainer take its weights from the model and its random state from ``saved``, and not from a checkpoint."""
         trainer = self.trainer
-        trainer._load_from_checkpoint = lambda *_, **__: None
-        trainer._load_rng_state = lambda _: restore_rng(saved["rng"])
+        bypass_checkpoint(trainer, partial(restore_rng, saved["rng"]))
         restore_rng(saved["rng"])
 
         if not self._keeps_optimizer:
@@ -171,10 +171,6 @@ class RoundTrainer:
                 return type(trainer).create_scheduler(trainer, steps, optimizer)
 
             trainer.create_scheduler = create_scheduler
-
-        if trainer.args.world_size > 1 and trainer.model_wrapped is trainer.model:
-            # An earlier evaluation marks the model as prepared, and accelerate would then not wrap it in DDP.
-            vars(trainer.model).pop("_is_accelerate_prepared", None)
 
     def _write_checkpoint(self, folder: Path, step: int, best_metric: float | None) -> None:
         """Write a checkpoint with only a step. The trainer's own checkpoints also hold pickles and weights."""
@@ -214,9 +210,7 @@ class RoundTrainer:
     def _restore(self, saved: dict[str, Any], step: int, missed_steps: int) -> None:
         # The checkpoint's step only positioned the data.
         trainer = self.trainer
-        trainer.state.global_step = step
-        trainer._globalstep_last_logged = step
-        trainer._initial_global_step = step
+        set_first_step(trainer, step)
 
         # When the trainer saves a checkpoint of its own, it expects an entry for each of these.
         exportable = [*self._list_callbacks(), trainer.control]

@@ -1,4 +1,7 @@
-"""The callbacks that make one ``Trainer.fit`` a round of a longer training, and that measure an evaluation."""
+"""The callbacks that make one ``Trainer.fit`` a round of a longer training, and that measure an evaluation.
+
+This is the only module that uses private names of Lightning, and training works without them.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +35,14 @@ def derive_class(own: type, base: type) -> type:
 def make_callback(package: Any, hooks: type, *arguments: Any, **options: Any) -> Any:
     """Return an instance of ``hooks`` that is also a ``Callback`` of the package."""
     return derive_class(hooks, package.Callback)(*arguments, **options)
+
+
+def has_assigned_checkpoint(trainer: Any) -> bool:
+    """Return whether the user has assigned to ``trainer.ckpt_path``, which has the same effect as the argument."""
+    try:
+        return bool(trainer._checkpoint_connector._user_managed)
+    except AttributeError:
+        return trainer.ckpt_path is not None  # this also counts the checkpoint of an earlier call
 
 
 class MeanLoss:
@@ -265,14 +276,14 @@ class _DataCursor:
 
     def record_stop(self, trainer: Any) -> None:
         """Record the random state now, since Lightning validates when it is stopped, which an uninterrupted epoch would not."""
-        if not trainer.fit_loop.epoch_loop._num_ready_batches_reached():
+        if not _has_read_whole_epoch(trainer):
             self.rng_at_stop = _capture_rng(trainer)
 
     def detach(self, trainer: Any) -> dict[str, Any]:
         """Undo :meth:`attach`, and return the position after the round."""
         loop = trainer.fit_loop.epoch_loop
         del loop.on_run_start
-        if loop._num_ready_batches_reached() or not self._rng_at_first_batch:
+        if _has_read_whole_epoch(trainer) or not self._rng_at_first_batch:
             return {"epoch": trainer.current_epoch, "batch": 0}
 
         return {
@@ -307,6 +318,11 @@ class _DataCursor:
         if skipped:
             _skip_batches(trainer, fetcher, skipped)
             restore_rng(rng, generators)
+
+
+def _has_read_whole_epoch(trainer: Any) -> bool:
+    batches = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+    return bool(trainer.is_last_batch or batches == trainer.num_training_batches)
 
 
 def _skip_batches(trainer: Any, fetcher: Any, count: int) -> None:

@@ -14,10 +14,11 @@ from __future__ import annotations
 
 import ctypes
 import os
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from hashlib import sha512
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from rbcl import (
@@ -29,15 +30,18 @@ from rbcl import (
     crypto_scalarmult_ristretto255,
     crypto_scalarmult_ristretto255_base,
 )
-from rbcl._sodium import _sodium, lib_path
 
 from hansa.core.tensor import Array
 from hansa.crypto.parallel import compute_in_threads
 from hansa.errors import MalformedMessage
 
+# The names in this module of rbcl are private. Without them, PSI multiplies in ristretto255 and not with X25519.
+_loader: Any = sys.modules.get("rbcl._sodium")
+_sodium: Any = getattr(_loader, "_sodium", None)
+
 # rbcl loads libsodium from a temporary file that it never removes. Only Windows needs the file after loading.
-with suppress(OSError):
-    os.unlink(lib_path)
+with suppress(OSError, AttributeError):
+    os.unlink(_loader.lib_path)
 
 POINT_BYTES: Final = 32
 """The size of a point, and of a scalar, in bytes."""

@@ -49,6 +49,7 @@ from hansa.learners.sklearn.evaluation import (
     measure_estimator,
     predict_probabilities,
 )
+from hansa.learners.sklearn.private_api import validate_settings
 from hansa.learners.sklearn.training import (
     AUTO_BATCH_SIZE,
     NETWORKS,
@@ -299,7 +300,7 @@ class Sklearn:
 def _check_estimator(estimator: Any, name: str, epochs: int) -> None:
     """Reject invalid settings, and those with which training cannot continue from received coefficients."""
     try:
-        estimator._validate_params()
+        validate_settings(estimator)
     except ValueError as error:
         raise ConfigError(f"invalid parameter for scikit-learn's {name}: {error}") from error
 

@@ -24,12 +24,12 @@ from sklearn.linear_model import (
     SGDRegressor,
 )
 from sklearn.neural_network import MLPClassifier, MLPRegressor
-from sklearn.neural_network._stochastic_optimizers import SGDOptimizer
 
 from hansa.core.params import Layout, Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
+from hansa.learners.sklearn.private_api import drop_optimizer, resume_rate_decay
 
 SGD_MODELS = (SGDClassifier, SGDRegressor, Perceptron)
 NETWORKS = (MLPClassifier, MLPRegressor)
@@ -66,9 +66,8 @@ def _initialize_mlp(estimator: Any, features: int, outputs: int, classes: int | 
     estimator.set_params(**settings)
 
     # Force the next partial_fit to create a new optimizer over the weights that are loaded by then.
-    del estimator._optimizer
+    drop_optimizer(estimator)
     estimator.t_ = 0
-    estimator._no_improvement_count = 0
     estimator.best_loss_ = np.inf
 
     return estimator
@@ -131,7 +130,7 @@ def fit_incrementally(
         batch_size = min(batch_size, len(x))
         estimator.set_params(batch_size=batch_size)
         if estimator.solver == "sgd" and estimator.learning_rate == "invscaling" and examples_seen:
-            _resume_rate_decay(estimator)
+            resume_rate_decay(estimator)
 
     keywords = _classes_keyword(classes)
     if sample_weight is not None:
@@ -142,19 +141,6 @@ def fit_incrementally(
         estimator.partial_fit(x, y, **keywords)
 
     return estimator, epochs * math.ceil(len(x) / batch_size)
-
-
-def _resume_rate_decay(network: Any) -> None:
-    """Give an MLP an optimizer whose learning rate has decayed for the ``t_`` examples that it has seen."""
-    network._optimizer = SGDOptimizer(
-        [*network.coefs_, *network.intercepts_],
-        network.learning_rate_init,
-        network.learning_rate,
-        network.momentum,
-        network.nesterovs_momentum,
-        network.power_t,
-    )
-    network._optimizer.iteration_ends(network.t_)
 
 
 def fit_with_solver(

@@ -31,7 +31,7 @@ from hansa.core.threads import limit_threads
 from hansa.data.federated import Origin, Packed
 from hansa.errors import ConfigError, WorkerLost
 from hansa.simulation.workers.backend import MODEL_SLOTS, Answer, Form, Workers, decode_answer
-from hansa.simulation.workers.local_ray import loopback_only
+from hansa.simulation.workers.local_ray import loopback_only, make_head_check
 from hansa.simulation.workers.worker import REQUESTS, Population, Run, Worker
 
 _MAX_CHUNK_BYTES: Final = 100_000
@@ -83,7 +83,7 @@ class RayWorkers(Workers):
         self._actors: list[Any] = []
         try:
             self.count = count_workers(count, threads, gpus)
-            self._head = ray._raylet.GcsClient(address=ray.get_runtime_context().gcs_address)  # type: ignore[attr-defined]
+            self._ping_head = make_head_check(ray.get_runtime_context().gcs_address, _HEAD_TIMEOUT)
             self._last_health_check = monotonic()
 
             self._chunks = _count_chunks(params)  # 0 if models go through the object store
@@ -171,7 +171,7 @@ class RayWorkers(Workers):
     def _check_head(self) -> None:
         """Check that the head node is alive."""
         try:
-            self._head.check_alive([], timeout=_HEAD_TIMEOUT)
+            self._ping_head()
         except RayError:
             self._actors = []  # actors die with the head node and are unreachable without it
             raise WorkerLost(
@@ -232,7 +232,7 @@ class RayWorkers(Workers):
         self._models = []
         self._responses = []
         self._arguments = ()
-        self._head = None
+        self._ping_head = lambda: None
         if self._owns_ray:
             ray.shutdown()
 

@@ -9,6 +9,7 @@ from typing import Any, Final, final
 import torch
 from torch import nn
 
+from hansa.client.torch.hf_private_api import initialize_layers
 from hansa.errors import ConfigError
 
 _HEADS: Final = ("classifier", "score")
@@ -153,7 +154,7 @@ def init_adapters(peft: Any, adapted: Any, pretrained_heads: Mapping[str, torch.
             layer.reset_lora_parameters("default", True)
         elif isinstance(layer, peft.utils.ModulesToSaveWrapper):
             head = layer.modules_to_save["default"]
-            head.apply(base._init_weights)
+            initialize_layers(base, head)
             for key, parameter in head.named_parameters(name):
                 if key in pretrained_heads:
                     parameter.data.copy_(pretrained_heads[key])
