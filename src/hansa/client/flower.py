@@ -28,6 +28,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.client.flower_records import Arrays, decode_records, decode_state, encode_records, encode_state
+from hansa.client.generators import preserve_generators
 from hansa.client.session import get_session
 
 # flwr reads this when it is imported.
@@ -269,27 +270,19 @@ def seed_globals(seed: int | None) -> Iterator[None]:
         return
 
     torch = sys.modules.get("torch")
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()  # noqa: NPY002
-    torch_state = torch.get_rng_state() if torch else None
-    random.seed(seed)
-    np.random.seed(seed % 2**32)  # noqa: NPY002 - the app draws from this generator
+    with preserve_generators():
+        random.seed(seed)
+        np.random.seed(seed % 2**32)  # noqa: NPY002 - the app draws from this generator
 
-    if torch:
-        # manual_seed formats a stack trace for each absent accelerator, which costs as much as a small app's training.
-        is_cpu_only = hasattr(torch, "accelerator") and not torch.accelerator.is_available()
-        if is_cpu_only:
-            torch.default_generator.manual_seed(seed)
-        else:
-            torch.manual_seed(seed)
-
-    try:
-        yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)  # noqa: NPY002
         if torch:
-            torch.set_rng_state(torch_state)
+            # manual_seed formats a stack trace for each absent accelerator, which costs as much as a small app's training.
+            is_cpu_only = hasattr(torch, "accelerator") and not torch.accelerator.is_available()
+            if is_cpu_only:
+                torch.default_generator.manual_seed(seed)
+            else:
+                torch.manual_seed(seed)
+
+        yield
 
 
 @functools.lru_cache(maxsize=4096)

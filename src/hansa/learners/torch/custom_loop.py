@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal, TypeAlias, final
 
@@ -19,7 +19,7 @@ from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples, LocalData
-from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
+from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.learner.work import apply_start_value
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, has_local_tensors
@@ -31,6 +31,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
+from hansa.learners.torch.fresh_module import FreshModuleLearner
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.lazy.evaluation import evaluate_batches, predict_batches
 from hansa.learners.torch.lazy.forward import ModelCaller
@@ -73,7 +74,7 @@ _RUNNING_STATISTICS = LRUCache()
 @keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 @applies_scaling
-class TorchLoop(TrainsWithOpacus):
+class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
     """Train a ``torch.nn.Module`` with your own training loop.
 
     >>> def train(model, batches):  # the loop that you have
@@ -151,25 +152,13 @@ class TorchLoop(TrainsWithOpacus):
         object.__setattr__(self, "plain", plain)
 
     @property
-    def uses_site(self) -> bool:
-        """Whether the learner needs its party's site, for the loop's context."""
-        return True
-
-    @property
     def keeps_statistics(self) -> bool:
         """Whether running statistics stay with each party."""
         return self.buffers == "local"
 
-    def check_device(self) -> None:
-        """Reject a ``device`` that this machine does not have."""
-        resolve_device("TorchLoop", self.device)
-
     @property
     def _spec(self) -> ModelSpec:
         return with_roles(self.model, self.roles)
-
-    def close(self) -> None:
-        """Do nothing: no module outlives a call."""
 
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
@@ -191,23 +180,9 @@ class TorchLoop(TrainsWithOpacus):
         seed = seed_from(rng)
         return read_params(build_module(self._spec, _get_shape(example), seed), seed)
 
-    def to_native(self, params: Params) -> nn.Module:
-        """Return a module with these parameters, in evaluation mode."""
-        return self.plain.to_native(params)
-
     def to_state_dict(self, params: Params) -> dict[str, Array]:
         """Return the whole ``state_dict`` of the module with these parameters, as arrays."""
         return self.plain.to_state_dict(params)
-
-    def with_frozen(self, params: Params, example: Examples) -> Params:
-        """Return ``params`` followed by the frozen parameters, where one flat vector can hold both.
-
-        On lazy data, or with several dtypes, it is ``params`` alone, and :meth:`restored` rebuilds the rest.
-        """
-        if params.layout.frozen and example.shape:
-            with suppress(ConfigError):
-                return self._on_cpu().with_frozen(params, example)
-        return params
 
     def list_tensors(self, params: Params) -> list[TensorSpec]:
         """Return the module's parameters and buffers with their roles."""
@@ -217,13 +192,7 @@ class TorchLoop(TrainsWithOpacus):
         """Return the tensors of a layer group; None if that needs a forward pass, and Hansa cannot call the model."""
         if group == "batch_norm" and not params.layout.omits_base:
             return find_batch_norm(build_module(self._spec, _get_shape(example), 0)) & set(params.layout.names)
-
-        with suppress(ConfigError):
-            if example.shape or group == "head":
-                return self._on_cpu().find_layers(group, params, example)
-            return None
-
-        return None
+        return self._trace_layers(group, params, example)
 
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:
         """Return the buffers of the normalization layers that train, without calling the model."""
@@ -292,16 +261,6 @@ class TorchLoop(TrainsWithOpacus):
 
         return Update(Tensor(append_gradient(delta, hook, params, work)), weight, scalars)
 
-    def fit_many(
-        self,
-        params: Params | Sequence[Params],
-        datas: Sequence[Examples],
-        works: Sequence[LocalWork],
-        rngs: Sequence[Key],
-    ) -> list[Update]:
-        """Train each party, one after the other, all from one model or each from its own."""
-        return fit_sequentially(self.fit, params, datas, works, rngs)
-
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return what ``test`` returns, or else ``loss`` and the metrics."""
         if self.test is None and not isinstance(data, LocalData):
@@ -333,10 +292,6 @@ class TorchLoop(TrainsWithOpacus):
             return self.plain.evaluate_many(params, datas)
         return [self.evaluate(params, data) for data in datas]
 
-    def clients_per_batch(self, params: Params) -> int:
-        """Return a small number, since the parties train one by one."""
-        return 4
-
     def predict(self, params: Params, x: Array | LocalData | DataLoader[Any] | Dataset[Any]) -> Array:
         """Return the model's outputs, shape (n, ...), for features or for lazy data, which is read batch by batch."""
         if not isinstance(x, LocalData | DataLoader | Dataset):
@@ -348,10 +303,6 @@ class TorchLoop(TrainsWithOpacus):
     def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale, such as logits, on which the loss reads the outputs."""
         return self.plain.output_type(params, x)
-
-    def _on_cpu(self) -> Torch:
-        """Return the managed learner for the server's tasks, which need no GPU."""
-        return replace(self.plain, device="cpu")
 
     @contextmanager
     def _open(

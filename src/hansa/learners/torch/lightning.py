@@ -18,7 +18,7 @@ from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples, LocalData
 from hansa.core.introspection import get_signature
-from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
+from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.learner.work import apply_start_value
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
@@ -30,6 +30,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
+from hansa.learners.torch.fresh_module import FreshModuleLearner
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.learner import Torch
 from hansa.learners.torch.loop.batches import choose_batch_size, open_batches
@@ -72,7 +73,7 @@ _MUTED: Final = (
 @keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 @applies_scaling
-class Lightning:
+class Lightning(FreshModuleLearner):
     """Train a ``LightningModule``, of ``lightning`` or ``pytorch_lightning``, under a real ``Trainer``.
 
     The run is one training of ``rounds * epochs`` epochs, whose weights are replaced by the global model in each round.
@@ -143,14 +144,6 @@ class Lightning:
             Torch(model=with_roles(WithLateLayers(self.model, self.data), self.roles), batch_size=self.batch_size),
         )
 
-    @property
-    def uses_site(self) -> bool:
-        """Whether the learner needs its party's site, for the trainer's state."""
-        return True
-
-    def close(self) -> None:
-        """Do nothing: no module outlives a call."""
-
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
         # A DataModule builds its own batches, and evaluates on its own validation set, whichever examples it is given.
@@ -182,17 +175,6 @@ class Lightning:
 
         return read_params(module, seed)
 
-    def to_native(self, params: Params) -> Any:
-        """Return a module with these parameters, in evaluation mode."""
-        return self.plain.to_native(params)
-
-    def with_frozen(self, params: Params, example: Examples) -> Params:
-        """Return ``params`` followed by the frozen parameters, where one flat vector can hold both."""
-        if params.layout.frozen and example.shape:
-            with suppress(ConfigError):
-                return self.plain.with_frozen(params, example)
-        return params
-
     def list_tensors(self, params: Params) -> list[TensorSpec]:
         """Return the module's parameters and buffers with their roles."""
         return list_module_tensors(self.to_native(params), self.roles, params.layout)
@@ -201,13 +183,7 @@ class Lightning:
         """Return the tensors of a layer group; None if that needs a forward pass, and Hansa cannot call the model."""
         if group == "batch_norm":
             return find_batch_norm(self._load(params, example)) & set(params.layout.names)
-
-        with suppress(ConfigError, NotImplementedError):
-            if example.shape or group == "head":
-                return self.plain.find_layers(group, params, example)
-            return None
-
-        return None
+        return self._trace_layers(group, params, example)
 
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:
         """Return the buffers that a forward pass in training mode changes; without one, those of normalization layers."""
@@ -285,16 +261,6 @@ class Lightning:
         scalars = {**callback.loss.report(), "steps": float(hook.steps_taken), **summarize_steps(hook)}
         return Update(Tensor(append_gradient(delta, hook, params, work)), float(weight), scalars)
 
-    def fit_many(
-        self,
-        params: Params | Sequence[Params],
-        datas: Sequence[Examples],
-        works: Sequence[LocalWork],
-        rngs: Sequence[Key],
-    ) -> list[Update]:
-        """Train each party, one after the other, all from one model or each from its own."""
-        return fit_sequentially(self.fit, params, datas, works, rngs)
-
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return ``loss``, and what the module logs in validation."""
         if not len(data):
@@ -349,14 +315,6 @@ class Lightning:
     def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
         """Evaluate each party as :meth:`evaluate` does."""
         return [self.evaluate(params, data) for data in datas]
-
-    def check_device(self) -> None:
-        """Reject a ``device`` that this machine does not have."""
-        resolve_device("Lightning", self.device)
-
-    def clients_per_batch(self, params: Params) -> int:
-        """Return a small number, since the parties train one by one."""
-        return 4
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the outputs of the module's ``forward``: shape (n, ...)."""

@@ -9,6 +9,7 @@ from torch import nn
 
 from hansa.core.params import Params
 from hansa.errors import ConfigError
+from hansa.learners.torch.model.exchange import match_tensors
 from hansa.learners.torch.model.frozen_base import select_factory, verify_frozen
 from hansa.learners.torch.model.loading import ModelSpec, build, name_of
 from hansa.learners.torch.model.module import get_frozen_seed, tensor_of
@@ -38,11 +39,7 @@ def load_module(model: ModelSpec, params: Params, x_shape: tuple[int, ...] | Non
         ConfigError: the parameters belong to another model, or were trained with other frozen parameters.
     """
     module = build_module(select_factory(model, params.layout), x_shape, get_frozen_seed(params.layout))
-    tensors: dict[str, torch.Tensor] = dict(module.named_parameters(remove_duplicate=False))
-    tensors |= dict(module.named_buffers(remove_duplicate=False))
-    received = params.tensors()
-    mismatches = [name for name, value in received.items() if name not in tensors or tensors[name].shape != value.shape]
-    mismatches += [name for name, p in module.named_parameters() if p.requires_grad and name not in received]
+    tensors, mismatches = match_tensors(module, params)
     if mismatches:
         raise ConfigError(
             f"the received parameters do not match model {name_of(module)} at {mismatches[0]!r}; every party needs the"
@@ -51,7 +48,7 @@ def load_module(model: ModelSpec, params: Params, x_shape: tuple[int, ...] | Non
 
     verify_frozen(model, module, params.layout)
     with torch.no_grad():
-        for name, value in received.items():
+        for name, value in params.tensors().items():
             tensors[name].copy_(tensor_of(value))
 
     return module

@@ -70,6 +70,17 @@ def read_params(module: nn.Module, seed: int) -> Params:
     return Params(flat, layout)
 
 
+def match_tensors(module: nn.Module, params: Params) -> tuple[dict[str, torch.Tensor], list[str]]:
+    """Return the module's tensors by name, and the names at which its shapes or trainable tensors differ from ``params``."""
+    tensors: dict[str, torch.Tensor] = dict(module.named_parameters(remove_duplicate=False))
+    tensors |= dict(module.named_buffers(remove_duplicate=False))
+
+    received = params.tensors()
+    mismatches = [name for name, value in received.items() if name not in tensors or tensors[name].shape != value.shape]
+    mismatches += [name for name, p in module.named_parameters() if p.requires_grad and name not in received]
+    return tensors, mismatches
+
+
 def compute_delta(module: nn.Module, params: Params, trainer: str, *, returns_model: bool = False) -> Array:
     """Return the module's exchanged tensors minus ``params``, shape (size,).
 
@@ -82,10 +93,7 @@ def compute_delta(module: nn.Module, params: Params, trainer: str, *, returns_mo
         ConfigError: training added, replaced or unfroze a layer, so its result would be lost.
     """
     before = params.tensors()
-    after: dict[str, torch.Tensor] = dict(module.named_parameters(remove_duplicate=False))
-    after |= dict(module.named_buffers(remove_duplicate=False))
-    mismatches = [name for name, value in before.items() if name not in after or after[name].shape != value.shape]
-    mismatches += [name for name, p in module.named_parameters() if p.requires_grad and name not in before]
+    after, mismatches = match_tensors(module, params)
     if mismatches:
         raise ConfigError(
             f"{trainer} changed the model's layers at {mismatches[0]!r}; add, replace or unfreeze layers in the model factory"
