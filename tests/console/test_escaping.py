@@ -8,11 +8,12 @@ from urllib.parse import quote
 import pytest
 from msgspec.structs import replace
 
+import hansa as hs
 from hansa.console.member import Member
 from hansa.deployment import client
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.release.owner_messages import PendingRelease
-from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts
+from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, DefinitionFacts
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.node.owner_messages import PendingList, PendingRun, Spent
 from hansa.deployment.operations import status
@@ -21,6 +22,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry, NodeEntry
 from hansa.deployment.wire.definitions import DefinitionApproval, Definitions
 from hansa.deployment.wire.releases import HeldResult
+from hansa.privacy.statement import statement
 from tests.console.test_audit import hub_home
 from tests.console.test_requests import RUN, log_in
 from tests.deployment.node.test_review import make_facts
@@ -64,9 +66,17 @@ def open_console(home, patch, name):
 
     definitions = Definitions(name, (), name, (name,), (name,))
     facts = make_facts(DataFacts(name, name, 200, (name,), 0, {name: name}, warnings=(name,)))
-    facts = replace(facts, digest=name, budget=BudgetFacts(1.0, 1.0, 2.0, 4.0, name, 0), definitions=definitions)
+    facts = replace(
+        facts,
+        digest=name,
+        budget=BudgetFacts(1.0, 1.0, 2.0, 4.0, name, 0),
+        definitions=DefinitionFacts(definitions, None, False),
+    )
     request = PendingRun(name, name, name, name, f"# {name}", before="seed = 1", facts=facts)
-    pending = PendingList((request, replace(request, text=name)), (Spent(name, 1.0, 4.0, name),))
+    declared = statement(hs.Plan(hs.FedAvg(rounds=1, cohort=4), hs.learners.Softmax()))
+    pending = PendingList(
+        (replace(request, statement=declared), replace(request, text=name)), (Spent(name, 1.0, 4.0, name),)
+    )
     patch.setattr(Member, "may_decide", True)
     patch.setattr(Member, "list_requests", lambda _: pending)
     patch.setattr(Member, "list_definitions", lambda _: [DefinitionApproval(name, definitions, RUN, name, 0.0)])
