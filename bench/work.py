@@ -20,7 +20,8 @@ from bench.figure import Size
 from hansa.artifacts.records import Tracker
 from hansa.data import FederatedData
 from hansa.learners.torch import Torch
-from hansa.learners.torch.engines.selection import EngineName
+
+EngineName = Literal["auto", "sequential", "layerwise", "batched"]
 
 CLIENTS = 1000
 EXAMPLES = 18
@@ -76,7 +77,7 @@ class Case:
     reference: int
     blocks: int
     warm: int
-    engine: EngineName | Literal["auto"] = "auto"
+    engine: EngineName = "auto"
 
     def sized(self, size: Size) -> Case:
         """Return this case, or a tiny one."""
@@ -112,7 +113,7 @@ def plan(
     model: Callable[[], nn.Module],
     rounds: int,
     cohort: int = COHORT,
-    engine: EngineName | Literal["auto"] = "auto",
+    engine: EngineName = "auto",
     adam: hs.Adam | None = None,
 ) -> hs.Plan:
     """Return the workload's FedAvg plan; with ``adam``, the clients use that optimizer instead of SGD."""

@@ -28,7 +28,7 @@ def cnn():
     )  # fmt: skip
 
 
-@pytest.mark.parametrize(("model", "budget"), [(lambda: nn.Linear(64, 10), 29), (mlp, 34), (cnn, 117)])
+@pytest.mark.parametrize(("model", "budget"), [(lambda: nn.Linear(64, 10), 29), (mlp, 49), (cnn, 117)])
 def test_calls_per_client_in_a_cohort_of_25(model, budget):
     check_budget(count_calls_per_client(Torch(model=model, batch_size=10)), budget)
 

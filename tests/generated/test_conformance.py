@@ -37,7 +37,7 @@ VARIANTS = {
 }
 """The settings that change a learner's declaration. Each applies to the learners that have its fields."""
 ENGINES = {
-    "torch": ("auto", "vectorized", "low_rank"),
+    "torch": ("auto", "batched", "layerwise"),
     "mlp": ("book",),
 }
 

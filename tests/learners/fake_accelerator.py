@@ -12,6 +12,8 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
+from hansa.client.torch_internals import EagerMode
+
 CPU = torch.device("cpu")
 CROSS_DEVICE = {"copy_", "_foreach_copy_", "__set__", "_parse_to", "_has_compatible_shallow_copy_type", "device"}
 RECURRENT = {"lstm", "gru", "rnn_tanh", "rnn_relu"}
@@ -32,6 +34,17 @@ def list_tensors(*values):
     return [leaf for leaf in tree_leaves(values) if isinstance(leaf, torch.Tensor)]
 
 
+class BackwardPass(EagerMode):
+    """Keeps the results of a backward pass on the device, where a function mode does not see them."""
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        result = func(*args, **kwargs or {})
+        if any(map(is_resident, list_tensors(args))):
+            for tensor in list_tensors(result):
+                get_storage(tensor).resident = True
+        return result
+
+
 class FakeAccelerator(TorchFunctionMode):
     def __init__(self, kind):
         super().__init__()
@@ -49,7 +62,11 @@ class FakeAccelerator(TorchFunctionMode):
             resident = self.check_operands(name, args, kwargs)
         else:
             resident, kwargs["device"] = torch.device(kwargs["device"]) != CPU, CPU
-        result = func(*args, **kwargs)
+        has_anchors = (
+            func is torch.autograd.grad and not args[1][0].ndim
+        )  # the layerwise engine keeps what it computes there
+        with BackwardPass() if has_anchors else contextlib.nullcontext():
+            result = func(*args, **kwargs)
         if resident and name in RECURRENT and torch.backends.cudnn.enabled and self.device.type == "cuda":
             is_training = args[7 if isinstance(args[3], list | tuple) else 6]  # a packed sequence adds an argument
             if not is_training and result[0].requires_grad:

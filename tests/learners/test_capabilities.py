@@ -243,7 +243,7 @@ def test_per_party_models_reject_layout_mismatch_and_low_rank_engine() -> None:
     data = Examples(X, CLASSES)
     learner = Torch(model=lambda: nn.Linear(5, 3), engine="low_rank")
     params = learner.init(KEY, data)
-    with pytest.raises(ConfigError, match="different models"):
+    with pytest.raises(ConfigError, match="custom starting point"):
         learner.fit_many([params, params], [data] * 2, [LocalWork()] * 2, [KEY] * 2)
     for candidate in (learner, Softmax()):
         with pytest.raises(ConfigError, match="differ in layout"):

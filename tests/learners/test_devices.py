@@ -17,6 +17,7 @@ from hansa.core.platforms import CAN_FORK, CPU_FALLBACK
 from hansa.core.rng import Key
 from hansa.errors import ConfigError, HansaError
 from hansa.learners import DPSGDConfig, Lightning, Torch, TorchLoop
+from tests.learners.engine_checks import forbid_fallbacks
 from tests.learners.fake_accelerator import fake_accelerator
 
 KINDS = ["cuda", "mps"]
@@ -94,7 +95,7 @@ def test_every_algorithm_that_runs_on_the_cpu_gives_the_same_metrics_on_a_device
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("engine", ["sequential", "low_rank", "vectorized"])
+@pytest.mark.parametrize("engine", ["sequential", "layerwise", "batched"])
 def test_engines_train_on_a_device(kind, engine):
     def fit(device):
         learner = Torch(model=dense, device=device, engine=engine, optimizer=hs.SGD(0.1, weight_decay=0.1))
@@ -105,7 +106,7 @@ def test_engines_train_on_a_device(kind, engine):
         return np.concatenate([delta.rows.norms(), delta.rows.gram().ravel(), delta.array, [loss]])
 
     expected = fit("cpu")
-    with fake_accelerator(kind):
+    with fake_accelerator(kind), forbid_fallbacks():
         np.testing.assert_allclose(fit(kind), expected, atol=1e-6)
 
 
@@ -240,14 +241,14 @@ def test_hugging_face_trains_on_the_device_that_its_trainer_selects(kind, monkey
 
 
 def test_engine_trials_run_without_tf32(monkeypatch):
-    from hansa.learners.torch.engines import equivalence_check
+    from hansa.learners.torch.accelerators import trial
 
-    seen, compare = [], equivalence_check._relative_error
+    seen, compare = [], trial._relative_error
     monkeypatch.setattr(
-        equivalence_check,
+        trial,
         "_relative_error",
         lambda *args: seen.append(torch.backends.cudnn.allow_tf32) or compare(*args),
     )
-    learner = Torch(model=dense, engine="low_rank")
+    learner = Torch(model=dense, engine="layerwise")
     learner.fit_many(learner.init(Key.root(77), DATA), [DATA] * 2, [LocalWork()] * 2, [Key.root(1)] * 2)
     assert seen == [False] and torch.backends.cudnn.allow_tf32

@@ -37,7 +37,7 @@ def learner_cases() -> list[Any]:
         def net() -> nn.Module:
             return nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 3)).double()
 
-        engines: Any = ("sequential", "vectorized", "low_rank", "layerwise")
+        engines: Any = ("sequential", "batched", "layerwise")
         cases += [pytest.param(hs.learners.Torch(model=net, engine=name), LABELS, id=name) for name in engines]
     return cases
 

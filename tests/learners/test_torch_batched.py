@@ -12,17 +12,17 @@ from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.params import Params
 from hansa.core.rng import Key
-from hansa.errors import ConfigError
 from hansa.learners.optimizers import SGD, Adam, AdamW
 from hansa.learners.training.minibatches import batches, minibatches
+from tests.learners.engine_checks import forbid_fallbacks
 
 torch = pytest.importorskip("torch")
 import torch.nn.functional as F  # noqa: E402
 from torch import nn  # noqa: E402
 
 from hansa.learners.torch import Torch  # noqa: E402
-from hansa.learners.torch.engines import client_batch  # noqa: E402
-from hansa.learners.torch.engines.batched.costs import PassCosts  # noqa: E402
+from hansa.learners.torch.accelerators.batched import engine  # noqa: E402
+from hansa.learners.torch.accelerators.costs import PassCosts  # noqa: E402
 from hansa.learners.torch.engines.step import autograd, optimizer  # noqa: E402
 from hansa.learners.torch.global_rng import seed_from  # noqa: E402
 
@@ -307,17 +307,18 @@ def completed(monkeypatch, batched_calls):
 def batched_calls(monkeypatch):
     """The number of parties in each call that the batched engine completes."""
     counts = []
-    fit_batched = client_batch.fit_batched
+    fit_batched = engine.fit_batched
 
     def count(*args, **kwargs):
         result = fit_batched(*args, **kwargs)
-        counts.append(len(kwargs["datas"]))
+        counts.append(len(args[0].datas))
         return result
 
-    monkeypatch.setattr(client_batch, "fit_batched", count)
+    monkeypatch.setattr(engine, "fit_batched", count)
     return counts
 
 
+@forbid_fallbacks()
 def assert_equals_sequential(learner, datas, works=None, perturb=False, tolerance=1e-9):
     params = learner.init(Key.root(0), datas[0])
     if perturb:
@@ -406,12 +407,6 @@ def test_auto_batches_only_where_that_is_expected_to_be_faster(model, batch_size
     assert bool(batched_calls) == is_batched
 
 
-def test_named_engine_rejects_a_model_with_state():
-    learner = Torch(model=UNBATCHABLE["counter"], engine="batched")
-    with pytest.raises(ConfigError, match=r"Torch\.engine 'batched'.*attributes"):
-        assert_equals_sequential(learner, make_parties("counter"))
-
-
 @pytest.mark.parametrize(
     "settings",
     [
@@ -465,7 +460,7 @@ def test_diverged_party_leaves_the_others_alone(name):
 
 
 def test_passes_of_different_widths_equal_sequential(completed, monkeypatch):
-    monkeypatch.setattr("hansa.learners.torch.engines.batched.training._PASS_COST", 0)
+    monkeypatch.setattr("hansa.learners.torch.accelerators.batched.training._PASS_COST", 0)
     datas = make_parties("padded_encoder", sizes=range(1, 15))
 
     assert_equals_sequential(Torch(model=in_float64(BATCHABLE["padded_encoder"]), batch_size=6), datas)
@@ -586,15 +581,6 @@ def test_small_recurrent_states_keep_their_relative_precision(kind):
     assert_equals_sequential(learner, make_parties("lstm"), tolerance=1e-4)
 
 
-@pytest.mark.parametrize("name", ["torch._C._functorch._unwrap_batched", "torch._C._functorch.is_batchedtensor"])
-def test_falls_back_if_pytorch_lacks_a_private_function(name, completed, monkeypatch):
-    monkeypatch.delattr(name)
-
-    assert_equals_sequential(Torch(model=in_float64(BATCHABLE["lstm"]), batch_size=6), make_parties("lstm"))
-
-    assert not completed
-
-
 def test_sequential_engine_needs_no_private_shortcut(monkeypatch):
     learner = Torch(model=in_float64(BATCHABLE["lstm"]), optimizer=AdamW(0.01), batch_size=6)
     (data,) = make_parties("lstm", sizes=[14])
@@ -604,7 +590,7 @@ def test_sequential_engine_needs_no_private_shortcut(monkeypatch):
     # The uncached checks meet a changed signature and a missing function.
     monkeypatch.setattr(autograd, "_call_engine", lambda: None)
     monkeypatch.setattr(autograd, "_can_call_engine", autograd._can_call_engine.__wrapped__)
-    monkeypatch.delattr(torch, "_fused_adamw_")
+    monkeypatch.setattr(optimizer, "fused_adamw_", None)
     monkeypatch.setattr(optimizer, "_has_fused_adam", optimizer._has_fused_adam.__wrapped__)
     actual = learner.fit(params, data, LocalWork(), Key.root(1))
 

@@ -20,16 +20,15 @@ from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense
 from hansa.core.update import Update
-from hansa.errors import ConfigError
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
 from hansa.learners.schedules import Cosine, Exponential, StepDecay
 from hansa.learners.torch import Torch
-from hansa.learners.torch.engines.selection import EngineName
+from tests.learners.engine_checks import forbid_fallbacks
 
 FEATURES, CLASSES = 12, 4
 SIZES = (1, 7, 10, 18, 18, 23, 5)
 TOLERANCE = 1e-5
-BATCHED: tuple[EngineName, ...] = ("sequential", "low_rank", "vectorized", "layerwise")
+BATCHED: tuple[str, ...] = ("sequential", "layerwise", "batched")
 
 
 class Traced(nn.Module):
@@ -68,6 +67,10 @@ def deep() -> nn.Module:
     return nn.Sequential(
         nn.Flatten(), nn.Linear(FEATURES, 8), nn.GELU(), nn.Linear(8, 8), nn.Sigmoid(), nn.Linear(8, CLASSES)
     )
+
+
+def wide() -> nn.Module:  # only the middle layer is larger than its factors
+    return nn.Sequential(nn.Linear(FEATURES, 128), nn.Tanh(), nn.Linear(128, 128), nn.Tanh(), nn.Linear(128, CLASSES))
 
 
 def make_cohort(seed: int = 0, sizes: Sequence[int] = SIZES, dtype: type = np.float32) -> list[Examples]:
@@ -146,6 +149,7 @@ def reference_fit(
     return flat - params.flat, total / examples_seen, step
 
 
+@forbid_fallbacks()
 def check_against_reference(learner: Torch, work: LocalWork, datas: list[Examples] | None = None) -> list[Update]:
     """Compare ``fit_many`` and ``fit`` with the reference, for every party."""
     datas = make_cohort(sizes=(1, 10, 18, 18, 23)) if datas is None else datas
@@ -212,20 +216,20 @@ def test_sequential_matches_reference(optimizer: Optimizer, work: LocalWork) -> 
 
 
 @optimizer_work_cases(SGDS)
-@pytest.mark.parametrize("model", [logistic, deep, Traced])
-def test_low_rank_matches_reference(model: Callable[[], nn.Module], optimizer: SGD, work: LocalWork) -> None:
-    check_against_reference(Torch(model=model, optimizer=optimizer, batch_size=10, engine="low_rank"), work)
+@pytest.mark.parametrize("model", [logistic, wide, Traced])
+def test_layerwise_matches_reference(model: Callable[[], nn.Module], optimizer: SGD, work: LocalWork) -> None:
+    check_against_reference(Torch(model=model, optimizer=optimizer, batch_size=10, engine="layerwise"), work)
 
 
 @optimizer_work_cases(SGDS)
 @pytest.mark.parametrize("model", [logistic, Conv])
-def test_vectorized_matches_reference(model: Callable[[], nn.Module], optimizer: SGD, work: LocalWork) -> None:
-    check_against_reference(Torch(model=model, optimizer=optimizer, batch_size=10, engine="vectorized"), work)
+def test_batched_matches_reference(model: Callable[[], nn.Module], optimizer: SGD, work: LocalWork) -> None:
+    check_against_reference(Torch(model=model, optimizer=optimizer, batch_size=10, engine="batched"), work)
 
 
-@pytest.mark.parametrize("engine", ["sequential", "vectorized"])
+@pytest.mark.parametrize("engine", ["sequential", "batched"])
 @pytest.mark.parametrize("clip", [None, 0.05, 100.0])
-def test_linear_term_and_clipping_match_reference(engine: EngineName, clip: float | None) -> None:
+def test_linear_term_and_clipping_match_reference(engine: str, clip: float | None) -> None:
     learner = Torch(model=logistic, optimizer=SGD(0.3, momentum=0.5), batch_size=4, clip_gradient=clip, engine=engine)
     work = LocalWork(gradient_correction=LINEAR[: CLASSES * (FEATURES + 1)], proximal=0.2, epochs=2)
     check_against_reference(learner, work)
@@ -275,7 +279,7 @@ def test_empty_party_returns_zero_update() -> None:
 
 @pytest.mark.parametrize(("work", "optimizer"), [(LocalWork(epochs=2), SGD(0.3)), (LocalWork(proximal=0.5), SGDS[-1])])
 def test_factored_updates_match_dense_rows(work: LocalWork, optimizer: SGD) -> None:
-    updates = check_against_reference(Torch(model=deep, optimizer=optimizer, batch_size=10, engine="low_rank"), work)
+    updates = check_against_reference(Torch(model=wide, optimizer=optimizer, batch_size=10, engine="layerwise"), work)
     batches = {id(update.delta.rows): update.delta.rows for update in updates}
     for rows in batches.values():
         assert rows is not None
@@ -296,20 +300,22 @@ def test_factored_updates_match_dense_rows(work: LocalWork, optimizer: SGD) -> N
 def test_softmax_regression_matches_reference(bias: bool, work: LocalWork) -> None:
     optimizer = SGD(0.3, schedule=Exponential(0.7, over="steps"))
     learner = Torch(
-        model=lambda: nn.Linear(FEATURES, CLASSES, bias), optimizer=optimizer, batch_size=10, engine="low_rank"
+        model=lambda: nn.Linear(FEATURES, CLASSES, bias), optimizer=optimizer, batch_size=10, engine="layerwise"
     )
     assert isinstance(check_against_reference(learner, work)[-1].delta.rows, Dense)
 
 
 @pytest.mark.parametrize("model", [logistic, Traced])
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e30])
-def test_low_rank_flags_only_the_diverged_party(model: Callable[[], nn.Module], value: float) -> None:
-    datas, learner = make_cohort(sizes=(18, 18, 18)), Torch(model=model, batch_size=10, engine="low_rank")
+def test_layerwise_flags_only_the_diverged_party(model: Callable[[], nn.Module], value: float) -> None:
+    datas, learner = make_cohort(sizes=(18, 18, 18)), Torch(model=model, batch_size=10, engine="layerwise")
     params = learner.init(Key.root(0), datas[0])
     clean = learner.fit_many(params, datas, [LocalWork()] * 3, make_keys(3))
     datas[1].base[0][datas[1].rows] = value
     updates = learner.fit_many(params, datas, [LocalWork()] * 3, make_keys(3))
-    assert [update.delta.finite() for update in updates] == [True, False, True]
+    plain_delta, _, _ = reference_fit(learner, params, datas[1], LocalWork(), make_keys(3)[1])
+    is_bounded = np.abs(plain_delta).max() < 1e10  # a saturated tanh can absorb huge features
+    assert [update.delta.finite() for update in updates] == [True, is_bounded, True]
     assert np.array_equal(updates[2].delta.array, clean[2].delta.array)
 
 
@@ -345,7 +351,7 @@ def test_engines_agree_on_elementwise_losses(loss: str) -> None:
     assert np.abs(deltas[2] - deltas[0]).max() < 1e-6
 
 
-def test_low_rank_nll_matches_cross_entropy() -> None:
+def test_layerwise_nll_matches_cross_entropy() -> None:
     datas = make_cohort()
     models = [
         (lambda: nn.Sequential(nn.Linear(FEATURES, CLASSES), nn.LogSoftmax(dim=1)), "nll"),
@@ -353,7 +359,7 @@ def test_low_rank_nll_matches_cross_entropy() -> None:
     ]
     deltas = []
     for model, loss in models:
-        learner = Torch(model=model, loss=loss, batch_size=10, engine="low_rank")
+        learner = Torch(model=model, loss=loss, batch_size=10, engine="layerwise")
         params = learner.init(Key.root(0), datas[0])
         deltas.append([u.delta.array for u in learner.fit_many(params, datas, [LocalWork()] * 7, make_keys(7))])
     for nll, cross_entropy in zip(*deltas, strict=True):
@@ -361,7 +367,7 @@ def test_low_rank_nll_matches_cross_entropy() -> None:
 
 
 def test_round_schedule_uses_round_index() -> None:
-    learner = Torch(model=logistic, optimizer=SGD(0.3, schedule=StepDecay(5, 0.1)), batch_size=10, engine="low_rank")
+    learner = Torch(model=logistic, optimizer=SGD(0.3, schedule=StepDecay(5, 0.1)), batch_size=10, engine="layerwise")
     check_against_reference(learner, LocalWork(round=5))
     check_against_reference(learner, LocalWork(round=6))
     data = make_cohort()[3]
@@ -381,42 +387,6 @@ def test_drop_last_drops_short_batch_unless_only_one() -> None:
         without_drop = no_drop_learner.fit(params, datas[3], LocalWork(steps=1), make_keys(7)[3])
         with_drop = learner.fit(params, datas[3], LocalWork(steps=1), make_keys(7)[3])
         assert np.array_equal(without_drop.delta.array, with_drop.delta.array)
-
-
-@pytest.mark.slow
-def test_compiled_matches_reference() -> None:
-    """Use equal party sizes, because each batch width costs seconds of compilation."""
-    optimizer = SGD(0.1, momentum=0.9, nesterov=True, weight_decay=0.05)
-    work, sizes = LocalWork(proximal=0.5, steps=3), (18,) * 6
-    learner = Torch(model=Conv, optimizer=optimizer, batch_size=10, engine="compiled")
-    try:
-        check_against_reference(learner, work, make_cohort(sizes=sizes))
-    except ConfigError as error:
-        if "compil" in str(error):
-            pytest.skip(str(error))
-        raise
-
-
-@pytest.mark.slow
-@pytest.mark.extended
-def test_compile_cache_separates_models_of_equal_shape() -> None:
-    datas, rngs = make_cohort(sizes=(18, 18)), make_keys(2)
-    for activation in (nn.ReLU, nn.Sigmoid):
-        learner = Torch(
-            model=nn.Sequential(nn.Linear(FEATURES, 6), activation(), nn.Linear(6, CLASSES)),
-            batch_size=10,
-            engine="compiled",
-        )
-        params = learner.init(Key.root(3), datas[0])
-        try:
-            compiled = learner.fit_many(params, datas, [LocalWork()] * len(datas), rngs)
-        except ConfigError as error:
-            pytest.skip(str(error))
-        plain = dataclasses.replace(learner, engine="sequential")
-        for actual, expected in zip(
-            compiled, plain.fit_many(params, datas, [LocalWork()] * len(datas), rngs), strict=True
-        ):
-            assert np.abs(actual.delta.array - expected.delta.array).max() < 1e-6
 
 
 def test_reference_comparison_detects_small_difference() -> None:

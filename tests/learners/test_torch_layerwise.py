@@ -1,4 +1,4 @@
-"""The layerwise engine must equal the sequential one, or reject the model with a reason."""
+"""The layerwise engine must equal the sequential one, or decline the model with a reason."""
 
 from dataclasses import replace
 
@@ -14,12 +14,11 @@ from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import Dense
-from hansa.errors import ConfigError
 from hansa.learners.optimizers import SGD
 from hansa.learners.schedules import Exponential
 from hansa.learners.torch import Torch
-from hansa.learners.torch.engines import client_batch
-from hansa.learners.torch.engines.layerwise import winograd
+from hansa.learners.torch.accelerators.layerwise import engine, winograd
+from tests.learners.engine_checks import forbid_fallbacks, record_fallbacks
 
 SHAPE, CLASSES, SIZES = (2, 9, 10), 3, (7, 1, 8, 5, 8)
 
@@ -79,6 +78,7 @@ def fit(learner, datas, works=None):
     return learner.fit_many(params, datas, works or [LocalWork()] * len(datas), [*map(Key.root, range(len(datas)))])
 
 
+@forbid_fallbacks()
 def check_against_sequential(learner, datas, works=None, tolerance=1e-10):
     updates = fit(learner, datas, works)
     for actual, expected in zip(updates, fit(replace(learner, engine="sequential"), datas, works), strict=True):
@@ -158,21 +158,22 @@ def count_calls(module, x):
         (lambda module, x: x + 1e-12 * x.mean(-2), "examples of a batch apart"),
         (lambda module, x: x + 1e-12 * torch.randn_like(x), "random numbers"),
         (lambda module, x: x * (np.random.random() < 0.999), "random numbers"),  # noqa: NPY002
-        (lambda module, x: x / x.shape[0], "differ from the sequential"),
+        (lambda module, x: x / x.shape[0], "examples of a batch apart"),
         (lambda module, x: x + module.last.bias.sum(), "reads 'bias'"),
         (lambda module, x: x + module.last(x).sum(1, keepdim=True), "exactly once"),
         (lambda module, x: x.detach(), "cannot be batched"),
         (count_calls, "changes the module's attributes"),
     ],
 )
-def test_rejects_a_forward_that_a_merged_batch_would_change(function, reason):
-    with pytest.raises(ConfigError, match=reason):
+def test_declines_a_forward_that_a_merged_batch_would_change(function, reason):
+    with record_fallbacks() as fallbacks:
         fit(make_learner(lambda: Between(function)), make_parties())
+    assert reason in fallbacks[0]
 
 
 def test_auto_selects_it_for_a_cohort_and_falls_back_for_other_layers(monkeypatch):
-    calls, original = [], client_batch.fit_layerwise
-    monkeypatch.setattr(client_batch, "fit_layerwise", lambda *args: calls.append(args) or original(*args))
+    calls, original = [], engine.fit_layerwise
+    monkeypatch.setattr(engine, "fit_layerwise", lambda *args: calls.append(args) or original(*args))
     grouped = lambda: nn.Sequential(nn.Conv2d(2, 2, 9, groups=2), nn.Flatten(), nn.Linear(4, CLASSES))  # noqa: E731
     check_against_sequential(replace(make_learner(grouped), engine="auto"), make_parties())
     assert not calls

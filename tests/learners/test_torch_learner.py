@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import multiprocessing
-import subprocess
-import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -28,9 +25,7 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.learners.optimizers import SGD, Adam
 from hansa.learners.torch import Torch
-from hansa.learners.torch.engines.selection import EngineName, ModelTraits, select_engine
-from hansa.learners.torch.engines.vectorized import has_compiler
-from hansa.learners.training.minibatches import Minibatches, batches, minibatches, padded_batches
+from hansa.learners.training.minibatches import batches, minibatches, padded_batches
 
 LINEAR = "torch.nn:Linear"
 
@@ -212,7 +207,7 @@ def test_unavailable_device_is_rejected(device: str) -> None:
         fit_delta(Torch(model=linear(), device=device), make_data())
 
 
-@pytest.mark.parametrize("engine", ["sequential", "low_rank", "vectorized"])
+@pytest.mark.parametrize("engine", ["sequential", "layerwise", "batched"])
 @pytest.mark.parametrize(
     ("loss", "outputs", "target", "message"),
     [
@@ -227,7 +222,7 @@ def test_unavailable_device_is_rejected(device: str) -> None:
         ("mse", 1, np.array(["a", "b", "c"]), "must be numeric"),
     ],
 )
-def test_invalid_targets_are_rejected(engine: EngineName, loss: str, outputs: int, target: Array, message: str) -> None:
+def test_invalid_targets_are_rejected(engine: str, loss: str, outputs: int, target: Array, message: str) -> None:
     examples = Examples(np.ones((3, 6), np.float32), target)
     learner = Torch(model=linear(6, outputs), loss=loss, engine=engine)
     params = learner.init(Key.root(0), make_data())
@@ -261,8 +256,8 @@ def test_targets_may_be_column_or_flat() -> None:
         assert np.allclose(flat, squeezed, atol=1e-6)
 
 
-@pytest.mark.parametrize("engine", ["sequential", "low_rank", "vectorized"])
-def test_party_with_wrong_feature_shape_is_rejected(engine: EngineName) -> None:
+@pytest.mark.parametrize("engine", ["sequential", "layerwise", "batched"])
+def test_party_with_wrong_feature_shape_is_rejected(engine: str) -> None:
     learner = Torch(model=linear(), engine=engine)
     params = learner.init(Key.root(0), make_data())
     with pytest.raises(ConfigError, match="shape"):
@@ -284,7 +279,7 @@ def test_read_only_arrays_cause_no_warning() -> None:
     learner = Torch(model=linear())
     params = learner.init(Key.root(0), examples)
     params.flat.setflags(write=False)
-    for engine in ("sequential", "low_rank", "vectorized"):
+    for engine in ("sequential", "layerwise", "batched"):
         dataclasses.replace(learner, engine=engine).fit(params, examples, LocalWork(), Key.root(0))
     learner.evaluate(params, examples)
 
@@ -295,22 +290,20 @@ def test_read_only_arrays_cause_no_warning() -> None:
 @pytest.mark.parametrize(
     ("engine", "settings_", "work", "message"),
     [
-        ("low_rank", {"model": BatchNormNet}, LocalWork(), "buffers"),
-        ("low_rank", {"model": dropout_net}, LocalWork(), "Dropout"),
-        ("low_rank", {"model": FunctionalDropoutNet}, LocalWork(), "neither a dense layer"),
-        ("low_rank", {"model": linear(), "clip_gradient": 1.0}, LocalWork(), "clipping"),
-        ("low_rank", {"model": linear(), "optimizer": Adam()}, LocalWork(), "Adam, not SGD"),
-        ("low_rank", {"model": linear(), "precision": "bfloat16"}, LocalWork(), "precision"),
-        ("low_rank", {"model": linear()}, LocalWork(gradient_correction=np.zeros(21, np.float32)), "linear term"),
-        ("low_rank", {"model": linear(), "loss": lambda o, t: (o.sum(1) - t).abs().mean()}, LocalWork(), "callable"),
-        ("vectorized", {"model": BatchNormNet}, LocalWork(), "buffers"),
-        ("vectorized", {"model": dropout_net}, LocalWork(), "cannot be batched"),
-        ("vectorized", {"model": FunctionalDropoutNet}, LocalWork(), "cannot be batched"),
-        ("vectorized", {"model": linear(), "optimizer": Adam()}, LocalWork(), "Adam, not SGD"),
+        ("layerwise", {"model": linear(), "clip_gradient": 1.0}, LocalWork(), "clipping"),
+        ("layerwise", {"model": linear(), "optimizer": Adam()}, LocalWork(), "Adam, not SGD"),
+        ("layerwise", {"model": linear(), "precision": "bfloat16"}, LocalWork(), "precision"),
+        (
+            "layerwise",
+            {"model": linear()},
+            LocalWork(gradient_correction=np.zeros(21, np.float32)),
+            "linear correction",
+        ),
+        ("layerwise", {"model": linear(), "loss": lambda o, t: (o.sum(1) - t).abs().mean()}, LocalWork(), "callable"),
     ],
 )
 def test_explicit_engine_reports_why_unsupported(
-    engine: EngineName, settings_: dict[str, Any], work: LocalWork, message: str
+    engine: str, settings_: dict[str, Any], work: LocalWork, message: str
 ) -> None:
     learner = Torch(engine=engine, **settings_)
     params = learner.init(Key.root(0), make_data())
@@ -320,44 +313,11 @@ def test_explicit_engine_reports_why_unsupported(
     assert np.isfinite(update.delta.array).all()
 
 
-DENSE = ModelTraits(1_606_390, 5_014, has_convolution=False, gpu=False, compiler=True, no_low_rank="", no_vmap="")
-CONV = ModelTraits(98_950, 0, has_convolution=True, gpu=False, compiler=True, no_low_rank="a convolution", no_vmap="")
-
-
-@pytest.mark.parametrize(
-    ("traits", "steps", "fits", "engine"),
-    [
-        (DENSE, 2, 0, "low_rank"),
-        (DENSE, 32, 0, "low_rank"),
-        (DENSE, 33, 0, "sequential"),
-        (dataclasses.replace(DENSE, no_low_rank="why"), 2, 10**6, "sequential"),
-        (dataclasses.replace(DENSE, size=650, widths=74), 12, 0, "low_rank"),
-        (dataclasses.replace(DENSE, size=650, widths=74), 13, 0, "vectorized"),
-        (dataclasses.replace(DENSE, size=650, widths=74, no_vmap="why"), 13, 0, "sequential"),
-        (CONV, 2, 0, "sequential"),
-        (CONV, 2, 19_999, "sequential"),
-        (CONV, 2, 20_000, "compiled"),
-        (dataclasses.replace(CONV, compiler=False), 2, 20_000, "sequential"),
-        (dataclasses.replace(CONV, no_vmap="why"), 2, 20_000, "sequential"),
-        (dataclasses.replace(CONV, size=300_001), 2, 20_000, "sequential"),
-        (dataclasses.replace(CONV, size=30_000), 2, 0, "vectorized"),
-        (dataclasses.replace(CONV, gpu=True), 2, 20_000, "vectorized"),
-    ],
-)
-def test_engine_selection(traits: ModelTraits, steps: int, fits: int, engine: str) -> None:
-    assert select_engine(traits, LocalWork(), Minibatches(10 * steps, 10, steps, steps), fits, 10) == engine
-
-
-def test_engine_selection_depends_on_local_work() -> None:
-    schedule = Minibatches(18, 10, 2, 2)
-    assert select_engine(DENSE, LocalWork(gradient_correction=np.zeros(3)), schedule, 0, 10) == "sequential"
-    assert select_engine(CONV, LocalWork(full_batch=True), schedule, 10**6, 10) == "sequential"
-
-
-def test_few_parties_are_not_vectorized() -> None:
-    small = dataclasses.replace(CONV, size=30_000)
-    engines = [select_engine(small, LocalWork(), Minibatches(20, 10, 2, 2), 0, parties) for parties in (1, 3, 4)]
-    assert engines == ["sequential", "sequential", "vectorized"]
+@pytest.mark.parametrize("rows", [0, 20])
+def test_named_engine_reports_a_model_that_it_declines(rows: int) -> None:
+    learner = Torch(model=BatchNormNet, engine="layerwise")
+    note = learner.describe_warnings(learner.init(Key.root(0), make_data()), make_data(rows))
+    assert "sequential engine in place of 'layerwise', because it has buffers" in note
 
 
 def test_auto_engine_matches_sequential() -> None:
@@ -395,7 +355,7 @@ def test_minibatch_schedule_matches_its_batches(
 
 @given(
     sizes=st.lists(st.integers(0, 25), min_size=1, max_size=5), batch=st.integers(1, 12),
-    engine=st.sampled_from(["sequential", "low_rank", "vectorized"]), steps=st.none() | st.integers(1, 5),
+    engine=st.sampled_from(["sequential", "layerwise", "batched"]), steps=st.none() | st.integers(1, 5),
 )  # fmt: skip
 def test_fit_many_matches_fit(sizes: list[int], batch: int, engine: Any, steps: int | None) -> None:
     pooled = make_data(sum(sizes) + 1)
@@ -483,35 +443,6 @@ def test_forked_process_matches_parent() -> None:
     in_child = results.get()
     child.join()
     assert np.array_equal(in_parent, in_child)
-
-
-def _compiling_child(results: Any) -> None:
-    learner = Torch(
-        model=nn.Sequential(nn.Linear(6, 4), nn.Sigmoid(), nn.Linear(4, 3)), batch_size=4, engine="compiled"
-    )
-    results.put(
-        fit_delta(learner, make_data()) - fit_delta(dataclasses.replace(learner, engine="sequential"), make_data())
-    )
-
-
-def compile_before_and_after_a_fork() -> None:
-    fit_delta(Torch(model=MODEL, batch_size=4, engine="compiled"), make_data())
-    context = multiprocessing.get_context("fork")
-    results = context.Queue()
-    child = context.Process(target=_compiling_child, args=(results,), daemon=True)
-    child.start()
-    assert np.abs(results.get(timeout=100)).max() < 1e-6
-    child.join()
-
-
-@pytest.mark.slow
-@pytest.mark.extended
-def test_forked_process_can_compile_after_parent() -> None:
-    if "fork" not in multiprocessing.get_all_start_methods() or not has_compiler():
-        pytest.skip("no fork or no compiler on this system")
-    # Use a subprocess: a thread left over from another test may hold a lock at the fork.
-    command = "from tests.learners.test_torch_learner import *; compile_before_and_after_a_fork()"
-    subprocess.run([sys.executable, "-c", command], cwd=Path(__file__).parents[2], check=True, timeout=200)
 
 
 @pytest.mark.parametrize("precision", ["bfloat16", "float16"])
@@ -618,16 +549,15 @@ def test_run_reports_why_fast_engines_are_unused() -> None:
 
     rows = make_data(40)
     federation = hs.data.arrays(rows.x, rows.y).partition(hs.data.IID(), parties=4)
-    for engine in ("auto", "vectorized"):
+    for engine in ("auto", "batched"):
         run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=4), Torch(model=centred, engine=engine)), federation)
-        note = run.history[0].note if engine == "auto" else run.cause
-        assert "its layer '1' uses batch statistics" in note
-        assert (run.status == "completed") == (engine == "auto")
+        assert "trains with the sequential engine" in run.raise_if_failed().history[0].note
+        assert "rrelu" in run.history[0].note
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU")
-@pytest.mark.parametrize("engine", ["sequential", "low_rank", "vectorized"])
-def test_gpu_matches_cpu(engine: EngineName) -> None:
+@pytest.mark.parametrize("engine", ["sequential", "layerwise", "batched"])
+def test_gpu_matches_cpu(engine: str) -> None:
     cpu = fit_delta(Torch(model=MODEL, batch_size=5, engine=engine), make_data())
     gpu = fit_delta(Torch(model=MODEL, batch_size=5, engine=engine, device="cuda"), make_data())
     assert np.allclose(cpu, gpu, atol=1e-5)

@@ -1,11 +1,11 @@
-"""Randomly composed models: each engine either matches a plain training loop or rejects the model with a reason."""
+"""Randomly composed models: each engine either matches a plain training loop or leaves the model to the plain module."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 import pytest
@@ -22,20 +22,17 @@ from hansa.core.learner import LocalWork
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
-from hansa.errors import ConfigError
 from hansa.learners.optimizers import SGD
 from hansa.learners.torch import Torch
-from hansa.learners.torch.engines.selection import EngineName
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.model.loading import build
 from hansa.learners.torch.model.module import get_frozen_seed
+from tests.learners.engine_checks import record_fallbacks
 
 WIDTH, CLASSES, BATCH = 6, 3, 4
-ENGINES: tuple[EngineName | Literal["auto"], ...] = (
+ENGINES: tuple[str, ...] = (
     "sequential",
     "auto",
-    "low_rank",
-    "vectorized",
     "layerwise",
     "batched",
 )
@@ -189,13 +186,10 @@ def check_engines(make: Callable[[], nn.Module], sizes: Sequence[int], wide: boo
     params = learner.init(Key.root(3), datas[0])
     expected = [reference_fit(learner, params, data, rng) for data, rng in zip(datas, rngs, strict=True)]
     for engine in ENGINES:
-        try:
+        with record_fallbacks() as fallbacks:
             updates = replace(learner, engine=engine).fit_many(params, datas, works, rngs)
-        except ConfigError as error:
-            if engine in ("sequential", "auto") or "cannot train this model" not in str(error):
-                raise
-            continue
-        supported.add(engine)
+        if not fallbacks:
+            supported.add(engine)
         for update, delta in zip(updates, expected, strict=True):
             difference = np.abs(update.delta.array - delta).max()
             assert difference <= (1e-8 if wide else 3e-3) * np.abs(delta).max(), f"{engine} differs by {difference:.2g}"
@@ -209,9 +203,9 @@ def check_engines(make: Callable[[], nn.Module], sizes: Sequence[int], wide: boo
 @pytest.mark.parametrize(
     ("layers", "hook", "shared", "fast"),
     [
-        (["tanh", "linear", "gelu"], "none", "none", {"low_rank", "vectorized", "layerwise", "batched"}),
-        (["relu", "linear"], "none", "activation", {"low_rank", "vectorized", "layerwise", "batched"}),
-        (["layer norm", "tanh"], "none", "weight", {"vectorized", "batched"}),
+        (["tanh", "linear", "gelu"], "none", "none", {"layerwise", "batched"}),
+        (["relu", "linear"], "none", "activation", {"layerwise", "batched"}),
+        (["layer norm", "tanh"], "none", "weight", {"batched"}),
         (["layer norm", "dropout"], "none", "none", {"layerwise", "batched"}),
         (["centred"], "none", "none", {"batched"}),
         (["no gradient"], "none", "none", {"batched"}),

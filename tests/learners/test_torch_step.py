@@ -21,6 +21,7 @@ from hansa.errors import ConfigError
 from hansa.learners import DPSGDConfig, Pretrained, Torch
 from hansa.learners.optimizers import SGD, AdamW
 from hansa.learners.torch.global_rng import seed_from
+from tests.learners.engine_checks import forbid_fallbacks
 
 RNG = np.random.default_rng(0)
 X = torch.tensor(RNG.normal(size=(14, 4)), dtype=torch.float32)
@@ -401,7 +402,7 @@ def test_a_model_with_its_own_loss_gets_offsets_and_a_loss_term():
     assert_close(update, PLAIN.fit(PLAIN_START, ARRAYS, work, KEY).delta.array)
 
 
-@pytest.mark.parametrize("engine", ["sequential", "vectorized"])
+@pytest.mark.parametrize("engine", ["sequential", "batched"])
 @pytest.mark.parametrize("label_smoothing", [0.0, 0.3])
 def test_minus_infinity_removes_a_class(engine, label_smoothing):
     data = Examples(X.numpy(), Y.numpy() % 2)
@@ -458,7 +459,8 @@ MIXED_WORKS = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", ["auto", "low_rank", "layerwise", "vectorized"])
+@pytest.mark.parametrize("engine", ["auto", "layerwise", "batched"])
+@forbid_fallbacks()
 def test_no_engine_ignores_or_mixes_up_the_works_of_a_call(engine):
     works = [work for work in MIXED_WORKS * 4 if engine == "auto" or work.loss_term is None]
     updates = replace(PLAIN, engine=engine).fit_many(PLAIN_START, [ARRAYS] * len(works), works, [KEY] * len(works))
@@ -471,11 +473,11 @@ def test_no_engine_ignores_or_mixes_up_the_works_of_a_call(engine):
 @pytest.mark.parametrize(
     ("settings", "feature", "expected"),
     [
-        ({"engine": "vectorized"}, Feature.LOGIT_OFFSETS, []),
-        ({"engine": "vectorized"}, Feature.STEP_RULE, ["warning"]),
-        ({"engine": "vectorized"}, Feature.LOSS_TERM, ["error"]),
+        ({"engine": "batched"}, Feature.LOGIT_OFFSETS, []),
+        ({"engine": "batched"}, Feature.STEP_RULE, ["warning"]),
+        ({"engine": "batched"}, Feature.LOSS_TERM, ["error"]),
         ({"engine": "low_rank"}, Feature.GRADIENT_CORRECTION, ["error"]),
-        ({"engine": "compiled"}, Feature.FULL_BATCH, ["warning"]),
+        ({"engine": "compiled"}, Feature.FULL_BATCH, []),
         ({"dp_sgd": DPSGDConfig(noise_multiplier=1.0)}, Feature.STEP_RULE, ["error"]),
     ],
 )

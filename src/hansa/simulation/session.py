@@ -198,7 +198,7 @@ class Session:
     def _run(self, resume: bool, sites: Sites | None) -> Run:
         """Set up the workers and the scheduler, run the programs, and return the finished run."""
         settings = self.settings
-        learner = self._with_expected_fits(self.plan.learner)
+        learner = self.plan.learner
         if self.resumption is not None:
             learner = self.resumption.adapt_learner(learner)
 
@@ -260,16 +260,6 @@ class Session:
 
         on_batch = self._on_batch if self.trackers else None
         return Batching(learner, pool, detach_updates, on_batch, placement=placement)
-
-    def _with_expected_fits(self, learner: Learner) -> Learner:
-        """Return the learner with the run's number of local trainings, from which it decides whether to compile."""
-        terms = self.plan.protocol.terms()
-        cohort = len(self.data) if terms.cohort is None else terms.cohort
-        expected_fits = (terms.rounds or 0) * cohort
-
-        if expected_fits and "expected_fits" in getattr(learner, "__dataclass_fields__", {}):
-            return replaced(learner, expected_fits=expected_fits)  # type: ignore[type-var]
-        return learner
 
     def _build_scheduler(
         self,

@@ -5,7 +5,7 @@ A case that matches an entry must have no effect, so an entry cannot outlive its
 
 EXCEPTIONS = {
     "learners|torch|mlp:*:engine": "the engines compute the same update, and differ only in speed",
-    "learners|torch:*:expected_fits": "it decides only whether compiling the model pays off",
+    "learners|torch:*:expected_fits": "it is accepted only so that stored plans still load",
     "learners|torch:*:evaluation_batch_size": "it bounds the memory of evaluation, whose result is a mean over all examples",
     "torch:dpsgd|gradient_tracking|exact_diffusion|d2|push_sum|gosgd|choco:drop_last": (
         "their one step per round takes the first batch of an epoch, which is complete"

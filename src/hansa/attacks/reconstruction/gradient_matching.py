@@ -159,8 +159,7 @@ def _build_model(learner: Learner, params: Params) -> DifferentiableModel:
     if isinstance(learner, Linear | Softmax | MLP):
         return _port_numpy_model(learner, params)
 
-    import torch
-
+    from hansa.client.torch_internals import BATCH_NORM
     from hansa.learners.torch import Torch
 
     if not isinstance(learner, Torch):
@@ -170,7 +169,7 @@ def _build_model(learner: Learner, params: Params) -> DifferentiableModel:
 
     module = learner.to_native(params).double()
     for layer in module.modules():
-        if isinstance(layer, torch.nn.modules.batchnorm._BatchNorm):
+        if isinstance(layer, BATCH_NORM):
             layer.train()
 
     named = dict(module.named_parameters())

@@ -60,7 +60,9 @@ class TorchView(ModelView):
 
     def _find_fsdp1(self) -> Any:
         """Return a ``FullyShardedDataParallel`` in the model; None if there is none."""
-        return next((module for module in self._root.modules() if "_fsdp_wrapped_module" in module._modules), None)
+        return next(
+            (module for module in self._root.modules() if "_fsdp_wrapped_module" in dict(module.named_children())), None
+        )
 
 
 def _unwrap(module: Any) -> Any:
@@ -70,22 +72,24 @@ def _unwrap(module: Any) -> Any:
         return _unwrap(module.module)
 
     if type(module).__module__.startswith(("torch.", "opacus.")):
-        for name in WRAPPER_NAMES:
-            if name in module._modules:
-                return _unwrap(module._modules[name])
+        for name, child in module.named_children():
+            if name in WRAPPER_NAMES:
+                return _unwrap(child)
     return module
 
 
 def _walk(module: Any, prefix: str) -> Iterator[tuple[str, ModelTensor]]:
     """Yield the parameters and persistent buffers in the order of a ``state_dict``, tied ones under each name."""
-    for name, parameter in module._parameters.items():
+    from hansa.client.torch_internals import get_children, get_own_buffers, get_own_parameters, is_persistent
+
+    for name, parameter in get_own_parameters(module).items():
         if parameter is not None:
             yield prefix + name, ModelTensor(parameter, "trainable" if parameter.requires_grad else "frozen")
 
-    for name, buffer in module._buffers.items():
-        if buffer is not None and name not in module._non_persistent_buffers_set:
+    for name, buffer in get_own_buffers(module).items():
+        if buffer is not None and is_persistent(module, name):
             yield prefix + name, ModelTensor(buffer, "statistic" if buffer.is_floating_point() else "counter")
 
-    for name, child in module._modules.items():
+    for name, child in get_children(module).items():
         if child is not None:
             yield from _walk(_unwrap(child), f"{prefix}{name}.")

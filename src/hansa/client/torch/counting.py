@@ -7,8 +7,9 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import BatchSampler, DistributedSampler
+
+from hansa.client.torch_internals import tree_leaves
 
 
 def count_batch(batch: Any) -> int | None:

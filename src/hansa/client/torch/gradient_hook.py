@@ -20,6 +20,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 
 from hansa.client.round_spec import RoundSpec
 from hansa.client.torch.sgd_trace import SGDTrace
+from hansa.client.torch_internals import get_version
 
 _CORRECTED_VERSION: Final = "hansa_corrected_version"
 """The attribute in which a gradient records its version, PyTorch's count of in-place changes, just after it received the terms."""
@@ -234,7 +235,7 @@ class GradientHook:
         for name in names:
             gradient = self.parameters[name].grad
             if gradient is not None:
-                setattr(gradient, _CORRECTED_VERSION, gradient._version)
+                setattr(gradient, _CORRECTED_VERSION, get_version(gradient))
 
         # DDP gives frozen parameters a gradient of zeros, on which weight decay and momentum would act.
         for parameter in self._frozen:
@@ -246,7 +247,7 @@ class GradientHook:
             return True
 
         gradient = self.parameters[name].grad
-        return gradient is not None and getattr(gradient, _CORRECTED_VERSION, None) == gradient._version
+        return gradient is not None and getattr(gradient, _CORRECTED_VERSION, None) == get_version(gradient)
 
     @torch.no_grad()
     def _add_terms(self, names: list[str], scale: torch.Tensor | None = None) -> None:

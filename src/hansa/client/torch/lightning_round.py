@@ -12,7 +12,6 @@ from functools import cache, partial
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves
 
 from hansa.client.torch.counting import count_sampled, estimate_batch, sum_over_ranks
 from hansa.client.torch.resuming import (
@@ -24,6 +23,7 @@ from hansa.client.torch.resuming import (
     restore_rng,
     restore_scheduler,
 )
+from hansa.client.torch_internals import tree_leaves
 
 
 @cache

@@ -105,7 +105,7 @@ def apply_start_values(
     Raises:
         ConfigError: a start differs in size from the model.
     """
-    if all(work.initial_params is None for work in works):
+    if not [work for work in works if work.initial_params is not None]:
         return params, works
 
     models = [params] * len(works) if isinstance(params, Params) else list(params)

@@ -8,8 +8,8 @@ from typing import Any, Final
 import numpy as np
 import torch
 from torch import nn
-from torch.utils._pytree import tree_leaves
 
+from hansa.client.torch_internals import tree_leaves
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.model.module import CachedModule

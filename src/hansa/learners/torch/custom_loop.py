@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from hansa.client.round_spec import RoundSpec
 from hansa.client.torch.private_round import PrivateRound
+from hansa.client.torch_internals import get_version
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
@@ -224,7 +225,7 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
             open_context(data, work.round, seed) as context,
         ):
             start_training(module, freeze_statistics=self.buffers == "frozen")
-            versions = [(parameter, parameter._version) for parameter in module.parameters()]
+            versions = [(parameter, get_version(parameter)) for parameter in module.parameters()]
 
             with apply_work(module, params, data, work) as hook:
                 context.device = counter.device
@@ -241,7 +242,7 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
             delta = compute_delta(module, params, "TorchLoop.train", returns_model=work.returns_model)
 
             # A loop may restore its initial weights, so a zero delta is fine if a parameter was written.
-            is_written = hook.steps or any(parameter._version != version for parameter, version in versions)
+            is_written = hook.steps or any(get_version(parameter) != version for parameter, version in versions)
             trained = params.layout.trained
             origin = params.flat[:trained] if work.returns_model else 0
             if (counter.batches or not counter.is_watching) and not (is_written or (delta[:trained] != origin).any()):

@@ -21,11 +21,11 @@ from hansa.core.tensor import Array
 from hansa.errors import DataError
 from hansa.learners.torch.activations import choose_batch_size
 from hansa.learners.torch.engines.config import TrainConfig
-from hansa.learners.torch.engines.equivalence_check import mixes_rows
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.losses.named import Loss, count_terms, labelled_fraction
 from hansa.learners.torch.metrics import Metric, compute_dataset_metrics
 from hansa.learners.torch.model.module import CachedModule, array_of
+from hansa.learners.torch.model.trials import mixes_rows
 from hansa.learners.torch.running_metrics import RunningMetrics
 from hansa.learners.training.global_rng import Seeding
 

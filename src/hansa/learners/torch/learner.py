@@ -3,7 +3,7 @@
 This module holds the learner's settings and its interface. The work is done elsewhere in the package:
 
 * ``training`` sends the parties to ``engines`` for arrays, or to ``lazy`` for loaders. The sequential engine and the lazy loop
-  share the gradient of a step, in ``engines.step``.
+  share the gradient of a step, in ``engines.step``. ``accelerators`` may take over parties with arrays, to train them faster.
 * ``evaluation`` and ``gradients`` run a fixed model.
 * ``model`` builds the module, and keeps its tensors in one flat buffer.
 """
@@ -43,11 +43,15 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.learners.metrics import MetricSpec
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
+from hansa.learners.torch.accelerators.selection import (
+    ENGINES,
+    describe_engine,
+    get_fallback_features,
+    get_rejected_features,
+)
 from hansa.learners.torch.engines.config import TrainConfig
-from hansa.learners.torch.engines.dispatch import Dispatcher
 from hansa.learners.torch.engines.dp_trials import check_model, select_method
 from hansa.learners.torch.engines.module_cache import get_cached_module
-from hansa.learners.torch.engines.selection import ENGINES, get_fallback_features, get_rejected_features
 from hansa.learners.torch.evaluation import evaluate_parties, predict_outputs
 from hansa.learners.torch.gradients import (
     backpropagate_representation,
@@ -185,12 +189,13 @@ class Torch:
         buffers: ``"average"`` aggregates the running statistics. With ``"local"``, each party keeps its own across rounds
             and evaluates with them (SiloBN); :class:`~hansa.horizontal.personalization.fedbn.FedBN` keeps entire
             normalization layers local.
-        engine: ``"auto"``, or an engine from ``hansa.learners.torch.engines.selection``.
+        engine: ``"auto"``, ``"sequential"``, ``"layerwise"`` or ``"batched"``. The former name ``"low_rank"`` selects
+            ``"layerwise"``, and ``"vectorized"`` and ``"compiled"`` select ``"batched"``.
         device: ``"cpu"``, ``"cuda"``, ``"cuda:1"``, ``"mps"``, ...; ``"auto"`` selects CUDA if available. Only the parties'
             training requires it: the server, evaluation and prediction use the CPU on a machine without it.
         precision: of the forward pass: ``"float32"`` (the model's dtype), or autocast to ``"bfloat16"`` or ``"float16"``.
         drop_last: whether to drop an epoch's incomplete last batch, unless it is the only one.
-        expected_fits: the number of local trainings in the run, used to decide whether compilation pays off.
+        expected_fits: has no effect; it is accepted because stored plans may have it.
         layer_lr_scales: per-layer learning-rate multipliers by parameter-name prefix, such as ``{"body": 0.1}``; 0 freezes a layer.
             The innermost match applies.
         unfreeze_at_round: the first round in which a layer is trained, such as ``{"body": 5}``; others train from the start.
@@ -278,7 +283,7 @@ class Torch:
 
         for name, value, choices in (
             ("buffers", self.buffers, ("average", "local")),
-            ("engine", self.engine, ("auto", *ENGINES)),
+            ("engine", self.engine, ENGINES),
             ("precision", self.precision, tuple(_PRECISIONS)),
         ):
             if value not in choices:
@@ -502,10 +507,10 @@ class Torch:
             require_per_example(part)
 
     def describe_warnings(self, params: Params, example: Examples) -> str:
-        """Name the layers in evaluation mode, and explain why the fast engines are not used if one would disagree.
+        """Name the layers in evaluation mode, and explain why a fast engine declines the model.
 
         Raises:
-            ConfigError: the requested ``engine`` cannot train the model.
+            ConfigError: the requested ``engine`` lacks one of the learner's settings.
         """
         if params.layout.omits_base:  # the server must not build the base
             return warn_unverified(self.model, params.layout)
@@ -648,7 +653,7 @@ class Torch:
 
         config = self._make_config()
         cached = get_cached_module(config, params, example.shape)
-        return Dispatcher(config, cached, self.engine, self.expected_fits, example).check()
+        return describe_engine(self.engine, config, cached, example)
 
     def _load_module(self, params: Params, shape: tuple[int, ...]) -> CachedModule:
         _, cached = self._load(params, shape)
@@ -666,7 +671,6 @@ class Torch:
             config=config,
             duration=Duration(self.epochs, self.steps, self.drop_last),
             engine=self.engine,
-            expected_fits=self.expected_fits,
             dp_sgd=self.dp_sgd,
         )
 

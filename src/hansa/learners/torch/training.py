@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Literal, final
+from typing import final
 
 import msgspec
 import torch
@@ -14,11 +14,12 @@ from hansa.core.learner import LocalWork, fit_sequentially, get_initial_values, 
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.update import Update
+from hansa.learners.torch.accelerators.selection import accelerate
+from hansa.learners.torch.engines.client_batch import ClientBatch, TrainedGroup
 from hansa.learners.torch.engines.config import TrainConfig
-from hansa.learners.torch.engines.dispatch import Dispatcher
 from hansa.learners.torch.engines.dp_sgd import fit_private
 from hansa.learners.torch.engines.module_cache import get_cached_module
-from hansa.learners.torch.engines.selection import EngineName
+from hansa.learners.torch.engines.sequential import fit_sequential
 from hansa.learners.torch.lazy.training import Duration, fit_lazy
 from hansa.learners.torch.losses.named import mask_unlabelled
 from hansa.learners.torch.losses.sample_weights import aggregation_weight
@@ -39,13 +40,12 @@ class LocalTraining:
     Args:
         config: the model and the settings of a step.
         duration: the learner's epochs or steps.
-        engine, expected_fits, dp_sgd: the learner's settings of these names.
+        engine, dp_sgd: the learner's settings of these names.
     """
 
     config: TrainConfig
     duration: Duration
-    engine: EngineName | Literal["auto"]
-    expected_fits: int
+    engine: str
     dp_sgd: DPSGDConfig | None
 
     def fit_many(
@@ -158,9 +158,35 @@ class LocalTraining:
         config = replace(config, loss=mask_unlabelled(config.loss, datas))
         cached.check_reproducible(example)
 
-        dispatcher = Dispatcher(config, cached, self.engine, self.expected_fits, example)
         counts = list(map(len, datas))
-        return dispatcher.train(origin, datas, counts, works, rngs, self.make_schedule)
+        active = [party for party, count in enumerate(counts) if count]
+        batch = ClientBatch(
+            config,
+            cached,
+            start=origin if origin.ndim == 1 else origin[active],
+            datas=[datas[party] for party in active],
+            works=[works[party] for party in active],
+            schedules=self._share_schedules(counts, works),
+            rngs=[rngs[party] for party in active],
+        )
+
+        updates = batch.make_updates(accelerate(self.engine, batch))
+        remaining = [index for index in range(len(active)) if index not in updates]
+        if remaining:
+            deltas, losses = fit_sequential(batch.select(remaining))
+            updates |= batch.make_updates([TrainedGroup(remaining, deltas, losses)])
+
+        results: list[Update | None] = [None] * len(datas)
+        for index, party in enumerate(active):
+            results[party] = updates[index]
+        return results
+
+    def _share_schedules(self, counts: Sequence[int], works: Sequence[LocalWork]) -> list[Minibatches]:
+        """Return the schedules of the parties that have examples; one object serves all with the same count and work."""
+        keys = list(zip(counts, map(id, works), strict=True))
+        distinct = dict(zip(keys, works, strict=True))
+        schedules = {key: self.make_schedule(key[0], work) for key, work in distinct.items() if key[0]}
+        return [schedules[key] for key in keys if key in schedules]
 
     def _run_dp_sgd(
         self,

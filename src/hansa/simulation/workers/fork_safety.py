@@ -39,6 +39,8 @@ def explain_unsafe_fork(learner: object) -> str:
 
 def _can_train_in_child(torch: ModuleType) -> bool:
     """Try a backward pass in a forked child, since torch does not tell the parent whether its threads have started."""
+    from hansa.client.torch_internals import is_in_bad_fork
+
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # about forking with threads, which is what this tests
         pid = os.fork()
@@ -48,7 +50,7 @@ def _can_train_in_child(torch: ModuleType) -> bool:
         try:
             with torch.enable_grad():
                 torch.ones(1, requires_grad=True, device="cpu").sum().backward()
-            status = int(torch.cuda._is_in_bad_fork())
+            status = int(is_in_bad_fork())
         finally:
             os._exit(status)
 

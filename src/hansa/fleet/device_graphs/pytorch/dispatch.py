@@ -7,43 +7,36 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch._ops import OpOverload
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.utils._python_dispatch import TorchDispatchMode
 
-
-class EagerMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """A dispatch mode for code that is never compiled."""
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # hiding the mode from the compiler would import that, which takes seconds
+from hansa.client.torch_internals import OpOverload, get_schema
 
 
 @contextmanager
 def avoid_fused_kernels() -> Iterator[None]:
     """Make recurrent layers and attention dispatch their single steps. A fused kernel is opaque, and so is its dropout."""
-    had_mkldnn = torch._C._get_mkldnn_enabled()
+    mkldnn: Any = torch.backends.mkldnn
+    had_mkldnn = mkldnn.enabled
     had_fast_path = torch.backends.mha.get_fastpath_enabled()
-    torch._C._set_mkldnn_enabled(False)
+    mkldnn.enabled = False
     torch.backends.mha.set_fastpath_enabled(False)
     try:
         with sdpa_kernel(SDPBackend.MATH), torch.enable_grad():
             yield
     finally:
-        torch._C._set_mkldnn_enabled(had_mkldnn)
+        mkldnn.enabled = had_mkldnn
         torch.backends.mha.set_fastpath_enabled(had_fast_path)
 
 
 def name_operator(operator: OpOverload) -> str:
     """Return an operator's name without its namespace and overload, such as ``add_``."""
-    return str(operator._schema.name.partition("::")[2])
+    return str(get_schema(operator).name.partition("::")[2])
 
 
 def bind_arguments(operator: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return all arguments of a call by name, in the order of the operator's schema."""
     arguments = {}
-    for position, parameter in enumerate(operator._schema.arguments):
+    for position, parameter in enumerate(get_schema(operator).arguments):
         is_positional = position < len(args)
         arguments[parameter.name] = (
             args[position] if is_positional else kwargs.get(parameter.name, parameter.default_value)

@@ -11,6 +11,8 @@ from typing import final
 import torch
 from torch import nn
 
+from hansa.client.torch_internals import get_next_node_number, get_running_node_number
+
 
 @final
 class Locations:
@@ -39,10 +41,10 @@ class Locations:
 
     def describe_current(self) -> str:
         """Return where the present operator runs."""
-        node = torch._C._current_autograd_node()
+        node = get_running_node_number()
         if node is None:
             return self._stack[-1]
-        return f"the backward pass of {self._history[bisect_right(self._first_nodes, node._sequence_nr()) - 1]}"
+        return f"the backward pass of {self._history[bisect_right(self._first_nodes, node) - 1]}"
 
     def _enter(self, location: str, *_call: object) -> None:
         self._stack.append(location)
@@ -53,5 +55,5 @@ class Locations:
         self._record()
 
     def _record(self) -> None:
-        self._first_nodes.append(torch._C._autograd._get_sequence_nr())
+        self._first_nodes.append(get_next_node_number())
         self._history.append(self._stack[-1])

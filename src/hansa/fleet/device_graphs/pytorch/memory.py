@@ -16,6 +16,7 @@ from typing import NamedTuple, final
 import numpy as np
 import torch
 
+from hansa.client.torch_internals import get_storage_address
 from hansa.fleet.device_graphs.builder import GraphBuilder
 from hansa.learners.torch.model.module import array_of
 
@@ -66,7 +67,7 @@ def name_dtype(dtype: torch.dtype) -> str:
 
 def identify_storage(tensor: torch.Tensor) -> int:
     """Return a number that all views of a storage share while it is alive."""
-    return int(tensor.untyped_storage()._cdata)
+    return int(get_storage_address(tensor.untyped_storage()))
 
 
 @final

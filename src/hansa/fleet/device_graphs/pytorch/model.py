@@ -12,6 +12,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from hansa.client.torch_internals import MissingInternalError
 from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.rng import Key
@@ -67,6 +68,8 @@ def export_torch(learner: Torch, params: Params, example: Examples) -> GraphFile
             check_graphs(files, params, partial(reference.run_trial, interface))
     except ConfigError:
         raise
+    except MissingInternalError as error:
+        raise ConfigError(f"the model cannot be exported for devices: {error}") from error
     except (RuntimeError, ValueError, IndexError, TypeError) as error:
         cause = str(error).strip().partition("\n")[0]
         raise ConfigError(

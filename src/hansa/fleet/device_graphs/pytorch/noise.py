@@ -13,9 +13,9 @@ from typing import Any, Final, final
 import numpy as np
 import torch
 from torch import Tensor
-from torch._ops import OpOverload
 
-from hansa.fleet.device_graphs.pytorch.dispatch import EagerMode, bind_arguments, name_operator
+from hansa.client.torch_internals import EagerMode, OpOverload
+from hansa.fleet.device_graphs.pytorch.dispatch import bind_arguments, name_operator
 
 _UNIFORM: Final = frozenset({"rand", "rand_like", "uniform", "uniform_"})
 _NORMAL: Final = frozenset({"randn", "randn_like", "normal", "normal_"})

@@ -13,20 +13,25 @@ from typing import Any, Final, final
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch._decomp import decomposition_table
-from torch._ops import OpOverload
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import _disable_current_modes
 
+from hansa.client.torch_internals import (
+    EagerMode,
+    OpOverload,
+    decomposition_table,
+    disable_dispatch_modes,
+    get_schema,
+    is_composite,
+    run_composite,
+)
 from hansa.errors import ConfigError
 from hansa.fleet.device_graphs.builder import GraphBuilder
 from hansa.fleet.device_graphs.pytorch.decompositions import DECOMPOSITIONS
-from hansa.fleet.device_graphs.pytorch.dispatch import EagerMode, bind_arguments, list_tensors, name_operator
+from hansa.fleet.device_graphs.pytorch.dispatch import bind_arguments, list_tensors, name_operator
 from hansa.fleet.device_graphs.pytorch.locations import Locations
 from hansa.fleet.device_graphs.pytorch.memory import Memory, identify_storage
 from hansa.fleet.device_graphs.pytorch.operators import RULES, Call
 
-_COMPOSITE: Final = torch._C.DispatchKey.CompositeImplicitAutograd
 _UNINITIALIZED: Final = frozenset(
     {"empty", "empty_like", "empty_strided", "empty_permuted", "new_empty", "new_empty_strided"}
 )
@@ -84,7 +89,7 @@ class Tracer(EagerMode):  # type: ignore[no-untyped-call]
 
     def bind(self, tensor: Tensor, value: str, *, is_writable: bool = True) -> Tensor:
         """Return a copy of ``tensor`` that stands for a value of the graph."""
-        with _disable_current_modes():
+        with disable_dispatch_modes():
             bound = tensor.detach().clone(memory_format=torch.contiguous_format)
             self._memory.write(bound, value)
 
@@ -96,7 +101,7 @@ class Tracer(EagerMode):  # type: ignore[no-untyped-call]
 
     def read(self, tensor: Tensor) -> str:
         """Return a tensor's value in the graph."""
-        with _disable_current_modes(), torch.no_grad():
+        with disable_dispatch_modes(), torch.no_grad():
             return self._memory.read(tensor)
 
     def __torch_dispatch__(
@@ -114,9 +119,9 @@ class Tracer(EagerMode):  # type: ignore[no-untyped-call]
 
     def _dispatch(self, func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         # Autograd normally resolves a composite operator, but a decomposition runs below it.
-        if func.namespace == "aten" and torch._C._dispatch_has_kernel_for_dispatch_key(func._name, _COMPOSITE):
+        if func.namespace == "aten" and is_composite(func):
             with self:
-                return func._op_dk(_COMPOSITE, *args, **kwargs)
+                return run_composite(func, args, kwargs)
 
         name = name_operator(func)
         arguments = bind_arguments(func, args, kwargs)
@@ -276,7 +281,7 @@ def _reduce_bags(indices: Tensor, table: Tensor, mode: str, **_options: object) 
 
 def _list_written(func: OpOverload, arguments: Mapping[str, Any]) -> list[Tensor]:
     written = []
-    for parameter in func._schema.arguments:
+    for parameter in get_schema(func).arguments:
         if parameter.alias_info is not None and parameter.alias_info.is_write:
             written += list_tensors(arguments[parameter.name])
     return written
@@ -286,7 +291,7 @@ def _look_up(table: Mapping[str, Callable[..., Any]], func: OpOverload) -> Calla
     if func.namespace != "aten":
         return None
     name = name_operator(func)
-    return table.get(f"{name}.{func._overloadname}") or table.get(name)
+    return table.get(f"{name}.{get_schema(func).overload_name or 'default'}") or table.get(name)
 
 
 def _decompose(func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

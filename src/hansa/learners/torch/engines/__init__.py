@@ -1,1 +1,1 @@
-"""Training engines of the PyTorch learner: sequential, batched over clients, and DP-SGD."""
+"""Local training in the plain module: the sequential engine, DP-SGD, and the step that they share."""

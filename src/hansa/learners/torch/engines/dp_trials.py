@@ -17,12 +17,11 @@ from typing import Final
 
 import numpy as np
 import torch
-from torch.nn.modules.batchnorm import _BatchNorm
 
+from hansa.client.torch_internals import BATCH_NORM
 from hansa.core.examples import Examples
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
-from hansa.learners.torch.engines.equivalence_check import perturb_parameters
 from hansa.learners.torch.engines.per_sample_gradients import (
     LOOP,
     Method,
@@ -37,6 +36,7 @@ from hansa.learners.torch.model.device import disable_tf32
 from hansa.learners.torch.model.fx_graph import find_batch_mixing, trace
 from hansa.learners.torch.model.loading import name_of
 from hansa.learners.torch.model.module import CachedModule
+from hansa.learners.torch.model.trials import perturb_parameters
 
 _TRIAL_EXAMPLES: Final = 4
 _TRIAL_BOUND: Final = 1e-3
@@ -73,7 +73,7 @@ def _explain_batch_dependence(cached: CachedModule, weights: torch.Tensor, x: to
     """Describe how an example's output depends on the rest of its batch; empty if no dependence is found."""
     cached.restore(weights, training=True)
     modules = cached.module.named_modules()
-    batch_norms = [name for name, part in modules if isinstance(part, _BatchNorm) and part.training]
+    batch_norms = [name for name, part in modules if isinstance(part, BATCH_NORM) and part.training]
     with forked(cached.device, user_code=True):
         traced = trace(cached.module)
 

@@ -36,6 +36,7 @@ from torch import nn
 from torch.func import functional_call, grad, vmap
 from torch.nn.grad import conv1d_weight, conv2d_weight, conv3d_weight
 
+from hansa.client.torch_internals import CAN_SEE_HOOKS, list_gradient_hooks
 from hansa.learners.torch.losses.named import Loss
 from hansa.learners.torch.losses.per_example import make_example_loss
 from hansa.learners.torch.losses.probing import Function
@@ -163,7 +164,7 @@ LOOP: Final = Method(_clip_by_loop, 1)
 
 def make_vmap_method(cached: CachedModule) -> Method | None:
     """Return the method that materializes per-sample gradients with ``vmap``; None if it would skip a gradient hook."""
-    if any(parameter._backward_hooks for parameter in cached.trained):
+    if not CAN_SEE_HOOKS or any(map(list_gradient_hooks, cached.trained)):
         return None
     return Method(_clip_by_vmap, _microbatch_size(cached.trained_size))
 

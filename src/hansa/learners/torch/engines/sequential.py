@@ -21,6 +21,7 @@ from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Dense, rounded
+from hansa.learners.torch.engines.client_batch import ClientBatch
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.step.autograd import differentiate_loss
 from hansa.learners.torch.engines.step.batch import ArrayCaller, Batch
@@ -36,16 +37,11 @@ _BLOCK_ELEMENTS = 2**20
 """The size of the tensors that are prepared ahead of their parties' training."""
 
 
-def fit_sequential(
-    config: TrainConfig,
-    cached: CachedModule,
-    start: torch.Tensor,
-    datas: Sequence[Examples],
-    works: Sequence[LocalWork],
-    schedules: Sequence[Minibatches],
-    rngs: Sequence[Key],
-) -> tuple[Dense, list[float]]:
-    """Train each party from ``start`` or its own row of it; return deltas as rows, and mean training losses."""
+def fit_sequential(batch: ClientBatch) -> tuple[Dense, list[float]]:
+    """Train each party; return deltas as rows, and mean training losses."""
+    config, cached, start = batch.config, batch.cached, batch.start
+    datas, works = batch.datas, batch.works
+
     size = start.shape[-1]
     dtype = "float64" if start.dtype == torch.float64 else "float32"
     origins = start.expand(len(datas), size)
@@ -54,7 +50,7 @@ def fit_sequential(
     losses = []
     cached.set_training(True)
 
-    orders = list_orders(schedules, rngs)
+    orders = list_orders(batch.schedules, batch.rngs)
     trainable = cached.select_trainable(works[0].trainable)
     runs_user_code = cached.runs_user_code or config.loss.each is None or any(work.has_callables for work in works)
     with (
@@ -62,7 +58,7 @@ def fit_sequential(
         cached.track_gradients(trainable),
         allow_rnn_backward(cached.module, cached.device),
     ):
-        parties = map(_Party, origins, datas, works, schedules, orders, rngs)
+        parties = map(_Party, origins, datas, works, batch.schedules, orders, batch.rngs)
         for row, training in zip(deltas, _prepare_in_blocks(config, cached, parties), strict=True):
             origin = training.origin
             cached.load(origin)

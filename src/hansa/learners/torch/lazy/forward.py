@@ -1,13 +1,10 @@
 """Calls a model on a batch from a party's own loader, and reads the loss and the logits from its output.
 
-=====================  ==========================================================================================
 batch                  call
-=====================  ==========================================================================================
 ``(x, y)``             ``model(x)``; ``model(**x)`` or ``model(*x)`` if ``forward`` takes the parts of ``x``
 ``(x1, x2, ..., y)``   ``model(x1, x2, ...)``
 dict                   ``model(**batch)`` with the entries that ``forward`` takes, or else its only input tensor
 anything else          ``model(batch)``, with ``batch.y`` as the target if there is one, as in PyTorch Geometric
-=====================  ==========================================================================================
 
 A dict's target is the entry ``labels``, ``label``, ``targets``, ``target`` or ``y``. The output is a tensor, a tuple of
 logits and a scalar loss, or an object or dict with ``logits`` or ``loss``.
@@ -28,8 +25,8 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils._pytree import tree_leaves
 
+from hansa.client.torch_internals import tree_leaves
 from hansa.core.introspection import get_signature
 from hansa.errors import ConfigError, DataError
 from hansa.learners.torch.engines.step.batch import Batch, Prediction

@@ -13,6 +13,7 @@ from typing import Any, final
 import torch
 from torch.utils.data import DataLoader
 
+from hansa.client.torch_internals import LOADER_ITERATOR
 from hansa.core.examples import LocalData
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
@@ -254,10 +255,10 @@ def _copy_loader(source: Any) -> Any:
     # deepcopy takes the objects in its memo from there. The iterator is that of persistent workers.
     shared = (source.dataset, source.collate_fn, source.worker_init_fn, source.multiprocessing_context)
     memo: dict[int, Any] = {id(part): part for part in shared}
-    memo[id(source._iterator)] = None
+    memo[id(getattr(source, LOADER_ITERATOR, None))] = None
     try:
         return copy.deepcopy(source, memo)
     except TypeError:  # the sampler holds something that cannot be copied, such as an open file, so it is shared
         loader = copy.copy(source)
-        loader._iterator = None
+        setattr(loader, LOADER_ITERATOR, None)
         return loader

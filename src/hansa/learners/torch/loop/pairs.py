@@ -12,10 +12,9 @@ from functools import cache, partial
 from typing import Any, ClassVar, final
 
 import torch
-from torch.utils._pytree import register_pytree_node
 from torch.utils.data import DataLoader, default_collate
-from torch.utils.data._utils.collate import default_collate_fn_map
 
+from hansa.client.torch_internals import COLLATE_FUNCTIONS, register_pytree_node
 from hansa.data.lazy.samples import dict_to_pair, has_label, map_batches, map_samples
 from hansa.data.lazy.views import replace_loader
 
@@ -104,7 +103,8 @@ def _make_class(pair_format: PairFormat) -> type[PairDict]:
     def collate(samples: list[PairDict], **_: Any) -> PairDict:  # the default would iterate to get the keys
         return _restore(pair_format, default_collate([dict(sample.items()) for sample in samples]))
 
-    default_collate_fn_map[kind] = collate
+    if COLLATE_FUNCTIONS is not None:
+        COLLATE_FUNCTIONS[kind] = collate
     register_pytree_node(
         kind,
         lambda batch: (list(batch.values()), list(batch.keys())),
@@ -135,7 +135,7 @@ def as_pairs(batches: Iterable[Any], pair_format: PairFormat, has_dicts: bool) -
     dataset = batches.dataset
 
     # A loop may build its own loader on batches.dataset. The user's collate function gets the user's samples.
-    if has_dicts and batches.collate_fn is default_collate:
+    if has_dicts and batches.collate_fn is default_collate and COLLATE_FUNCTIONS is not None:
         dataset = map_samples(dataset, partial(_restore, pair_format))
 
     return replace_loader(batches, dataset=dataset, collate_fn=_PairCollate(batches.collate_fn, pair_format))

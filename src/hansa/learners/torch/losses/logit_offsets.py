@@ -83,7 +83,7 @@ class LogitOffsets:
 
 
 def add_offsets(loss: Loss, logits: torch.Tensor, offsets: torch.Tensor, *, are_finite: bool = False) -> torch.Tensor:
-    """Return ``logits`` plus ``offsets``. No branch depends on their values, so ``vmap`` and the compiler accept this.
+    """Return ``logits`` plus ``offsets``.
 
     Args:
         loss: the loss that receives the result.

@@ -6,8 +6,11 @@ Restoring them before each local training keeps the result independent of earlie
 from __future__ import annotations
 
 import copy
+import logging
 import weakref
 from enum import Enum
+from functools import partial
+from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, NamedTuple, final
 
@@ -15,6 +18,8 @@ import numpy as np
 import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
+
+from hansa.client.torch_internals import get_version
 
 _ATOMS = (
     int,
@@ -106,7 +111,9 @@ class Attributes:
                 if id(value) in self._shared or _is_atom(value):
                     references[name] = value
                 elif isinstance(value, torch.Tensor):
-                    self._tensors.append(_SavedTensor(attributes, name, value, value._version, value.detach().clone()))
+                    self._tensors.append(
+                        _SavedTensor(attributes, name, value, get_version(value), value.detach().clone())
+                    )
                 elif _is_plain(value):
                     self._containers.append(_SavedContainer(attributes, name, value, copy.deepcopy(value)))
                 elif type(value) is list and all(map(self._is_reference, value)):
@@ -130,7 +137,7 @@ class Attributes:
                     del attributes[name]
 
         for attributes, name, tensor, version, tensor_backup in self._tensors:
-            if attributes.get(name) is not tensor or tensor._version != version:
+            if attributes.get(name) is not tensor or get_version(tensor) != version:
                 attributes[name] = tensor_backup.clone()
 
         for attributes, name, original, backup in self._containers:
@@ -164,10 +171,10 @@ def describe_attributes(module: nn.Module) -> list[Any]:
     visited = {id(submodule) for submodule in module.modules()}
 
     def describe(value: Any) -> Any:
-        if isinstance(value, (*_ATOMS, np.generic, np.dtype, weakref.ref)):
+        if isinstance(value, (*_ATOMS, np.generic, np.dtype, weakref.ref, PurePath, logging.Logger)):
             return repr(value)
         if isinstance(value, torch.Tensor):
-            return _Identity(value), value._version
+            return _Identity(value), get_version(value)
         if isinstance(value, np.ndarray):
             return value.tobytes()
         if id(value) in visited:
@@ -178,6 +185,8 @@ def describe_attributes(module: nn.Module) -> list[Any]:
             return [(describe(key), describe(item)) for key, item in value.items()]
         if isinstance(value, list | tuple | set | frozenset):
             return [describe(item) for item in value]
+        if isinstance(value, partial):
+            return [describe(part) for part in (value.func, value.args, value.keywords)]
         if getattr(value, "__dict__", None):
             return describe(vars(value))
         return object()

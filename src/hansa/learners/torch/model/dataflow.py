@@ -15,11 +15,10 @@ from typing import Any, Final, final
 import numpy as np
 import torch
 from torch import fx, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.utils.parametrize import is_parametrized
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from hansa.client.torch_internals import BATCH_NORM, EagerMode
 from hansa.core.model.layers import Flow, LayerGroup, merge_flows
 from hansa.core.params import Layout
 from hansa.learners.torch.global_rng import forked
@@ -54,7 +53,7 @@ def find_batch_norm(module: nn.Module) -> frozenset[str]:
     """Return the tensors of the layers that are, or have the interface of, PyTorch's batch normalization."""
     names: set[str] = set()
     for prefix, layer in module.named_modules():
-        if isinstance(layer, _BatchNorm) or isinstance(getattr(layer, "running_mean", None), torch.Tensor):
+        if isinstance(layer, BATCH_NORM) or isinstance(getattr(layer, "running_mean", None), torch.Tensor):
             names.update(name for name, _ in layer.named_parameters(prefix, recurse=False))
             names.update(name for name, _ in layer.named_buffers(prefix, recurse=False))
 
@@ -241,7 +240,7 @@ class _Trace(TorchFunctionMode):
 
 
 @final
-class _ScriptTrace(TorchDispatchMode):
+class _ScriptTrace(EagerMode):  # type: ignore[no-untyped-call]
     """Feeds a trace with ATen operations, since TorchScript bypasses ``__torch_function__``."""
 
     def __init__(self, trace: _Trace) -> None:

@@ -10,8 +10,8 @@ import warnings
 from typing import Any, Final
 
 from torch import fx, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
+from hansa.client.torch_internals import BATCH_NORM
 from hansa.core.introspection import get_signature
 
 _REDUCING: Final = frozenset(
@@ -91,7 +91,7 @@ def find_batch_mixing(graph: fx.Graph, root: nn.Module) -> str:
     for node in graph.nodes:
         if node.op == "call_module":
             submodule = submodules[str(node.target)]
-            if isinstance(submodule, _BatchNorm) and submodule.running_mean is None:
+            if isinstance(submodule, BATCH_NORM) and submodule.running_mean is None:
                 return f"its layer {str(node.target)[2:]!r} uses batch statistics"
         elif node.op in ("call_function", "call_method"):
             name = str(getattr(node.target, "__name__", node.target))

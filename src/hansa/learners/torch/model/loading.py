@@ -11,6 +11,13 @@ from typing import Any, TypeAlias, final
 import torch
 from torch import nn
 
+from hansa.client.torch_internals import (
+    CAN_SEE_HOOKS,
+    has_global_hooks,
+    has_post_accumulate_hooks,
+    list_gradient_hooks,
+    list_module_hooks,
+)
 from hansa.config import registry
 from hansa.config.extras import extra_of
 from hansa.core.model.roles import TensorRole
@@ -21,8 +28,6 @@ from hansa.learners.torch.model.lora import LoRA
 from hansa.learners.torch.model.roles import apply_roles
 
 ModelSpec: TypeAlias = str | LoRA | nn.Module | Callable[[], nn.Module]
-
-_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
 
 
 @final
@@ -118,6 +123,12 @@ def _copy_module(module: nn.Module) -> nn.Module:
     Raises:
         ConfigError: the copy would behave differently from the original.
     """
+    if not CAN_SEE_HOOKS:
+        raise ConfigError(
+            f"Torch.model: PyTorch {torch.__version__} does not show the hooks that a copy of {name_of(module)} needs;"
+            " pass a factory function instead"
+        )
+
     _check_hooks(module)
     memo: dict[int, Any] = {}
     member_ids = {id(member) for member in (*module.modules(), *module.parameters(), *module.buffers())}
@@ -141,7 +152,7 @@ def _copy_module(module: nn.Module) -> nn.Module:
 
     # Nor does it copy the gradient hooks of parameters.
     for old, new in zip(module.parameters(), clone.parameters(), strict=True):
-        for hook in (old._backward_hooks or {}).values():
+        for hook in list_gradient_hooks(old):
             new.register_hook(copy.deepcopy(hook, memo))  # type: ignore[no-untyped-call]
 
     return clone
@@ -150,7 +161,7 @@ def _copy_module(module: nn.Module) -> nn.Module:
 def _check_hooks(module: nn.Module) -> None:
     """Reject post-accumulate-grad hooks, which would never run: training uses ``autograd.grad``, not ``backward``."""
     for name, parameter in module.named_parameters():
-        if getattr(parameter, "_post_accumulate_grad_hooks", None):
+        if has_post_accumulate_hooks(parameter):
             raise ConfigError(
                 f"parameter {name!r} of model {name_of(module)} has a post-accumulate-grad hook, which is not supported;"
                 f" use register_hook"
@@ -159,19 +170,24 @@ def _check_hooks(module: nn.Module) -> None:
 
 def _hooks(module: nn.Module) -> list[Any]:
     """Return the hooks of all parts and parameters."""
-    module_hooks = [hook for part in module.modules() for kind in _HOOKS for hook in vars(part).get(kind, {}).values()]
-    return module_hooks + [hook for p in module.parameters() for hook in (p._backward_hooks or {}).values()]
+    module_hooks = [hook for part in module.modules() for hook in list_module_hooks(part)]
+    return module_hooks + [hook for p in module.parameters() for hook in list_gradient_hooks(p)]
 
 
 def find_hook(module: nn.Module) -> str:
-    """Describe the first layer or parameter that has a hook; empty if there is none."""
+    """Return a clause that says where the module has a hook; empty if it certainly has none."""
+    if not CAN_SEE_HOOKS:
+        return "this version of PyTorch does not show whether it has hooks"
+    if has_global_hooks():
+        return "a hook is registered for all modules"
+
     for name, part in module.named_modules():
-        if any(vars(part).get(kind) for kind in _HOOKS):
-            return f"layer {name!r}" if name else "the module"
+        if list_module_hooks(part):
+            return f"layer {name!r} has a hook" if name else "the module has a hook"
 
     for name, parameter in module.named_parameters():
-        if parameter._backward_hooks:
-            return f"parameter {name!r}"
+        if list_gradient_hooks(parameter):
+            return f"parameter {name!r} has a hook"
 
     return ""
 

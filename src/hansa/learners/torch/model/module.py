@@ -28,6 +28,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from hansa.client.torch_internals import get_own_buffers
 from hansa.core.examples import Examples
 from hansa.core.params import Layout, Params
 from hansa.core.rng import Key
@@ -81,7 +82,7 @@ class CachedModule:
         mode_note: a note for the user on the training modes of the model's layers; empty if there is none.
         mixes_rows_cache: whether an example's output in evaluation depends on others, by the shape of an example.
         frozen_values: what follows the flat buffer's values in the latest model; empty unless that is a full model.
-        steps: a cache of compiled steps and trial results, which hold only for this instance.
+        steps: a cache of work buffers and trial results, which hold only for this instance.
     """
 
     def __init__(self, module: nn.Module, device: torch.device, seed: int, *, isolated: bool = False) -> None:
@@ -545,8 +546,8 @@ def _move_into_flat_buffer(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 
 def _runs_user_code(module: nn.Module) -> bool:
-    """Return whether the module has a hook, or a layer whose class is not one of ``torch.nn``."""
-    if find_hook(module):
+    """Return whether the module has a hook, a replaced ``forward``, or a layer whose class is not one of ``torch.nn``."""
+    if find_hook(module) or any("forward" in vars(submodule) for submodule in module.modules()):
         return True
     return any(not type(submodule).__module__.startswith("torch.nn.") for submodule in module.modules())
 
@@ -555,9 +556,10 @@ def _list_buffer_bindings(module: nn.Module) -> list[tuple[dict[str, torch.Tenso
     """Return each buffer with the dict that holds it and its key there, to which a forward pass may bind another tensor."""
     bindings = []
     for submodule in module.modules():
-        for name, buffer in submodule._buffers.items():
+        buffers = get_own_buffers(submodule)
+        for name, buffer in buffers.items():
             if buffer is not None:
-                bindings.append((submodule._buffers, name, buffer))
+                bindings.append((buffers, name, buffer))
 
     return bindings
 

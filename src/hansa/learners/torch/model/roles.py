@@ -12,8 +12,8 @@ from typing import Final
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _NormBase
 
+from hansa.client.torch_internals import DROPOUT, RUNNING_NORM
 from hansa.core.model.roles import TensorRole, TensorSpec, list_tensors, override_roles
 from hansa.core.params import Layout, Params
 from hansa.errors import ConfigError, join_names
@@ -89,7 +89,7 @@ def _change_role(owner: nn.Module, name: str, old_role: TensorRole, new_role: Te
         # Any other buffer is not averaged anyway, and stays as it is.
         delattr(owner, name)
         owner.register_parameter(name, nn.Parameter(tensor, requires_grad=is_trainable))
-        if isinstance(owner, _NormBase):
+        if isinstance(owner, RUNNING_NORM):
             owner.eval()  # in training mode it would still update the tensor
 
 
@@ -116,7 +116,7 @@ def find_pinned_layers(module: nn.Module, prefix: str = "") -> dict[str, nn.Modu
 
 
 def _is_layer_or_frozen(module: nn.Module) -> bool:
-    is_layer = isinstance(module, _NormBase) or not list(module.children())
+    is_layer = isinstance(module, RUNNING_NORM) or not list(module.children())
     return is_layer or not any(parameter.requires_grad for parameter in module.parameters())
 
 
@@ -157,7 +157,7 @@ def _find_evaluation_blocks(module: nn.Module) -> dict[str, nn.Module]:
 
 def _depends_on_mode(module: nn.Module) -> bool:
     """Return whether a module has dropout or normalization layers, which behave differently in training."""
-    return any(isinstance(layer, _NormBase | nn.modules.dropout._DropoutNd) for layer in module.modules())
+    return any(isinstance(layer, (RUNNING_NORM, DROPOUT)) for layer in module.modules())
 
 
 def _abbreviate(names: list[str]) -> str:

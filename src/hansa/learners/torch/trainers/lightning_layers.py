@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, TypeAlias, final
 import torch
 from torch import nn
 
+from hansa.client.torch_internals import get_own_parameters
 from hansa.errors import ConfigError
 from hansa.learners.torch.model.loading import ModelSpec, build, import_object
 from hansa.learners.torch.trainers.lightning_setup import embedded, find_package, make_trainer
@@ -143,7 +144,7 @@ def _rebind(module: nn.Module, name: str, tensor: torch.Tensor) -> None:
     """Put the very tensor back, which keeps its role and the algorithm's gradient hook."""
     path, _, leaf = name.rpartition(".")
     owner = module.get_submodule(path)
-    if isinstance(tensor, nn.Parameter) or leaf not in owner._parameters:
+    if isinstance(tensor, nn.Parameter) or leaf not in get_own_parameters(owner):
         setattr(owner, leaf, tensor)
     else:  # roles made the parameter a buffer
         delattr(owner, leaf)

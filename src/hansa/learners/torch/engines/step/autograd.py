@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Any, TypeAlias, final
+from typing import TypeAlias, final
 
 import torch
 
+from hansa.client.torch_internals import foreach_div_, run_backward
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.model.module import CachedModule
 
@@ -76,9 +77,9 @@ def compute_gradients(
             return results
 
         parts = [part for gradients in results for part in gradients]
-        norm = torch.linalg.vector_norm(torch.stack(torch._foreach_norm(parts)))
+        norm = torch.nn.utils.get_total_norm(parts)
         if torch.isfinite(norm) or scale <= _MIN_LOSS_SCALE:
-            torch._foreach_div_(parts, scale)
+            foreach_div_(parts, scale)
             return results
 
         # The half-precision gradient overflowed, so the batch is run again with a smaller scale.
@@ -110,9 +111,8 @@ def _can_call_engine() -> bool:
 
 
 def _call_engine(loss: torch.Tensor, parameters: tuple[torch.Tensor, ...]) -> Gradients:
-    engine: Any = torch.autograd.Variable._execution_engine
     output_grads = (_get_one(loss.dtype),)
-    gradients: Gradients = engine.run_backward((loss,), output_grads, False, False, parameters, True, False)
+    gradients: Gradients = run_backward((loss,), output_grads, False, False, parameters, True, False)
     for gradient in gradients:
         if gradient is None:
             pairs = zip(gradients, parameters, strict=True)

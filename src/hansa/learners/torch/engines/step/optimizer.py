@@ -11,6 +11,7 @@ from functools import cache
 import numpy as np
 import torch
 
+from hansa.client.torch_internals import foreach_add_, foreach_copy_, fused_adam_, fused_adamw_
 from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
 from hansa.learners.torch.engines.config import TrainConfig
@@ -78,7 +79,7 @@ class FlatOptimizerStep:
 
     def __call__(self, gradients: tuple[torch.Tensor, ...], rate: float) -> None:
         g, parts = self._cached.steps.get(("gradient", self._trains), self._make_flat_gradient)
-        torch._foreach_copy_(parts, gradients)
+        foreach_copy_(parts, gradients)
         self.apply(self.weights, g, rate)
 
     def _make_flat_gradient(self) -> tuple[torch.Tensor, list[torch.Tensor]]:
@@ -174,7 +175,7 @@ def _run_fused_adam(
     rate: float,
 ) -> None:
     """Take the step with the number ``count`` in the kernel of ``torch.optim``, whose wrapper costs a tenth of a small step."""
-    kernel = torch._fused_adamw_ if isinstance(adam, AdamW) else torch._fused_adam_
+    kernel = fused_adamw_ if isinstance(adam, AdamW) else fused_adam_
     kernel(
         [weights],
         [g],
@@ -221,7 +222,7 @@ class _PlainSGDStep:
     def __call__(self, gradients: tuple[torch.Tensor, ...], rate: float) -> None:
         if self.proximal:  # w -= rate * proximal * (w - origin)
             self.flat.lerp_(self.origin, rate * self.proximal)
-        torch._foreach_add_(self.weights, gradients, alpha=-rate)
+        foreach_add_(self.weights, gradients, alpha=-rate)
 
 
 def make_optimizer_step(

@@ -19,17 +19,17 @@ from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.learners.optimizers import SGD
-from hansa.learners.torch.engines.factored_updates import FactoredUpdates
-from hansa.learners.torch.engines.layerwise.graph import Activation, Dropout, Graph, Layer, Slot
-from hansa.learners.torch.engines.layerwise.layers import (
+from hansa.learners.torch.accelerators.layerwise.factored_updates import FactoredUpdates
+from hansa.learners.torch.accelerators.layerwise.graph import Activation, Dropout, Graph, Layer, Slot
+from hansa.learners.torch.accelerators.layerwise.layers import (
     FactoredDense,
     LayerFunction,
     StackedLayer,
     StackedSGD,
     normalize,
 )
-from hansa.learners.torch.engines.low_rank import Coefficients, Step, compute_loss_and_grad
-from hansa.learners.torch.engines.minibatches import PaddedBatches
+from hansa.learners.torch.accelerators.layerwise.low_rank import Coefficients, Step, compute_loss_and_grad
+from hansa.learners.torch.accelerators.layerwise.minibatches import PaddedBatches
 from hansa.learners.torch.global_rng import seed_from
 from hansa.learners.torch.losses.named import Loss
 from hansa.learners.torch.model.module import CachedModule

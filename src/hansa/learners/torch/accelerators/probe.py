@@ -1,4 +1,8 @@
-"""What the batched engine must know about a model, learned by watching forward passes of a private copy of it.
+"""The gate of all fast engines, which watches forward passes of a private copy of the model.
+
+A fast engine runs ``forward`` once for several parties, or not at all. So the probe declines a model that does more than
+compute its output: one that constrains its weights, keeps Python state, or has hooks or its own backward pass. It looks
+for the act and not for an effect on the output, since the effect may appear only late in training.
 
 Unlike FX tracing, this runs the model on tensors, so its ``forward`` may branch on shapes and use any Python. The passes
 read synthetic examples, so what a process learns does not depend on the parties that it happens to train first.
@@ -14,15 +18,16 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.overrides import TorchFunctionMode
 
+from hansa.client.torch_internals import BATCH_NORM, CAN_SEE_WRITES, get_version
 from hansa.core.tensor import Array
-from hansa.learners.torch.engines.batched.costs import Cost, PassCosts, estimate_call
-from hansa.learners.torch.engines.batched.dropout import MaskLayout
-from hansa.learners.torch.engines.batched.stacks import NotBatchableError
+from hansa.learners.torch.accelerators.costs import Cost, PassCosts, estimate_call
+from hansa.learners.torch.accelerators.errors import NotBatchableError
+from hansa.learners.torch.accelerators.outer_state import describe_outer_state
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.model.attributes import describe_attributes
+from hansa.learners.torch.model.loading import find_hook
 from hansa.learners.torch.model.module import CachedModule
 
 _EXAMPLES = 5
@@ -34,6 +39,13 @@ _TAKES_A_SHAPE = (torch.Tensor.view, torch.Tensor.reshape, torch.reshape, torch.
 """Functions whose integer arguments are a shape, even if their result has the shape of their input."""
 _AUTOGRAD_ATTRIBUTES = frozenset({"requires_grad", "grad_fn", "is_leaf", "grad", "data", "register_hook"})
 """Inside ``vmap``, a tensor seems to have no gradient, so a ``forward`` that asks would skip its gradient hooks."""
+
+
+class MaskLayout(NamedTuple):
+    """The shape and strides of a mask. PyTorch fills a mask in memory order, so the strides decide its values."""
+
+    shape: tuple[int, ...]
+    strides: tuple[int, ...] | None = None
 
 
 class _Call(NamedTuple):
@@ -106,7 +118,7 @@ def _find_obstacle(function: Any) -> str:
         return f"its forward uses Tensor.{name}"
     if name == "_pack_padded_sequence":
         return "its forward packs sequences"
-    if torch.is_autocast_enabled("cpu"):
+    if any(map(torch.is_autocast_enabled, ("cpu", "cuda", "mps"))):
         return "its forward uses autocast"
     return ""
 
@@ -139,7 +151,7 @@ class _Pass(NamedTuple):
 
 @final
 class ModelProbe:
-    """The properties of a model that the batched engine depends on.
+    """The properties of a model that the fast engines depend on.
 
     Args:
         cached: a copy of the model that nothing else uses.
@@ -147,6 +159,8 @@ class ModelProbe:
         x_shape: the shape of an example.
 
     Attributes:
+        features: a batch of synthetic examples.
+        keeps_examples_apart: whether an example's output is independent of its batch, which may then be padded or merged.
         costs: what the size and the speed of its passes depend on.
         changing_buffers: the names of the exchanged buffers that a forward pass changes, such as running statistics.
 
@@ -155,15 +169,19 @@ class ModelProbe:
     """
 
     def __init__(self, cached: CachedModule, start: torch.Tensor, x_shape: tuple[int, ...]) -> None:
-        self._cached = cached
+        self.cached = cached
         self._start = start
         self._traces: dict[tuple[Any, ...], Trace] = {}
+
+        if not CAN_SEE_WRITES:
+            raise NotBatchableError("this version of PyTorch does not show whether its forward writes to a tensor")
 
         cached.set_training(True)
         if any(map(_may_drop_padding, cached.module.modules())):
             raise NotBatchableError("it has a TransformerEncoder in evaluation mode that uses nested tensors")
 
-        x = _make_examples((_EXAMPLES, *x_shape))
+        x = make_examples((_EXAMPLES, *x_shape))
+        self.features = cached.features(x)
         first_pass = self._run(x)
         self._calls = first_pass.recorder.calls
         self.costs = PassCosts(
@@ -174,7 +192,7 @@ class ModelProbe:
             itemsize=cached.dtype.itemsize,
         )
         self.changing_buffers = first_pass.written_buffers
-        self._may_pad = (
+        self.keeps_examples_apart = (
             not self.changing_buffers
             and self._treats_examples_alike(self._run(x[:_FEWER_EXAMPLES]))
             and self._ignores_later_examples(x, first_pass.output)
@@ -186,7 +204,7 @@ class ModelProbe:
         key = (size, x.shape[1:], x.dtype.kind, memory_order)
         if key not in self._traces:
             batch = x[np.zeros(size, np.int64)]
-            batch[...] = _make_examples(batch.shape)
+            batch[...] = make_examples(batch.shape)
             self._traces[key] = self._make_trace(batch)
         return self._traces[key]
 
@@ -196,7 +214,7 @@ class ModelProbe:
             raise NotBatchableError("its forward changes a buffer only for some batches")
 
         allows_padding = (
-            self._may_pad
+            self.keeps_examples_apart
             and self._treats_examples_alike(forward_pass)
             and self._ignores_later_examples(batch, forward_pass.output)
         )
@@ -227,18 +245,21 @@ class ModelProbe:
 
     def _run(self, x: Array) -> _Pass:
         """Run a forward pass from the start, and check that it changes nothing but exchanged buffers."""
-        cached = self._cached
+        cached = self.cached
         features = cached.features(x).clone()  # the model may change its input in place
         cached.load(self._start)
         cached.set_training(True)
         state = self._describe_state()
+        weight_versions = self._list_weight_versions()
+        outer_state = describe_outer_state(cached.module)
         versions = self._list_buffer_versions()
 
         with forked(cached.device, user_code=True) as seed:
             seed(0)
             expected_draws = _draw_outside_torch()
             seed(0)
-            with torch.enable_grad(), _Recorder(len(x)) as recorder:
+            no_hooks = torch.autograd.graph.disable_saved_tensors_hooks("its forward has hooks on saved tensors")
+            with torch.enable_grad(), no_hooks, _Recorder(len(x)) as recorder:
                 output = cached.module(features)
             if _draw_outside_torch() != expected_draws:
                 raise NotBatchableError("its forward draws random numbers outside dropout")
@@ -246,30 +267,43 @@ class ModelProbe:
         if recorder.obstacle:
             raise NotBatchableError(recorder.obstacle)
 
+        hook = find_hook(cached.module)  # only now, because the forward may register one
+        if hook:
+            raise NotBatchableError(hook)
+        if _has_custom_backward(output):
+            raise NotBatchableError("its forward uses a custom autograd function")
+
         size = cached.trained_size
-        if self._describe_state() != state or not torch.equal(cached.flat[:size], self._start[:size]):
+        if self._list_weight_versions() != weight_versions or not torch.equal(cached.flat[:size], self._start[:size]):
+            raise NotBatchableError("its forward changes its weights")
+        if self._describe_state() != state:
             raise NotBatchableError("its forward changes the module's attributes")
+        if describe_outer_state(cached.module) != outer_state:
+            raise NotBatchableError("its forward changes a variable outside the module")
+
         return _Pass(recorder, output, self._list_written_buffers(versions))
 
     def _describe_state(self) -> list[Any]:
-        """Return a value that changes with any attribute, binding of a tensor, or buffer that is not exchanged."""
-        module = self._cached.module
-        exchanged = self._cached.layout.buffers
+        """Return a value that changes with any attribute, binding of a buffer, or buffer that is not exchanged."""
+        module = self.cached.module
+        exchanged = self.cached.layout.buffers
         counters = {id(layer.num_batches_tracked) for layer in module.modules() if _ignores_its_counter(layer)}
 
         state: list[Any] = [describe_attributes(module)]
-        state += [(parameter.data_ptr(), parameter._version) for parameter in module.parameters()]
         for name, buffer in module.named_buffers():
             state.append(buffer.data_ptr())
             if name not in exchanged and id(buffer) not in counters:
-                content = buffer.detach().contiguous().view(-1).view(torch.uint8).numpy().tobytes()
-                state += [buffer._version, content]
+                content = buffer.detach().contiguous().view(-1).view(torch.uint8).cpu().numpy().tobytes()
+                state += [get_version(buffer), content]
 
         return state
 
+    def _list_weight_versions(self) -> list[tuple[int, int]]:
+        return [(parameter.data_ptr(), get_version(parameter)) for parameter in self.cached.module.parameters()]
+
     def _list_buffer_versions(self) -> dict[str, int]:
-        exchanged = self._cached.layout.buffers
-        return {name: buffer._version for name, buffer in self._cached.module.named_buffers() if name in exchanged}
+        exchanged = self.cached.layout.buffers
+        return {name: get_version(buffer) for name, buffer in self.cached.module.named_buffers() if name in exchanged}
 
     def _list_written_buffers(self, earlier_versions: dict[str, int]) -> frozenset[str]:
         """Return the exchanged buffers with a new version or new values.
@@ -279,14 +313,27 @@ class ModelProbe:
         """
         names = {name for name, version in self._list_buffer_versions().items() if version != earlier_versions[name]}
 
-        layout = self._cached.layout
-        has_changed = self._cached.flat != self._start
+        layout = self.cached.layout
+        has_changed = self.cached.flat != self._start
         parts = torch.split(has_changed, [int(np.prod(shape)) for shape in layout.shapes])
         names.update(name for name, part in zip(layout.names, parts, strict=True) if part.any())
         return frozenset(names)
 
 
-def _make_examples(shape: tuple[int, ...]) -> Array:
+def _has_custom_backward(output: torch.Tensor) -> bool:
+    """Return whether the backward pass from ``output`` runs the ``backward`` of an ``autograd.Function``."""
+    pending = [output.grad_fn]
+    visited = set()
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in visited:
+            visited.add(node)
+            pending += [parent for parent, _ in node.next_functions]
+
+    return any(isinstance(node, torch.autograd.function.FunctionCtx) for node in visited)
+
+
+def make_examples(shape: tuple[int, ...]) -> Array:
     """Return zeros and ones, which are valid both as numbers and as the indices of an embedding."""
     return torch.randint(2, shape, generator=torch.Generator().manual_seed(0)).numpy()
 
@@ -305,7 +352,9 @@ def _may_drop_padding(layer: nn.Module) -> bool:
 
 def _ignores_its_counter(layer: nn.Module) -> bool:
     """Return whether ``layer`` is a BatchNorm whose count of batches has no effect."""
-    return isinstance(layer, _BatchNorm) and type(layer).forward is _BatchNorm.forward and layer.momentum is not None
+    return (
+        isinstance(layer, BATCH_NORM) and type(layer).forward is nn.BatchNorm1d.forward and layer.momentum is not None
+    )
 
 
 def _draw_outside_torch() -> tuple[float, float]:

@@ -1,6 +1,6 @@
 """Plain SGD for a single dense layer with the cross-entropy loss, for many parties at once, in NumPy.
 
-The low-rank engine hands such a model over when its weights are smaller than their factors. Its arithmetic then takes
+The layerwise engine hands such a model over when its weights are smaller than their factors. Its arithmetic then takes
 less time than PyTorch needs to dispatch the operations.
 """
 
@@ -15,44 +15,40 @@ import torch
 from hansa.core.learner import LocalWork
 from hansa.core.tensor import Dense
 from hansa.learners.optimizers import SGD
-from hansa.learners.torch.engines.dense_chain import Chain
-from hansa.learners.torch.engines.minibatches import PaddedBatches
+from hansa.learners.torch.accelerators.layerwise.graph import Layer
+from hansa.learners.torch.accelerators.layerwise.minibatches import PaddedBatches
 from hansa.learners.torch.losses.named import Loss
 
 
 def is_softmax_regression(
-    chain: Chain, loss: Loss, sgd: SGD, start: torch.Tensor, works: Sequence[LocalWork], data: PaddedBatches
+    layer: Layer, loss: Loss, sgd: SGD, start: torch.Tensor, works: Sequence[LocalWork], data: PaddedBatches
 ) -> bool:
-    """Return whether :func:`fit_softmax_regression` applies, and beats low-rank factors."""
-    layer = chain.layers[0]
-    is_single_linear_layer = len(chain.layers) == 1 and not layer.activations
-    weight_comes_first = layer.weight == 0  # its offset in the flat buffer
-    if not (is_single_linear_layer and weight_comes_first and start.is_cpu):
+    """Return whether :func:`fit_softmax_regression` applies to a model that is only ``layer``, and beats low-rank factors."""
+    if layer.weight.offset or not start.is_cpu:  # the weight must precede the bias
         return False
     if loss.name != "cross_entropy" or not data.has_integer_targets:
         return False
     if sgd.momentum or sgd.weight_decay or any([work.proximal for work in works]):  # noqa: C419 - faster
         return False
 
-    factor_elements = sum(data.widths) * (layer.inputs + layer.outputs)
+    factor_elements = sum(data.widths) * sum(layer.weight.shape)
     return factor_elements > start.shape[0]
 
 
-def fit_softmax_regression(chain: Chain, start: torch.Tensor, data: PaddedBatches) -> tuple[Dense, list[float]]:
+def fit_softmax_regression(layer: Layer, start: torch.Tensor, data: PaddedBatches) -> tuple[Dense, list[float]]:
     """Train each party from ``start``; return their deltas and their mean training losses.
 
     With the logits ``z = W x + b``, an example's gradient at ``z`` is ``softmax(z) - onehot(y)``.
     """
-    (layer,) = chain.layers
     origin = start.numpy()
     parties = data.parties
-    classes = layer.outputs
-    size = layer.outputs * layer.inputs  # of the weight matrix, which the bias follows
+    classes, inputs = layer.weight.shape
+    size = classes * inputs  # of the weight matrix, which the bias follows
 
     # Each party's examples of all steps lie side by side: x has the shape (parties, examples, inputs), and y, step_sizes
     # and losses the shape (parties, examples). A step size is -rate times the example's weight in its batch.
     x, y = (tensor.numpy() for tensor in data.batch())
-    x = x.reshape(parties, -1, layer.inputs)
+    x = x.reshape(parties, -1, inputs)
     step_sizes = data.pack(data.example_weights * -data.rates[:, :, None]).astype(origin.dtype)
     losses = np.empty(y.shape, origin.dtype)
 
@@ -67,7 +63,7 @@ def fit_softmax_regression(chain: Chain, start: torch.Tensor, data: PaddedBatche
 
             # The logits, shape (classes, parties, batch). Classes come first, as NumPy reduces short last axes slowly.
             z = np.empty((classes, *scales.shape), origin.dtype)
-            weights = models[:, :size].reshape(-1, classes, layer.inputs)
+            weights = models[:, :size].reshape(-1, classes, inputs)
             np.matmul(weights, features.swapaxes(1, 2), out=z.swapaxes(0, 1))
             if layer.bias is not None:
                 z += models[:, size:].T[:, :, None]

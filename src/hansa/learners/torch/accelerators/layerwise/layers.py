@@ -19,10 +19,9 @@ import torch.nn.functional as F
 from torch import nn
 
 from hansa.learners.optimizers import SGD
-from hansa.learners.torch.engines.dense_chain import Dense
-from hansa.learners.torch.engines.factored_updates import times_transposed
-from hansa.learners.torch.engines.layerwise.graph import Layer, Parameter
-from hansa.learners.torch.engines.low_rank import FactoredLayer, Step
+from hansa.learners.torch.accelerators.layerwise.factored_updates import Dense, times_transposed
+from hansa.learners.torch.accelerators.layerwise.graph import Layer, Parameter
+from hansa.learners.torch.accelerators.layerwise.low_rank import FactoredLayer, Step
 
 Backward: TypeAlias = Callable[[torch.Tensor], torch.Tensor | None]
 """Updates a layer from its output's gradient, and returns its input's gradient if that is needed."""
@@ -116,7 +115,7 @@ class StackedParameter:
 
 @final
 class FactoredDense:
-    """A dense layer whose deltas stay low-rank factors; see :mod:`hansa.learners.torch.engines.low_rank`."""
+    """A dense layer whose deltas stay low-rank factors; see :mod:`hansa.learners.torch.accelerators.layerwise.low_rank`."""
 
     def __init__(self, layer: Layer, start: torch.Tensor, parties: int, examples: int) -> None:
         outputs, inputs = layer.weight.shape
@@ -125,7 +124,6 @@ class FactoredDense:
             outputs=outputs,
             weight=layer.weight.offset,
             bias=None if layer.bias is None else layer.bias.offset,
-            activations=(),
         )
         self.factors = FactoredLayer(spec, start, start.new_empty((parties, examples, inputs)))
         self._parties = parties

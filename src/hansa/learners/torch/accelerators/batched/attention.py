@@ -11,8 +11,10 @@ from typing import Any
 
 import torch
 
-from hansa.learners.torch.engines.batched.dropout import Dropout
-from hansa.learners.torch.engines.batched.stacks import NotBatchableError, apply_linear, run_kernel
+from hansa.client.torch_internals import safe_softmax
+from hansa.learners.torch.accelerators.batched.dropout import Dropout
+from hansa.learners.torch.accelerators.batched.stacks import apply_linear, run_kernel
+from hansa.learners.torch.accelerators.errors import NotBatchableError
 
 
 def scaled_dot_product_attention(
@@ -131,7 +133,7 @@ def _compute_scores(
         scores = query @ key.mT * scale
 
     if is_causal:
-        scores = scores.add_(torch.full(scores.shape[-2:], -math.inf, dtype=scores.dtype).triu(1))
+        scores = scores.add_(torch.full(scores.shape[-2:], -math.inf, dtype=scores.dtype, device=scores.device).triu(1))
     return scores if mask is None else scores + mask
 
 
@@ -143,7 +145,7 @@ def _multiply_by_keys(query: torch.Tensor, key: torch.Tensor) -> torch.Tensor:
 
 def _softmax_or_zeros(scores: torch.Tensor) -> torch.Tensor:
     """Return the softmax, but zeros for a query whose keys are all masked, as the fused kernels do."""
-    weights: torch.Tensor = run_kernel(partial(torch.ops.aten._safe_softmax, dim=-1), scores)
+    weights: torch.Tensor = run_kernel(partial(safe_softmax, dim=-1), scores)
     return weights
 
 

@@ -14,27 +14,36 @@ import torch
 import torch.nn.functional as F
 from torch.overrides import TorchFunctionMode
 
-from hansa.learners.torch.engines.batched.attention import multi_head_attention, scaled_dot_product_attention
-from hansa.learners.torch.engines.batched.dropout import Dropout
-from hansa.learners.torch.engines.batched.recurrent import Stacks, run_elman, run_gru, run_lstm
-from hansa.learners.torch.engines.batched.stacks import (
-    NotBatchableError,
+from hansa.learners.torch.accelerators.batched.attention import multi_head_attention, scaled_dot_product_attention
+from hansa.learners.torch.accelerators.batched.dropout import Dropout
+from hansa.learners.torch.accelerators.batched.recurrent import Stacks, run_elman, run_gru, run_lstm
+from hansa.learners.torch.accelerators.batched.stacks import (
     apply_embedding,
     apply_linear,
     is_stacked,
     run_kernel,
 )
+from hansa.learners.torch.accelerators.errors import NotBatchableError
 
 
 @final
 class BatchingRules(TorchFunctionMode):
-    """The context in which one forward pass uses the rules; it must be entered inside ``vmap``."""
+    """The context in which one forward pass uses the rules; it must be entered inside ``vmap``.
 
-    def __init__(self, dropout: Dropout) -> None:
+    Args:
+        dropout: the masks of the pass.
+        replaced_ids: the ids of the module's own tensors that stacks replace, and whose values are therefore stale.
+    """
+
+    def __init__(self, dropout: Dropout, replaced_ids: frozenset[int]) -> None:
         super().__init__()
         self._dropout = dropout
+        self._replaced_ids = replaced_ids
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if not self._replaced_ids.isdisjoint(map(id, args)):
+            raise NotBatchableError("its forward reaches a tensor through another reference than its layer's")
+
         kwargs = kwargs or {}
         if func in _RANDOM_RULES:
             return _RANDOM_RULES[func](self._dropout, *args, **kwargs)

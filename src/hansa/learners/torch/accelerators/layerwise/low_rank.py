@@ -1,4 +1,4 @@
-"""Exact low-rank SGD for dense chains: trains many parties at once without materializing their weights.
+"""Exact low-rank SGD for dense layers: trains many parties at once without materializing their weights.
 
 For one layer, let ``W_0`` be the received weights, ``A_i`` the inputs of step i with a row per example, and ``D_i`` the
 gradients at its outputs. The gradient of step i is ``G_i = D_i^T A_i``. The weights after ``t`` steps are
@@ -9,16 +9,15 @@ to every entry of ``X A^T``.
 
 :class:`FactoredLayer` stores a layer's ``A`` and ``D``, and :class:`Coefficients` tracks the scalars ``a`` and ``c``.
 
-The result equals sequential training up to rounding. The cost is quadratic in the number of examples processed, so the
-engine pays off when ``steps * batch`` is small relative to the layer widths, and for small models, where per-call
-overhead dominates.
+The result equals sequential training up to rounding. The cost is quadratic in the number of examples processed, so factors
+pay off when ``steps * batch`` is small relative to the layer's widths.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import NamedTuple, TypeAlias, final
+from typing import NamedTuple, final
 
 import numpy as np
 import numpy.typing as npt
@@ -26,50 +25,14 @@ import torch
 
 from hansa.core.learner import LocalWork
 from hansa.learners.optimizers import SGD
-from hansa.learners.torch.engines.dense_chain import Activation, Chain, Dense
-from hansa.learners.torch.engines.factored_updates import FactoredUpdates, Factors, times_transposed
-from hansa.learners.torch.engines.minibatches import PaddedBatches
+from hansa.learners.torch.accelerators.layerwise.factored_updates import (
+    Dense,
+    FactoredUpdates,
+    Factors,
+    times_transposed,
+)
+from hansa.learners.torch.accelerators.layerwise.minibatches import PaddedBatches
 from hansa.learners.torch.losses.named import Loss
-
-Tape: TypeAlias = list[tuple[Activation, torch.Tensor, torch.Tensor]]
-"""A layer's activations in order, each with its input and its output; a ReLU needs only its output, which it holds twice."""
-
-
-def fit_low_rank(
-    chain: Chain, loss: Loss, sgd: SGD, start: torch.Tensor, works: Sequence[LocalWork], data: PaddedBatches
-) -> tuple[FactoredUpdates, list[float]]:
-    """Train each party from ``start``; return their deltas as factors, and their mean training losses."""
-    x, y = data.batch()
-    x = x.reshape(*x.shape[:2], -1)
-    coefficients = Coefficients(sgd, works, data, start)
-
-    # The first layer's inputs are the features, which are known for all steps. The others' are recorded step by step.
-    first = FactoredLayer(chain.layers[0], start, x, preloaded=True)
-    layers = [first]
-    for spec in chain.layers[1:]:
-        input_storage = start.new_empty((*x.shape[:2], spec.inputs))
-        layers.append(FactoredLayer(spec, start, input_storage))
-
-    losses = []
-    for index in range(data.steps):
-        step = coefficients.advance(index)
-        value = x[:, step.rows]
-        tapes = []
-        for layer in layers:
-            value, tape = _activate(layer.spec.activations, layer.forward(value, step))
-            tapes.append(tape)
-
-        step_losses, grad = compute_loss_and_grad(loss, value, y[:, step.rows], step.example_weights)
-        losses.append(step_losses)
-
-        # There is no separate weight update: recording the output gradients is the step.
-        for layer in reversed(layers):
-            grad = _backpropagate(tapes.pop(), grad)
-            layer.output_grads[:, step.rows] = grad
-            if layer is not first:
-                grad = layer.backward(grad, step)
-
-    return coefficients.make_updates(layers), data.average_losses(torch.cat(losses, 1).cpu().numpy())
 
 
 class Step(NamedTuple):
@@ -96,28 +59,23 @@ class FactoredLayer:
         spec: the layer's location in ``start``.
         start: the received model.
         inputs: the storage for the inputs of all steps, shape (parties, examples, spec.inputs).
-        preloaded: whether it already holds them, so that one product with ``W_0`` serves all steps.
 
     Attributes:
         output_grads: the storage for ``D``, shape (parties, examples, spec.outputs). :meth:`forward` records a step's
             inputs, but the caller must write its output gradients here before the next step.
     """
 
-    def __init__(self, spec: Dense, start: torch.Tensor, inputs: torch.Tensor, preloaded: bool = False) -> None:
+    def __init__(self, spec: Dense, start: torch.Tensor, inputs: torch.Tensor) -> None:
         self.spec = spec
         self.inputs = inputs
         self.output_grads = start.new_empty((*inputs.shape[:2], spec.outputs))
         self._weight = start[spec.weight : spec.weight + spec.outputs * spec.inputs].view(spec.outputs, spec.inputs)
         self._bias = None if spec.bias is None else start[spec.bias : spec.bias + spec.outputs]
-        self._base = times_transposed(inputs, self._weight, self._bias) if preloaded else None
 
     def forward(self, x: torch.Tensor, step: Step) -> torch.Tensor:
         """Return each party's outputs for ``x``, shape (parties, examples, spec.inputs)."""
-        if self._base is None:
-            self.inputs[:, step.rows] = x
-            output = times_transposed(x, self._weight, self._bias)
-        else:
-            output = self._base[:, step.rows]
+        self.inputs[:, step.rows] = x
+        output = times_transposed(x, self._weight, self._bias)
         return _correct(
             base=output, x=x, left=self.inputs, right=self.output_grads, step=step, has_bias=self._bias is not None
         )
@@ -155,33 +113,6 @@ def _correct(
         base *= step.shrink
 
     return base.contiguous().baddbmm_(kernel, right[:, :past])  # a strided result would be computed party by party
-
-
-def _activate(activations: Sequence[Activation], value: torch.Tensor) -> tuple[torch.Tensor, Tape]:
-    """Apply ``activations``; also return the values that their backward pass needs."""
-    tape: Tape = []
-    for activation in activations:
-        if activation is torch.relu:
-            value = torch.relu(value)
-            tape.append((activation, value, value))
-        else:
-            before = value.detach().requires_grad_()
-            with torch.enable_grad():
-                after = activation(before)
-            tape.append((activation, before, after))
-            value = after.detach()
-
-    return value, tape
-
-
-def _backpropagate(tape: Tape, grad: torch.Tensor) -> torch.Tensor:
-    """Return the gradient at the input of the tape's first activation, given that at the output of its last."""
-    for activation, before, after in reversed(tape):
-        if activation is torch.relu:
-            grad = torch.ops.aten.threshold_backward(grad, after, 0)
-        else:
-            (grad,) = torch.autograd.grad(after, before, grad)
-    return grad
 
 
 def compute_loss_and_grad(
@@ -256,7 +187,7 @@ class Coefficients:
         return step
 
     def make_updates(
-        self, layers: Sequence[FactoredLayer], stacked: Sequence[tuple[int, torch.Tensor]] = ()
+        self, layers: Sequence[FactoredLayer], stacked: Sequence[tuple[int, torch.Tensor]]
     ) -> FactoredUpdates:
         """Return the parties' deltas after the last step; ``stacked`` is as in :class:`FactoredUpdates`.
 

@@ -7,7 +7,6 @@ batch, which is correct only if it is deterministic and treats each example sepa
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -18,17 +17,17 @@ import torch
 import torch.nn.functional as F
 from torch import fx, nn
 
-from hansa.learners.torch.engines.layerwise.convolution import Convolution
+from hansa.learners.torch.accelerators.errors import NotBatchableError
+from hansa.learners.torch.accelerators.layerwise.convolution import Convolution
+
+LAYER_TYPES = frozenset({nn.Linear, nn.Conv2d, nn.GroupNorm, nn.LayerNorm})
+"""The layers that may have parameters."""
 
 # For each kind of dropout, whether it drops whole channels.
 _DROPOUT_LAYERS: Mapping[type, bool] = {nn.Dropout: False, nn.Dropout2d: True}
 _DROPOUT_FUNCTIONS: Mapping[Any, bool] = {F.dropout: False, F.dropout2d: True}
 _RELUS = (torch.relu, F.relu, "relu")
 _PROBE_EXAMPLES = 3
-
-
-class _Unsupported(Exception):
-    """The engine cannot train the model; the message says why."""
 
 
 @final
@@ -46,7 +45,7 @@ class Layer:
     """A layer with parameters.
 
     Args:
-        module: an ``nn.Linear``, ``nn.Conv2d``, ``nn.GroupNorm`` or ``nn.LayerNorm``; only its settings are read.
+        module: one of :data:`LAYER_TYPES`; only its settings are read.
         weight, bias: its parameters.
         convolution: the geometry of a convolution.
     """
@@ -151,33 +150,28 @@ class Graph:
         return inputs
 
 
-def build_graph(trace: fx.Graph, root: nn.Module, offsets: Mapping[str, int], example: torch.Tensor) -> Graph | str:
-    """Return the model's graph, or the reason why the engine cannot run it. This may draw from the global RNG.
+def build_graph(trace: fx.Graph, root: nn.Module, offsets: Mapping[str, int], example: torch.Tensor) -> Graph:
+    """Return the model's graph. This may draw from the global RNG.
 
     Args:
         trace, root: the model in training mode, from :func:`hansa.learners.torch.model.fx_graph.trace`.
         offsets: the offset of each trainable parameter in the flat buffer, by name.
         example: one example's features, shape (1, ...).
+
+    Raises:
+        NotBatchableError: the engine cannot run the model.
     """
-    if list(root.buffers()) or any(not p.requires_grad for p in root.parameters()):
-        return "it has buffers or frozen parameters"
-
     input_node, *nodes, output_node = trace.nodes
-    try:
-        instructions = [_translate(node, root, offsets) for node in nodes]
-        graph = Graph(input_node, output_node.args[0], _pool_before_relu(instructions), example.dtype)
+    instructions = [_translate(node, root, offsets) for node in nodes]
+    graph = Graph(input_node, output_node.args[0], _pool_before_relu(instructions), example.dtype)
 
-        layers = [step.operation for step in instructions if isinstance(step.operation, Layer)]
-        used_offsets = [layer.weight.offset for layer in layers]
-        used_offsets += [layer.bias.offset for layer in layers if layer.bias is not None]
-        if sorted(used_offsets) != sorted(offsets.values()):
-            return "it does not use each of its layers exactly once"
-        _measure_and_check_independence(graph, example)
-    except _Unsupported as error:
-        return str(error)
-    except Exception as error:  # the operations are the user's code
-        return f"its traced forward fails ({type(error).__name__})"
+    layers = [step.operation for step in instructions if isinstance(step.operation, Layer)]
+    used_offsets = [layer.weight.offset for layer in layers]
+    used_offsets += [layer.bias.offset for layer in layers if layer.bias is not None]
+    if sorted(used_offsets) != sorted(offsets.values()):
+        raise NotBatchableError("it does not use each of its layers exactly once")
 
+    _measure_and_check_independence(graph, example)
     return graph
 
 
@@ -186,7 +180,7 @@ def _measure_and_check_independence(graph: Graph, example: torch.Tensor) -> None
 
     def watch(value: torch.Tensor) -> None:
         if len(value) != _PROBE_EXAMPLES or not value[1:].isfinite().all():
-            raise _Unsupported("its forward does not keep the examples of a batch apart")
+            raise NotBatchableError("its forward does not keep the examples of a batch apart")
         graph.width = max(graph.width, value[0].numel())
 
     x = example.new_ones((_PROBE_EXAMPLES, *example.shape[1:]))
@@ -195,7 +189,7 @@ def _measure_and_check_independence(graph: Graph, example: torch.Tensor) -> None
     state = torch.get_rng_state()
     graph.inputs = graph.probe(x, watch)
     if not torch.equal(state, torch.get_rng_state()):
-        raise _Unsupported("its forward draws random numbers outside dropout")
+        raise NotBatchableError("its forward draws random numbers outside dropout")
 
 
 def _translate(node: fx.Node, root: nn.Module, offsets: Mapping[str, int]) -> _Instruction:
@@ -212,7 +206,7 @@ def _translate(node: fx.Node, root: nn.Module, offsets: Mapping[str, int]) -> _I
         owner, _, name = str(node.target).rpartition(".")
         constant = getattr(root.get_submodule(owner), name)
         if not isinstance(constant, torch.Tensor) or constant.requires_grad:
-            raise _Unsupported(f"its forward reads {name!r} outside a layer")
+            raise NotBatchableError(f"its forward reads {name!r} outside a layer")
         snapshot = constant.clone()
         operation = snapshot.clone  # a fresh copy for each call, which the forward may modify
     elif node.target in _DROPOUT_FUNCTIONS and node.kwargs["training"]:
@@ -224,11 +218,10 @@ def _translate(node: fx.Node, root: nn.Module, offsets: Mapping[str, int]) -> _I
 
 
 def _translate_module(name: str, module: nn.Module, offsets: Mapping[str, int]) -> Slot | nn.Module:
-    """Return the slot for dropout or a layer with parameters, or else a copy of the module to run on the merged batch."""
-    # The original switches between training and evaluation mode later, so the graph needs its own copy. The memo makes
-    # that copy share the parameters.
-    memo = {id(parameter): parameter for parameter in module.parameters()}
-    module = copy.deepcopy(module, memo)
+    """Return the slot for dropout or a layer with parameters, or else the module, to run on the merged batch."""
+    if "forward" in vars(module):
+        raise NotBatchableError(f"the forward of its layer {name!r} is replaced")
+
     settings = vars(module)
     kind = type(module)
     if kind in _DROPOUT_LAYERS and module.training and 0 < settings["p"] < 1:
@@ -238,13 +231,13 @@ def _translate_module(name: str, module: nn.Module, offsets: Mapping[str, int]) 
     if not shapes:
         return module
 
-    convolution = _read_geometry(module) if isinstance(module, nn.Conv2d) and kind is nn.Conv2d else None
-    if convolution is None and kind not in (nn.Linear, nn.GroupNorm, nn.LayerNorm):
-        raise _Unsupported(f"its layer {name!r}, a {kind.__name__}, is not supported")
+    convolution = _read_geometry(module) if isinstance(module, nn.Conv2d) else None
+    if kind not in LAYER_TYPES or (kind is nn.Conv2d and convolution is None):
+        raise NotBatchableError(f"its layer {name!r}, a {kind.__name__}, is not supported")
 
     names = {key: f"{name}.{key}".removeprefix(".") for key in shapes}
     if not offsets.keys() >= set(names.values()):
-        raise _Unsupported(f"its layer {name!r} shares its weights")
+        raise NotBatchableError(f"its layer {name!r} shares its weights")
 
     parameters = {key: Parameter(offsets[names[key]], shape) for key, shape in shapes.items()}
     return Layer(module, parameters["weight"], parameters.get("bias"), convolution)
@@ -252,10 +245,17 @@ def _translate_module(name: str, module: nn.Module, offsets: Mapping[str, int]) 
 
 def _read_geometry(module: nn.Conv2d) -> Convolution | None:
     """Return the geometry; None for groups, or for padding that is asymmetric or not with zeros."""
-    left, right, top, bottom = module._reversed_padding_repeated_twice
-    if module.groups != 1 or module.padding_mode != "zeros" or (left, top) != (right, bottom):
+    if module.groups != 1 or module.padding_mode != "zeros":
         return None
-    return Convolution(module.stride, (top, left), module.dilation)
+    if not isinstance(module.padding, str):
+        return Convolution(module.stride, module.padding, module.dilation)
+    if module.padding == "valid":
+        return Convolution(module.stride, (0, 0), module.dilation)
+
+    rows, columns = (dilation * (size - 1) for dilation, size in zip(module.dilation, module.kernel_size, strict=True))
+    if rows % 2 or columns % 2:
+        return None
+    return Convolution(module.stride, (rows // 2, columns // 2), module.dilation)
 
 
 def _call_method(name: str, value: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -4,8 +4,7 @@ Inside ``vmap``, the model sees one party's tensors. A *kernel* is a function of
 outside ``vmap``, so it records the kernel's own operations.
 
 The public way out of ``vmap`` is the ``vmap`` method of an ``autograd.Function``, whose call costs as much as a small layer,
-so this module uses private functions of PyTorch. They are looked up at each call and never imported. With a version of
-PyTorch that has removed or changed one, the engine therefore fails its trial and is not used, and nothing else is affected.
+so this module uses private functions of PyTorch. If one is missing or has changed, the engine fails its trial and is not used.
 """
 
 from __future__ import annotations
@@ -15,17 +14,12 @@ from typing import Any, final
 
 import torch
 
-from hansa.errors import ConfigError
-
-
-@final
-class NotBatchableError(ConfigError):
-    """The model does something that the batched engine cannot do for several parties at once."""
+from hansa.client.torch_internals import add_batch_dim, get_vmap_interpreter, is_batched, unwrap_batched
 
 
 def is_stacked(tensor: torch.Tensor | None) -> bool:
     """Return whether a tensor inside ``vmap`` has its own values for each party."""
-    return tensor is not None and torch._C._functorch.is_batchedtensor(tensor)
+    return tensor is not None and is_batched(tensor)
 
 
 def run_kernel(kernel: Callable[..., Any], *tensors: torch.Tensor | None) -> Any:
@@ -33,7 +27,7 @@ def run_kernel(kernel: Callable[..., Any], *tensors: torch.Tensor | None) -> Any
 
     A tensor that all parties share is expanded without a copy.
     """
-    interpreter: Any = torch._functorch.pyfunctorch.retrieve_current_functorch_interpreter()
+    interpreter = get_vmap_interpreter()
     level = interpreter.level()
     parties = interpreter.batch_size()
 
@@ -41,14 +35,13 @@ def run_kernel(kernel: Callable[..., Any], *tensors: torch.Tensor | None) -> Any
         stacks = [None if tensor is None else _unwrap(tensor, level, parties) for tensor in tensors]
         result = kernel(*stacks)
 
-    add_batch_dim = torch._C._functorch._add_batch_dim
     if isinstance(result, tuple):
         return tuple(add_batch_dim(stack, 0, level) for stack in result)
     return add_batch_dim(result, 0, level)
 
 
 def _unwrap(tensor: torch.Tensor, level: int, parties: int) -> torch.Tensor:
-    stack, axis = torch._C._functorch._unwrap_batched(tensor, level)
+    stack, axis = unwrap_batched(tensor, level)
     if axis is None:
         return stack.expand(parties, *stack.shape)
     return stack.movedim(axis, 0) if axis else stack
@@ -109,7 +102,7 @@ class _Embedding(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, indices: torch.Tensor, tables: torch.Tensor) -> torch.Tensor:
-        parties = torch.arange(len(tables)).view(-1, *[1] * (indices.ndim - 1))
+        parties = torch.arange(len(tables), device=tables.device).view(-1, *[1] * (indices.ndim - 1))
         ctx.merged_indices = indices + parties * tables.shape[1]
         ctx.shape = tables.shape
         return tables[parties, indices]

@@ -14,8 +14,8 @@ from typing import Any, TypeAlias, final
 
 import torch
 
-from hansa.learners.torch.engines.batched.costs import estimate_lstm
-from hansa.learners.torch.engines.batched.stacks import apply_linear, multiply
+from hansa.learners.torch.accelerators.batched.stacks import apply_linear, multiply
+from hansa.learners.torch.accelerators.costs import estimate_lstm
 
 Stacks: TypeAlias = tuple[torch.Tensor, ...]
 

@@ -20,36 +20,37 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple, final
+from typing import NamedTuple, final
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
+from hansa.client.torch_internals import onednn_linear
 from hansa.core.tensor import MAX_NORM, Array, Rows
 from hansa.core.tensor import Dense as Matrix
-from hansa.learners.torch.engines.dense_chain import Dense
 from hansa.learners.torch.model.device import move_for_float64
 
-
-def _find_onednn() -> Any:
-    """Return oneDNN's matrix product, which ``torch.compile`` uses and which is faster on several x86 CPUs."""
-    available: Any = torch.backends.mkldnn.is_available
-    if not available():
-        return None
-
-    try:
-        return torch.ops.mkldnn._linear_pointwise.default
-    except (AttributeError, RuntimeError):
-        return None
-
-
-_ONEDNN = _find_onednn()
 _ONEDNN_MIN_OPS = 2**24
 _ONEDNN_MIN_RANK = 64
 """Below this rank, as for one party's update, NumPy is faster, because it writes the product in place."""
 _NARROW = 16
 """MKL multiplies up to three times faster with a dimension below this as the result's rows than as its columns."""
+
+
+class Dense(NamedTuple):
+    """A dense layer's location in the flat parameter buffer.
+
+    Args:
+        inputs, outputs: its input and output widths.
+        weight: the offset of its weight, shape (outputs, inputs).
+        bias: the offset of its bias, or None.
+    """
+
+    inputs: int
+    outputs: int
+    weight: int
+    bias: int | None
 
 
 class Factors(NamedTuple):
@@ -235,7 +236,7 @@ def _write_outer(grads: torch.Tensor, inputs: torch.Tensor, out: torch.Tensor) -
     if not _prefers_onednn(grads, inputs.shape[1]):
         torch.mm(grads.T, inputs, out=out)
     elif len(grads) >= _ONEDNN_MIN_RANK:
-        out.copy_(_ONEDNN(grads.T.contiguous(), inputs.T, None, "none", [], ""))
+        out.copy_(onednn_linear(grads.T.contiguous(), inputs.T, None, "none", [], ""))
     else:
         with np.errstate(over="ignore", invalid="ignore"):  # the caller validates the result
             np.matmul(grads.detach().numpy().T, inputs.detach().numpy(), out=out.numpy())
@@ -256,7 +257,7 @@ def times_transposed(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor |
     flat = x.flatten(0, -2)
     outputs = weight.shape[0]
     if _prefers_onednn(flat, outputs):
-        product: torch.Tensor = _ONEDNN(flat, weight, bias, "none", [], "")
+        product: torch.Tensor = onednn_linear(flat, weight, bias, "none", [], "")
     elif outputs < _NARROW and bias is None:
         product = torch.mm(weight, flat.T).T
     elif outputs < _NARROW and bias is not None:
@@ -268,4 +269,6 @@ def times_transposed(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor |
 
 
 def _prefers_onednn(x: torch.Tensor, outputs: int) -> bool:
-    return x.numel() * outputs >= _ONEDNN_MIN_OPS and _ONEDNN is not None and x.is_cpu and x.dtype == torch.float32
+    return (
+        x.numel() * outputs >= _ONEDNN_MIN_OPS and onednn_linear is not None and x.is_cpu and x.dtype == torch.float32
+    )

@@ -11,14 +11,10 @@ import numpy.typing as npt
 import torch
 
 from hansa.core.examples import Examples
-from hansa.core.learner import LocalWork
-from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import DataError
-from hansa.learners.optimizers import Optimizer
-from hansa.learners.torch.losses.named import Loss
-from hansa.learners.torch.model.module import CachedModule
-from hansa.learners.training.minibatches import Minibatches, factors, padded_batches, rate_table
+from hansa.learners.torch.engines.client_batch import ClientBatch
+from hansa.learners.training.minibatches import factors, padded_batches, rate_table
 
 
 @final
@@ -27,13 +23,6 @@ class PaddedBatches:
 
     Padding repeats a real example with weight 0, and padded steps have learning rate 0.
 
-    Args:
-        cached: the model that receives the examples.
-        loss, optimizer: the learner's.
-        datas, works, schedules, rngs: one per party.
-        width: the padded batch size.
-        trim: whether to pad each step only to its largest batch, instead of ``width``.
-
     Attributes:
         widths: the padded batch size of each step.
         sizes: the true batch sizes, shape (parties, steps).
@@ -41,34 +30,27 @@ class PaddedBatches:
         rates: the learning rates, shape (parties, steps).
     """
 
-    def __init__(
-        self,
-        cached: CachedModule,
-        loss: Loss,
-        optimizer: Optimizer,
-        datas: Sequence[Examples],
-        works: Sequence[LocalWork],
-        schedules: Sequence[Minibatches],
-        rngs: Sequence[Key],
-        width: int,
-        trim: bool = False,
-    ) -> None:
-        table = padded_batches(schedules, rngs, width)  # example indices, shape (parties, steps, width); -1 is padding
+    def __init__(self, batch: ClientBatch) -> None:
+        datas, schedules = batch.datas, batch.schedules
+        width = max([schedule.batch for schedule in schedules])
+        table = padded_batches(
+            schedules, batch.rngs, width
+        )  # example indices, shape (parties, steps, width); -1 is padding
         self.parties, self.steps, _ = table.shape
-        self._cached = cached
-        self._loss = loss
+        self._cached = batch.cached
+        self._loss = batch.config.loss
         self._x, self._y, self._rows = _gather(datas, table)
         self.has_integer_targets = self._y.dtype.kind != "f"
 
         is_example = table >= 0
         self.sizes = is_example.sum(2)
-        self.widths: list[int] = self.sizes.max(0).tolist() if trim else [width] * self.steps
+        self.widths: list[int] = self.sizes.max(0).tolist()
         self._columns = np.arange(width) < np.array(self.widths)[:, None]  # what pack() keeps, shape (steps, width)
 
         sample_weights = factors(datas, table)
         self._loss_weights = is_example if sample_weights is None else is_example * sample_weights
         self.example_weights = self._loss_weights / np.maximum(self.sizes, 1)[:, :, None]
-        self.rates = rate_table(optimizer, works, schedules, self.steps)
+        self.rates = rate_table(batch.config.optimizer, batch.works, schedules, self.steps)
 
     def pack(self, table: Array) -> Array:
         """Concatenate the steps of ``table``, each cut to its width: (parties, steps, width) to (parties, examples)."""

@@ -17,7 +17,7 @@ from typing import TypeAlias, final
 import torch
 import torch.nn.functional as F
 
-from hansa.learners.torch.engines.layerwise import winograd
+from hansa.learners.torch.accelerators.layerwise import winograd
 
 Backward: TypeAlias = Callable[[torch.Tensor], tuple[torch.Tensor | None, torch.Tensor]]
 """Maps the output's gradient to the input's, if it is needed, and to each party's weight gradient."""

@@ -1,7 +1,7 @@
 """Local training for the parties of a call, in which one forward and backward pass serves several of them.
 
 The model's own ``forward`` runs under ``torch.func.vmap`` with each party's weights, so it sees one party's batch, and may
-mix that batch's examples, as BatchNorm does. :mod:`~hansa.learners.torch.engines.batched.rules` replaces the layers that
+mix that batch's examples, as BatchNorm does. :mod:`~hansa.learners.torch.accelerators.batched.rules` replaces the layers that
 ``vmap`` handles poorly.
 
 The parties take their steps together. Each step is divided into *passes* that fit the CPU cache. Batches of different sizes
@@ -21,22 +21,24 @@ import numpy.typing as npt
 import torch
 from torch import nn
 
+from hansa.client.torch_internals import foreach_add_, foreach_copy_, get_own_buffers, get_own_parameters
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
-from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense
-from hansa.learners.torch.engines.batched.costs import PassLimits
-from hansa.learners.torch.engines.batched.dropout import Dropout, MaskStream
-from hansa.learners.torch.engines.batched.probe import ModelProbe, Trace
-from hansa.learners.torch.engines.batched.rules import BatchingRules
-from hansa.learners.torch.engines.batched.stacks import NotBatchableError
+from hansa.learners.torch.accelerators.batched.dropout import Dropout, MaskStream
+from hansa.learners.torch.accelerators.batched.rules import BatchingRules
+from hansa.learners.torch.accelerators.costs import PassLimits
+from hansa.learners.torch.accelerators.errors import NotBatchableError
+from hansa.learners.torch.accelerators.probe import ModelProbe, Trace
+from hansa.learners.torch.engines.client_batch import ClientBatch
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.step.autograd import Gradients, differentiate_loss
 from hansa.learners.torch.engines.step.optimizer import FlatOptimizerStep, is_plain_sgd, make_optimizer_step
 from hansa.learners.torch.global_rng import forked, seed_from
+from hansa.learners.torch.losses.logit_offsets import LogitOffsets
 from hansa.learners.torch.losses.sample_weights import require_per_example, weighted
 from hansa.learners.torch.model.module import CachedModule
-from hansa.learners.training.minibatches import Minibatches, list_orders, rates
+from hansa.learners.training.minibatches import list_orders, rates
 
 _PASS_COST = 2**16
 """The overhead of a pass, as the elements of the largest activation whose arithmetic takes as long."""
@@ -55,7 +57,12 @@ class _Party:
     sample_weights: Array | None
     generator: torch.Generator
     optimizer: FlatOptimizerStep
+    offsets: LogitOffsets | None
     loss_sum: float = 0.0
+
+    def add_offsets(self, outputs: torch.Tensor) -> torch.Tensor:
+        """Return the outputs of a batch as the loss receives them."""
+        return outputs if self.offsets is None else self.offsets.add_to(outputs)
 
     def get_base_rows(self, step: int) -> Array:
         """Return the rows of a step's batch in the party's base arrays."""
@@ -63,28 +70,21 @@ class _Party:
         return batch if self.data.rows is None else self.data.rows[batch]
 
 
-def fit_batched(
-    config: TrainConfig,
-    cached: CachedModule,
-    probe: ModelProbe,
-    limits: PassLimits,
-    start: torch.Tensor,
-    datas: Sequence[Examples],
-    works: Sequence[LocalWork],
-    schedules: Sequence[Minibatches],
-    rngs: Sequence[Key],
-) -> tuple[Dense, list[float]]:
-    """Train each party from ``start`` or its own row of it; return deltas as rows, and mean training losses.
+def fit_batched(batch: ClientBatch, probe: ModelProbe, limits: PassLimits) -> tuple[Dense, list[float]]:
+    """Train each party; return deltas as rows, and mean training losses.
 
     The parties should be in descending order of their examples, since adjacent parties share a pass without a copy.
     """
-    origins = start.expand(len(datas), -1)
+    config, cached, schedules = batch.config, batch.cached, batch.schedules
+    origins = batch.start.expand(len(schedules), -1)
     matrix = np.empty(origins.shape, cached.layout.dtype)  # NumPy asks for huge pages, which torch does not
-    weights = torch.from_numpy(matrix).copy_(origins)
+    weights = torch.from_numpy(matrix).to(cached.device).copy_(origins)
 
     parties = []
-    orders = list_orders(schedules, rngs)
-    for row, (data, work, schedule, rng) in enumerate(zip(datas, works, schedules, rngs, strict=True)):
+    orders = list_orders(schedules, batch.rngs)
+    for row, (data, work, schedule, rng) in enumerate(
+        zip(batch.datas, batch.works, schedules, batch.rngs, strict=True)
+    ):
         bounds = pairwise(accumulate(schedule.sizes(), initial=0))
         party = _Party(
             row=row,
@@ -95,12 +95,13 @@ def fit_batched(
             sample_weights=data.normalized_weights(),
             generator=torch.Generator().manual_seed(seed_from(rng.child("torch"))),
             optimizer=FlatOptimizerStep(config, cached, origins[row], work),
+            offsets=None if work.logit_offsets is None else LogitOffsets(work.logit_offsets, config.loss),
         )
         parties.append(party)
 
     cached.load(origins[0])
     cached.set_training(True)
-    training = _Training(config, cached, probe, origins, weights, works[0].trainable)
+    training = _Training(config, cached, probe, origins, weights, batch.works[0].trainable)
     try:
         with forked(cached.device, user_code=False), cached.track_gradients(training.trainable):
             for step in range(max(schedule.steps for schedule in schedules)):
@@ -124,7 +125,7 @@ def fit_batched(
         weights[[party.row for party in parties if not party.work.statistics], cached.trained_size :] = 0.0
 
     totals = [max(1, schedule.total_examples) for schedule in schedules]
-    return Dense(matrix), [party.loss_sum / total for party, total in zip(parties, totals, strict=True)]
+    return Dense(weights.cpu().numpy()), [party.loss_sum / total for party, total in zip(parties, totals, strict=True)]
 
 
 def _divide_into_passes(
@@ -204,6 +205,7 @@ class _Training:
             self._stacked_names += [name for name, stack in others.items() if (stack != stack[0]).any()]
 
         self._bindings = _list_bindings(cached.module, self._stacked_names)
+        self._replaced_ids = frozenset(id(original) for *_, original in self._bindings)
 
     def step_together(self, parties: list[_Party], step: int) -> None:
         """Take one step of all ``parties`` in a single pass."""
@@ -253,7 +255,8 @@ class _Training:
             if party.sample_weights is not None:
                 compute_loss = weighted(config.loss, torch.from_numpy(party.sample_weights[party.batches[step]]))
 
-            loss = compute_loss(cached.module(inputs.clone()).to(cached.dtype), target)
+            outputs = cached.module(inputs.clone()).to(cached.dtype)
+            loss = compute_loss(party.add_offsets(outputs), target)
             party.loss_sum += len(inputs) * loss.item()
             if self.trainable:
                 take_step(differentiate_loss(loss, tuple(self.trainable)), party.rates[step])
@@ -315,7 +318,7 @@ class _Training:
         def forward(tensors: dict[str, torch.Tensor], batch: torch.Tensor) -> Any:
             for namespace, key, name, _ in self._bindings:
                 namespace[key] = tensors[name]
-            with BatchingRules(Dropout(streams, width=len(batch))):
+            with BatchingRules(Dropout(streams, width=len(batch)), self._replaced_ids):
                 return self._cached.module(batch)
 
         try:
@@ -331,6 +334,11 @@ class _Training:
         loss = self._config.loss
         sizes = [len(party.batches[step]) for party in parties]
         outputs = outputs.to(self._cached.dtype)
+        if [party for party in parties if party.offsets is not None]:
+            outputs = torch.stack(
+                [party.add_offsets(part) for party, part in zip(parties, outputs.unbind(), strict=True)]
+            )
+
         if loss.each is None:
             if any(party.sample_weights is not None for party in parties):
                 require_per_example(loss)
@@ -344,7 +352,7 @@ class _Training:
                 share[:size] = sample_weights / size
 
             example_losses = loss.each(outputs.flatten(0, 1), y.flatten(0, 1))
-            losses = (example_losses.view(shares.shape) * torch.from_numpy(shares)).sum(1)
+            losses = (example_losses.view(shares.shape) * torch.from_numpy(shares).to(outputs.device)).sum(1)
 
         for party, size, value in zip(parties, sizes, losses.tolist(), strict=True):
             party.loss_sum += size * value
@@ -356,12 +364,12 @@ class _Training:
         is_plain = all(is_plain_sgd(self._config, party.work) and not party.work.proximal for party in parties)
         if is_plain and rows is not None and len(step_rates) == 1:
             stacks = self._split(self._weights[rows], self._trained_names)
-            torch._foreach_add_(list(stacks.values()), list(gradients), alpha=-step_rates.pop())
+            foreach_add_(list(stacks.values()), list(gradients), alpha=-step_rates.pop())
             return
 
         # The optimizer itself clears the gradients of frozen tensors.
         flat_gradients = self._weights.new_empty((len(parties), self._weights.shape[1]))
-        torch._foreach_copy_(list(self._split(flat_gradients, self._trained_names).values()), list(gradients))
+        foreach_copy_(list(self._split(flat_gradients, self._trained_names).values()), list(gradients))
         size = self._cached.trained_size
         for party, gradient in zip(parties, flat_gradients[:, :size], strict=True):
             party.optimizer.apply(self._weights[party.row, :size], gradient, party.rates[step])
@@ -377,7 +385,7 @@ def _list_bindings(module: nn.Module, names: Sequence[str]) -> list[tuple[dict[s
 
     bindings: list[tuple[dict[str, Any], str, str, torch.Tensor]] = []
     for layer in module.modules():
-        for namespace in (layer._parameters, layer._buffers):
+        for namespace in (get_own_parameters(layer), get_own_buffers(layer)):
             for key, tensor in namespace.items():
                 if tensor is not None and id(tensor) in names_by_id:
                     bindings.append((namespace, key, names_by_id[id(tensor)], tensor))

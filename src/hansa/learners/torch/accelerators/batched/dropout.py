@@ -8,14 +8,9 @@ from typing import NamedTuple, final
 
 import torch
 
-from hansa.learners.torch.engines.batched.stacks import run_kernel
-
-
-class MaskLayout(NamedTuple):
-    """The shape and strides of a mask. PyTorch fills a mask in memory order, so the strides decide its values."""
-
-    shape: tuple[int, ...]
-    strides: tuple[int, ...] | None = None
+from hansa.learners.torch.accelerators.batched.stacks import run_kernel
+from hansa.learners.torch.accelerators.errors import NotBatchableError
+from hansa.learners.torch.accelerators.probe import MaskLayout
 
 
 class MaskStream(NamedTuple):
@@ -58,6 +53,9 @@ class Dropout:
         return self._draw(x, tuple(shape), p, layouts)
 
     def _draw(self, x: torch.Tensor, shape: tuple[int, ...], p: float, layouts: list[MaskLayout]) -> torch.Tensor:
+        if not x.is_cpu:  # a GPU draws its masks inside a fused kernel
+            raise NotBatchableError("it has dropout, and does not train on a CPU")
+
         mask: torch.Tensor = run_kernel(partial(self._fill, x.dtype, shape, p, layouts))
         return mask
 

@@ -60,7 +60,7 @@ def backward(
 ) -> tuple[torch.Tensor | None, torch.Tensor]:
     """Return the gradient of ``x``, if it is needed, and each party's weight gradient.
 
-    Shapes are as in :mod:`hansa.learners.torch.engines.layerwise.convolution`.
+    Shapes are as in :mod:`hansa.learners.torch.accelerators.layerwise.convolution`.
     """
     _, g, _ = _make_transforms(x.dtype)
     outputs, channels = weight.shape[1:3]
