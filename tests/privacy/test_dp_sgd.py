@@ -311,3 +311,12 @@ def test_rejects_infeasible_example_budget(learner: Any, aggregation: Any, reaso
 def test_rejects_clip_norm_without_noise() -> None:
     with pytest.raises(ConfigError, match="has no noise"):
         Softmax(private=DPSGDConfig(bound=0.5)).init(Key.root(0), examples())
+
+
+@pytest.mark.parametrize("clip_norm", [0.2, 5.0])
+def test_noise_of_a_step_is_proportional_to_the_clip_norm(clip_norm):
+    steps = PrivateSteps(DPSGDConfig(noise_multiplier=2.0, max_grad_norm=clip_norm), 100, 10, 1)
+
+    gradient = steps.mean(np.zeros(20_000), bytes(32), 0)
+
+    assert gradient.std() == pytest.approx(2.0 * clip_norm / 10, rel=0.03)

@@ -5,6 +5,10 @@ watches the keys themselves. Within a run, no line of code may use a key twice. 
 have no key in common. None of these tests is marked slow, because they must run on every commit.
 """
 
+from hashlib import sha256
+from types import SimpleNamespace
+
+import numpy as np
 import pytest
 
 import hansa as hs
@@ -107,6 +111,16 @@ def test_dp_sgd(framework):
         learner = hs.learners.Torch(model=make_torch_model, **settings)
 
     assert not find_stale_keys(prepare(hs.Plan(hs.FedAvg(rounds=2, cohort=3), learner), iris(3)))
+
+
+def test_one_program_draws_other_noise_for_each_release():
+    """The recipes start a new program for each round, whose secrets would differ even without the round's number."""
+    party = SimpleNamespace(
+        data=SimpleNamespace(mixed_by=""), secret=lambda *name: sha256(repr(name).encode()).digest()
+    )
+    first, second = (hs.analytics.RecordLevelDP(1.0).hidden(party, np.zeros(8), 1.0, round) for round in (1, 2))
+
+    assert not np.array_equal(first, second)
 
 
 def test_nodes_draw_their_secrets_from_the_operating_system(folder, tmp_path_factory):

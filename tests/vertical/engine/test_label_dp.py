@@ -66,7 +66,7 @@ def make_tables(y):
 @pytest.mark.parametrize("kind", [hs.vertical.InformationValue, hs.vertical.FeatureSelection])
 def test_feature_selection_depends_only_on_randomized_labels(kind, monkeypatch):
     noisy = np.random.default_rng(1).integers(0, 2, ROWS)
-    monkeypatch.setattr(randomized_response, "randomize_labels", lambda *arguments: noisy)
+    monkeypatch.setattr("hansa.vertical.engine.aligned_labels.randomize_labels", lambda *arguments: noisy)
 
     def select(y, epsilon):
         plan = hs.Plan(kind(label_epsilon=epsilon, weights=True, bins=5, min_bin_share=0.1, **TOY))
@@ -79,7 +79,9 @@ def test_feature_selection_depends_only_on_randomized_labels(kind, monkeypatch):
 def test_prediction_metrics_depend_only_on_randomized_labels(classes, monkeypatch):
     y, calls = np.arange(ROWS) % classes, []
     model = hs.simulate(hs.Plan(MPCRegression(epochs=1, classes=classes)), make_tables(y))
-    monkeypatch.setattr(randomized_response, "randomize_labels", lambda *given: calls.append(given[1::2]) or y)
+    monkeypatch.setattr(
+        "hansa.vertical.engine.aligned_labels.randomize_labels", lambda *given: calls.append(given[1::2]) or y
+    )
 
     def measure(labels, epsilon):
         plan = hs.Plan(hs.vertical.JointPrediction(label_epsilon=epsilon), inputs={"model": "run:credit"})

@@ -23,7 +23,7 @@ from hansa.simulation.engine.network import Device, Devices, FaultPlan, NetworkP
 from hansa.testing import LeastSquares, laws
 from hansa.testing.interception import tampered
 from hansa.vertical import JointPrediction, NetworkPart, Predictions, SplitLearning
-from hansa.vertical.engine import masked_scores, randomized_response
+from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.engine.randomized_response import randomize_labels
 from hansa.vertical.psi import protocol as intersection
@@ -190,7 +190,7 @@ def test_restarts_repeat_the_label_noise(monkeypatch: pytest.MonkeyPatch) -> Non
         keys.append(key)
         return randomize_labels(labels, epsilon, key, classes=classes)
 
-    monkeypatch.setattr(randomized_response, "randomize_labels", counted)
+    monkeypatch.setattr("hansa.vertical.engine.aligned_labels.randomize_labels", counted)
     run = hs.simulate(plan(epochs=3, label_epsilon=1.0), data(), amnesia=True)
     assert part_of(run, "guest").epoch == 3 and len(set(keys)) == 1
 

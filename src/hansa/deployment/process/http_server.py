@@ -296,7 +296,7 @@ async def _read_body(scope: Event, receive: Callable[[], Awaitable[Event]], max_
 
     body = b""
     while (event := await receive())["type"] == "http.request":
-        body += event["body"]
+        body += bytes(event["body"])
         if len(body) > max_body:
             return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
         if not event["more_body"]:

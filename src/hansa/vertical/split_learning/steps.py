@@ -150,6 +150,7 @@ def _defend_labels(protocol: StepSettings, host_grad: Array, y: Array, secret: b
 
     noisy: Array
     if protocol.label_defense == "marvell":
+        assert protocol.label_auc is not None
         noisy = label_protection.marvell(host_grad, y, protocol.label_auc, secret)
     else:
         noisy = label_protection.max_norm(host_grad, secret)

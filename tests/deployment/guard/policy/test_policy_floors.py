@@ -240,7 +240,6 @@ def test_forbid_covers_the_rule_inside_secure_groups():
     assert "does not allow the stage trimmed_mean" in judge(plan, 60, forbid=("trimmed_mean",))
 
 
-@pytest.mark.slow
 def test_max_epsilon_credits_no_noise_that_a_distrusted_hub_controls():
     def private(unit="client", **parts):
         return hs.Plan(hs.FedAvg(rounds=2, cohort=20), Softmax(), privacy=PrivacyBudget(3.0, unit=unit), **parts)

@@ -65,7 +65,7 @@ def to_arrow(strings: Array) -> ArrowStrings:
     >>> from_arrow(to_arrow(np.array([b"west", b""], "S16")))
     array([b'west', b''], dtype='|S8')
     """
-    offsets = np.arange(0, strings.nbytes + 1, strings.itemsize, np.int64)
+    offsets = np.arange(0, strings.nbytes + 1, strings.itemsize, dtype=np.int64)
     return compute("ascii_rtrim", build_strings(np.ascontiguousarray(strings), offsets), "\0")
 
 
