@@ -54,8 +54,8 @@ def compile_former_words():
     for renames in spellings.COMPONENTS.values():
         words |= {former for former in renames.settings.values() if "_" in former}
 
-    patterns = [rf"\b{word}\b" for word in words - ONLY_IN_CONTEXT.keys()]
-    return re.compile("|".join([*patterns, *ONLY_IN_CONTEXT.values(), r"--on\b(?!-)"]))
+    any_word = "|".join(words - ONLY_IN_CONTEXT.keys())
+    return re.compile("|".join([rf"\b(?:{any_word})\b", *ONLY_IN_CONTEXT.values(), r"--on\b(?!-)"]))
 
 
 def list_documents():

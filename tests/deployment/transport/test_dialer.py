@@ -225,6 +225,7 @@ PERMITTED = {
     "deployment/process/listeners.py": {"socket"},  # binds
     "client/nvflare_helpers.py": {"socket"},  # only binds, to find free ports
     "simulation/workers/ray.py": {"HTTPConnection"},
+    "deployment/process/http_adapter.py": {"requests"},  # a part of http_client
     "monitoring/wandb.py": {"urlopen"},  # to the user's tracker, by the environment's proxy as its library does
     "data/public/download.py": {"urlopen"},  # streams a data set to disk; no hub or node calls it
     "fleet/gateway/api.py": {"aiohttp"},  # serves devices

@@ -9,7 +9,7 @@ import hansa as hs
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.privacy.statement import statement
 from hansa.vertical import MPCRegression, SecureBoost, SplitLearning, TransferLearning, VerticalRegression
-from hansa.vertical.engine import randomized_response
+from hansa.vertical.engine import aligned_labels
 from hansa.vertical.transfer_learning import protocol as transfer
 
 ROWS = 60
@@ -28,7 +28,7 @@ each_protocol = pytest.mark.parametrize("protocol", PROTOCOLS, ids=lambda protoc
 def test_metrics_depend_only_on_randomized_labels(protocol, monkeypatch):
     rng, ids = np.random.default_rng(0), np.arange(ROWS)
     x, noisy = rng.normal(size=(ROWS, 3)), rng.integers(0, 2, ROWS)
-    for module in (randomized_response, transfer):
+    for module in (aligned_labels, transfer):
         monkeypatch.setattr(module, "randomize_labels", lambda *arguments, **keywords: noisy)
 
     def measure(y, epsilon):

@@ -143,7 +143,7 @@ async def _serve_node(
     is_gateway = settings.gateway.listen is not None
     if is_gateway:
         from hansa.fleet.gateway.metrics import scrape_gateway
-        from hansa.fleet.gateway.supervision import prepare_gateway, supervise_gateway
+        from hansa.fleet.gateway.supervision import supervise_gateway
 
     reloader = SettingsReloader(home / NODE_FILE, settings, log)
     table_cache = CacheFolder(home, settings.limits.table_cache)
@@ -192,6 +192,8 @@ async def _serve_node(
             UntrustedFolder(home / EXCHANGE_FOLDER).delete()  # left by a power failure
         table_cache.clear()  # left by a crash, and unreadable without the key of that process
         if is_gateway:
+            from hansa.fleet.gateway.supervision import prepare_gateway
+
             prepare_gateway(home, settings.gateway, log)
         notifier = Notifier(node, home)
         await node.start()
