@@ -39,7 +39,7 @@ from hansa.vertical import PredictionRequest
 ROOT: Final = Path(__file__).resolve().parents[2]
 GOLDEN: Final = ROOT / "tests" / "docs" / "golden"
 PARTIES: Final = 4
-TESTED: Final = ("horizontal", "decentralized", "vertical", "distillation", "analytics", "driver")
+TESTED: Final = ("horizontal", "fleet/protocols", "decentralized", "vertical", "distillation", "analytics", "driver")
 """The folders of ``tests`` whose test names a page lists."""
 _MAX_PROTOCOLS: Final = 3
 """A test that uses more protocols than this checks a general invariant, and is not listed."""
@@ -511,7 +511,10 @@ def _default(field: Field[Any]) -> str:
 
 def _address(kind: type[Any]) -> str:
     """Return the protocol's identifier in the API reference."""
-    return f"{'.'.join(kind.__module__.split('.')[:2])}.{kind.__name__}"
+    package = kind.__module__.split(".")[1]
+    if package == "fleet":  # it is private, and the horizontal package exports its protocols
+        package = "horizontal"
+    return f"hansa.{package}.{kind.__name__}"
 
 
 def _markdown(text: str) -> str:

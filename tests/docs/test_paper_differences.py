@@ -7,7 +7,7 @@ import pytest
 from hansa.config import registry
 
 HEADING = "*Differences from the paper*:"
-FAMILIES = ("hansa.horizontal", "hansa.decentralized", "hansa.distillation")
+FAMILIES = ("hansa.horizontal", "hansa.fleet", "hansa.decentralized", "hansa.distillation")
 ALGORITHMS = [
     name
     for name, target in registry.BUILT_IN["protocols"].items()

@@ -123,7 +123,7 @@ def test_mechanism_with_every_aggregation(name):
     [
         name
         for name, target in registry.names("protocols").items()
-        if target.startswith(("hansa.horizontal", "hansa.distillation")) and "gbdt" not in target
+        if target.startswith(("hansa.horizontal", "hansa.fleet", "hansa.distillation")) and "gbdt" not in target
         and name != "fleet_statistics"
         and not isinstance(LEARNERS.get(name), hs.learners.Torch)
     ],
