@@ -77,6 +77,7 @@ def test_windows_imports_every_module_outside_the_federation(tmp_path):
     root = pathlib.Path(sys.modules["hansa"].__file__).parent
     federation = ("deployment", "_compat", "testing.loopback", "console.__main__", "console.audit_files", "console.hub_runs", "console.member")
     federation += ("cli.demo.horizontal", "cli.demo.review", "remote.", "console.oidc", "console.runs.hub_rows")
+    federation += ("fleet.gateway", "fleet.intake", "fleet.virtual_devices", "fleet.diagnostics")
     heavy = ("learners.torch", "learners.sklearn", "learners.xgboost", "learners.lightgbm", "simulation.workers.ray")
     needs_flower = ("client.driver.flower.",)  # these run in an app's environment, and no extra installs flwr
     for path in root.rglob("*.py"):
