@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable
+from pathlib import Path
 
 from tests.ci.families import FAMILIES
 from tests.ci.seed import rank
@@ -13,6 +14,10 @@ CASE_SHARE = 1 / 8
 """The share of a parametrized test's cases that run, rounded up."""
 EXTENDED_PERIOD = 12
 """On average, a test marked ``extended`` runs with one seed in this many."""
+COSTLY = frozenset(Path(__file__).with_name("costly.txt").read_text(encoding="utf-8").split())
+"""Test functions that take over ten seconds, and matter too much to be ``extended``."""
+COSTLY_PERIOD = 3
+"""On average, each of them runs with one seed in this many."""
 ALL_CASES = (
     "tests/docs/test_examples.py::test_tutorial_prints_what_it_shows",
     "tests/generated/protocols/test_over_network.py",
@@ -46,6 +51,7 @@ def select_sample(node_ids: Iterable[str], extended: Collection[str], seed: str)
         seed: chooses the sample.
     """
     left_out = _find_unchosen_family_members(seed)
+    left_out |= {function for function in COSTLY if rank(function, seed) % COSTLY_PERIOD}
 
     sample = set()
     cases_by_function = defaultdict(list)

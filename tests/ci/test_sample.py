@@ -7,7 +7,7 @@ import pytest
 
 from tests.ci import seed
 from tests.ci.families import FAMILIES
-from tests.ci.sample import EXTENDED_PERIOD, GUARD, select_sample
+from tests.ci.sample import COSTLY, COSTLY_PERIOD, EXTENDED_PERIOD, GUARD, select_sample
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS = [str(number) for number in range(200)]
@@ -89,6 +89,16 @@ def test_family_members_exist_and_are_not_extended(members):
 
         assert name in functions, member
         assert "pytest.mark.extended" not in map(ast.unparse, functions[name].decorator_list), member
+
+
+def test_costly_tests_exist_and_take_turns():
+    for function in COSTLY:
+        file, name = function.split("::")
+        assert f"def {name}(" in (ROOT / file).read_text(encoding="utf-8"), function
+
+    samples = [select_sample(COSTLY, (), each) for each in SEEDS]
+    assert set().union(*samples) == COSTLY
+    assert sum(map(len, samples)) == pytest.approx(len(SEEDS) * len(COSTLY) / COSTLY_PERIOD, rel=0.1)
 
 
 def test_every_release_is_checked():

@@ -6,6 +6,7 @@ import dis
 import inspect
 import re
 import types
+import warnings
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 from pathlib import Path
@@ -26,7 +27,11 @@ PUBLIC_DUNDERS: Final = frozenset(
 
 def describe_names() -> Table:
     """Describe each public name, by module. A second name of a class or function only points to the first."""
-    values = {(module, name): resolve(module, name) for module, name in reference.read_public_names()}
+    # The documented names come first, so that a former name points to the current one.
+    listed = reference.read_public_names()
+    documented = [(module, name) for module, names in list_documented_names().items() for name in names]
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        values = {entry: resolve(*entry) for entry in [*documented, *listed] if entry in listed}
 
     first_names: dict[int, str] = {}
     for (module, name), value in values.items():
