@@ -6,7 +6,6 @@ import dis
 import inspect
 import re
 import types
-import warnings
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 from pathlib import Path
@@ -27,11 +26,9 @@ PUBLIC_DUNDERS: Final = frozenset(
 
 def describe_names() -> Table:
     """Describe each public name, by module. A second name of a class or function only points to the first."""
-    # The documented names come first, so that a former name points to the current one.
-    listed = reference.read_public_names()
-    documented = [(module, name) for module, names in list_documented_names().items() for name in names]
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        values = {entry: resolve(*entry) for entry in [*documented, *listed] if entry in listed}
+    # The other names in public_names.txt are former ones, which the recordings of earlier releases describe.
+    documented = list_documented_names()
+    values = {(module, name): resolve(module, name) for module, names in documented.items() for name in names}
 
     first_names: dict[int, str] = {}
     for (module, name), value in values.items():
