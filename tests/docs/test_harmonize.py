@@ -45,6 +45,8 @@ def bind_sites(folder, plan):
 
 @pytest.mark.slow
 def test_nodes_give_the_results_of_the_simulation(folder, monkeypatch):
+    # The nodes share the hub's event loop here, and calibrating their noise would block it past the submitter's timeout.
+    monkeypatch.setattr("hansa.deployment.worker.inline._run_inline", asyncio.to_thread)
     monkeypatch.setenv("HANSA_HOME", str(folder / "homes" / "hub"))
     runpy.run_path("exports.py")
     query = hs.Plan.load("describe.toml")
