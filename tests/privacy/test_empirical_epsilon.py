@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import math
 from collections.abc import Callable
 from typing import Any
@@ -16,7 +15,7 @@ from hansa.core.pipeline import Draws
 from hansa.core.privacy.events import GaussianEvent, SelfComposed
 from hansa.core.update import Bounded
 from hansa.errors import AuditError, ConfigError
-from hansa.privacy import account, audit_mechanism, discrete_sampling, empirical_epsilon, one_run_bound
+from hansa.privacy import account, audit_mechanism, discrete_sampling, one_run_bound
 from hansa.privacy.discrete_sampling import skellam
 from hansa.privacy.secure_sampling import normal
 
@@ -25,12 +24,6 @@ CENTRAL = hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(2.1)
 LOCAL = hs.clip(1.0) | hs.local_gaussian(4.2) | hs.mean("uniform")
 DISTRIBUTED = hs.clip(1.0) | hs.skellam(2.1) | hs.secure_sum()
 MEAN = weighted_mean.Summation.mean
-CACHED_ACCOUNT = functools.cache(account)
-
-
-@pytest.fixture(autouse=True)
-def _each_claim_is_computed_once(monkeypatch: Patch) -> None:
-    monkeypatch.setattr(empirical_epsilon, "account", CACHED_ACCOUNT)
 
 
 def scale_noise(factor: float) -> Callable[[Patch], None]:
@@ -73,7 +66,7 @@ def divide_by_realized_count(patch: Patch) -> None:
     ],
 )
 def test_audit_detects_injected_fault(pipeline: Any, inject: Any, draws: int, monkeypatch: Patch) -> None:
-    assert CACHED_ACCOUNT(SelfComposed(GaussianEvent(2.1), 2)).epsilon < 3
+    assert account(SelfComposed(GaussianEvent(2.1), 2)).epsilon < 3
     inject(monkeypatch)
     with pytest.raises(AuditError, match="privacy claim refuted"):
         audit_mechanism(pipeline, draws=draws)

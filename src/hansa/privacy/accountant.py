@@ -20,6 +20,7 @@ import logging
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Any, Final, Literal, final
 
 from hansa.core.privacy.claim import GaussianReleases, format_epsilon
@@ -134,7 +135,7 @@ def account(event: Event, delta: float = 1e-5, method: Literal["pld", "rdp"] = "
     if samples_without_replacement(event):
         accountant = dp.rdp.RdpAccountant(neighboring_relation=dp.NeighboringRelation.REPLACE_ONE)
         rdp_event = to_rdp_event(event, accountant, dp, _REPLACE_ONE_SCALE)
-        return Guarantee(_compute_epsilon(accountant, rdp_event, delta), delta, "replace")
+        return Guarantee(_compute_rdp_epsilon(rdp_event, delta, replace_one=True), delta, "replace")
 
     # Under local DP everybody sees who takes part, so the guarantee compares two values of one party's update.
     is_local = isinstance(release, LocalDPEvent | PureDPEvent)
@@ -142,9 +143,8 @@ def account(event: Event, delta: float = 1e-5, method: Literal["pld", "rdp"] = "
 
     epsilon = _compute_tightest_epsilon(event, to_dp_event(event, dp, scale), delta, method)
     if delta < _MIN_PLD_DELTA:
-        accountant = dp.rdp.RdpAccountant()
-        rdp_epsilon = _compute_epsilon(accountant, to_rdp_event(event, accountant, dp, scale), delta)
-        epsilon = min(epsilon, rdp_epsilon)
+        rdp_event = to_rdp_event(event, dp.rdp.RdpAccountant(), dp, scale)
+        epsilon = min(epsilon, _compute_rdp_epsilon(rdp_event, delta))
 
     return Guarantee(
         epsilon,
@@ -185,14 +185,13 @@ def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
     is_sampled_gaussian = isinstance(release, PoissonSampled) and isinstance(release.event, GaussianEvent)
     if is_sampled_gaussian and guarantee.epsilon < _MAX_PLD_EPSILON:
         # This accountant uses the dominating pair above, so the multiplier is not scaled.
-        interval = _choose_interval(count_releases(event))
-        accountant = dp.pld.PLDAccountant(dp.NeighboringRelation.REPLACE_ONE, interval)
-        epsilon = _compute_epsilon(accountant, to_dp_event(event, dp, scale=1.0), delta)
+        dp_event = to_dp_event(event, dp, scale=1.0)
+        epsilon = _compute_pld_epsilon(dp_event, delta, count_releases(event), replace_one=True)
     else:  # the bound without amplification by sampling always holds
         epsilon = _compute_tightest_epsilon(event, unamplified, delta, "pld")
 
     if delta < _MIN_PLD_DELTA:
-        epsilon = min(epsilon, _compute_epsilon(dp.rdp.RdpAccountant(), unamplified, delta))
+        epsilon = min(epsilon, _compute_rdp_epsilon(unamplified, delta))
 
     return Guarantee(epsilon, delta, "replace")
 
@@ -250,16 +249,14 @@ def account_sampled(releases: Sequence[tuple[float, float, int]], delta: float, 
     for multiplier, rate, count in releases:
         sampled = dp.PoissonSampledDpEvent(rate, dp.GaussianDpEvent(multiplier))
         dp_events.append(dp.SelfComposedDpEvent(sampled, count))
-    composed = dp.ComposedDpEvent(dp_events)
+    composed = dp.ComposedDpEvent(tuple(dp_events))
 
     if len(releases) > _MAX_PLD_MECHANISMS or total_count > _MAX_PLD_RELEASES:
         return math.inf
-    if _compute_epsilon(dp.rdp.RdpAccountant(_SCREENING_ORDERS), composed, delta) >= _MAX_PLD_EPSILON:
+    if _compute_rdp_epsilon(composed, delta, _SCREENING_ORDERS) >= _MAX_PLD_EPSILON:
         return math.inf
 
-    relation = dp.NeighboringRelation.REPLACE_ONE if replace else dp.NeighboringRelation.ADD_OR_REMOVE_ONE
-    interval = _choose_interval(total_count)
-    return _compute_epsilon(dp.pld.PLDAccountant(relation, interval), composed, delta)
+    return _compute_pld_epsilon(composed, delta, total_count, replace_one=replace)
 
 
 def divergences(event: Event, orders: Sequence[int]) -> tuple[float, ...]:
@@ -281,15 +278,10 @@ def divergences(event: Event, orders: Sequence[int]) -> tuple[float, ...]:
         return tuple(count_releases(event) * min(epsilon, order * epsilon**2 / 2) for order in orders)
 
     without_replacement = samples_without_replacement(event)
-    if without_replacement:
-        relation = dp.NeighboringRelation.REPLACE_ONE
-    else:
-        relation = dp.NeighboringRelation.ADD_OR_REMOVE_ONE
-
     uses_replace_one = isinstance(release, LocalDPEvent) or without_replacement
     scale = _REPLACE_ONE_SCALE if uses_replace_one else _ADD_OR_REMOVE_SCALE
 
-    accountant = dp.rdp.RdpAccountant(orders, relation)
+    accountant = dp.rdp.RdpAccountant(orders, _get_relation(replace_one=without_replacement))
     accountant.compose(to_rdp_event(event, accountant, dp, scale))
     return tuple(float(divergence) for divergence in accountant.rdp)
 
@@ -321,23 +313,42 @@ def _compute_skellam_epsilon(event: Event, delta: float) -> float:
 
 def _compute_tightest_epsilon(event: Event, dp_event: Any, delta: float, method: Literal["pld", "rdp"]) -> float:
     """Return the epsilon of ``dp_event``, the converted ``event``, by RDP if the PLD would be too large."""
-    from dp_accounting import pld, rdp
-
-    coarse = rdp.RdpAccountant(_SCREENING_ORDERS)
-    rdp_supported = coarse.supports(dp_event)
+    rdp_supported = _import_dp_accounting().rdp.RdpAccountant().supports(dp_event)
     if method == "rdp":
         if not rdp_supported:
             raise ConfigError(f"account: the RDP accountant does not support {event}; use method = 'pld'")
-        return _compute_epsilon(rdp.RdpAccountant(), dp_event, delta)
+        return _compute_rdp_epsilon(dp_event, delta)
 
     # The PLD accountant's memory grows with epsilon.
-    if rdp_supported and _compute_epsilon(coarse, dp_event, delta) >= _MAX_PLD_EPSILON:
-        rdp_epsilon = _compute_epsilon(rdp.RdpAccountant(), dp_event, delta)
+    if rdp_supported and _compute_rdp_epsilon(dp_event, delta, _SCREENING_ORDERS) >= _MAX_PLD_EPSILON:
+        rdp_epsilon = _compute_rdp_epsilon(dp_event, delta)
         if rdp_epsilon >= _MAX_PLD_EPSILON:
             return rdp_epsilon
 
-    accountant = pld.PLDAccountant(value_discretization_interval=_choose_interval(count_releases(event)))
+    return _compute_pld_epsilon(dp_event, delta, count_releases(event))
+
+
+# Both accountants are slow, and a plan's calibration, budget, claims and statement ask them about the same events.
+@lru_cache(maxsize=1024)
+def _compute_pld_epsilon(dp_event: Any, delta: float, releases: int, *, replace_one: bool = False) -> float:
+    """Return the epsilon by PLD of a converted event with that many ``releases``."""
+    accountant = _import_dp_accounting().pld.PLDAccountant(_get_relation(replace_one), _choose_interval(releases))
     return _compute_epsilon(accountant, dp_event, delta)
+
+
+@lru_cache(maxsize=1024)
+def _compute_rdp_epsilon(
+    dp_event: Any, delta: float, orders: range | None = None, *, replace_one: bool = False
+) -> float:
+    """Return the epsilon by RDP of a converted event, at ``orders`` or else at the library's default ones."""
+    accountant = _import_dp_accounting().rdp.RdpAccountant(orders, _get_relation(replace_one))
+    return _compute_epsilon(accountant, dp_event, delta)
+
+
+def _get_relation(replace_one: bool) -> Any:
+    """Return the library's constant for replace-one or add/remove adjacency."""
+    relations = _import_dp_accounting().NeighboringRelation
+    return relations.REPLACE_ONE if replace_one else relations.ADD_OR_REMOVE_ONE
 
 
 def _compute_epsilon(accountant: Any, event: Any, delta: float) -> float:
