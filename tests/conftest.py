@@ -10,6 +10,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Generator
+from functools import lru_cache
 from pathlib import Path
 
 import pytest
@@ -111,6 +112,16 @@ def offload_every_batch() -> Generator[None]:
     """Send every batch to the workers, if a run has any. The tests' batches are so small that none would go otherwise."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("hansa.simulation.engine.placement.Placement.should_offload", lambda *_, **__: True)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def memoize_ristretto() -> Generator[None]:
+    """Remember the results of libsodium's pure functions, because simulations of one plan repeat the same PSI and base OT."""
+    group = importlib.import_module("hansa.crypto.primitives.ristretto255")
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("crypto_core_ristretto255_from_hash", "crypto_scalarmult_ristretto255"):
+            patch.setattr(group, name, lru_cache(maxsize=50_000)(getattr(group, name)))
         yield
 
 

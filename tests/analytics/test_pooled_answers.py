@@ -1,6 +1,7 @@
 """Descriptive queries equal pandas, NumPy and scikit-learn on the pooled file, whatever its types, units and weights."""
 
 from datetime import date
+from functools import cache
 
 import numpy as np
 import pandas as pd
@@ -66,6 +67,11 @@ def test_moments_ignore_unit_and_offset_behind_a_secure_sum(scale, shift):
     np.testing.assert_allclose([column[-1] for column in shares], variances / variances.sum(), rtol=1e-8)
 
 
+@cache
+def fit_plain_clusters(query):
+    return ask(query(("x",), 2, (-5,), (11,)))
+
+
 @pytest.mark.parametrize(("scale", "shift"), [(1e-9, 0), (1e9, 0), (1, 1e9)])
 def test_quantiles_and_clusters_ignore_unit_and_offset(scale, shift):
     frame, ranges = FRAME.assign(x=FRAME.x * scale + shift), ((shift - 5 * scale,), (shift + 11 * scale,))
@@ -75,7 +81,7 @@ def test_quantiles_and_clusters_ignore_unit_and_offset(scale, shift):
     sketch = ask(QuantileSketch(("x",), (0.75,)), frame)
     assert sketch["0.75"]["x"] == pytest.approx(np.quantile(frame.x, 0.75, method="inverted_cdf"), rel=0.01, abs=0)
     for query in (KMeans, GaussianMixture):
-        moved, plain = ask(query(("x",), 2, *ranges), frame), ask(query(("x",), 2, (-5,), (11,)))
+        moved, plain = ask(query(("x",), 2, *ranges), frame), fit_plain_clusters(query)
         np.testing.assert_allclose((np.array(moved.columns["x"]) - shift) / scale, plain.columns["x"], atol=1e-5)
         assert not moved.sentences
 

@@ -5,6 +5,7 @@ import inspect
 import pydoc
 import re
 import tomllib
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -37,6 +38,7 @@ ONLY_IN_CONTEXT = {
     "refuse": r"missing ?= ?[\"']?refuse",
     "classes": r"task ?= ?[\"']?classes",
     "real": r"task ?= ?[\"']?real\b",
+    "--on": r"--on\b(?!-)",
 }
 """The former spellings that are also words or current names, each with a pattern of its former use."""
 
@@ -46,18 +48,28 @@ def strip_layout(text):
     return re.sub(r"""[\s|'"\\]""", "", text)
 
 
-def compile_former_words():
-    """Return a pattern of the former spellings that can be recognised without knowing their table."""
+@cache
+def list_former_words():
+    """Return the former spellings that can be recognised without knowing their table."""
     words = {former for names in spellings.NAMES.values() for former in names.values()}
     words |= {"ProvenSum", "GaussianEach", "LaplaceEach", "LowRank", "OneBit", "CorrelatedGaussian"}
     words |= {"PublishIds", "SharedRegression", "SplitNetwork", "ColumnSelection", "loss_and_slope"}
     for renames in spellings.COMPONENTS.values():
         words |= {former for former in renames.settings.values() if "_" in former}
 
-    any_word = "|".join(words - ONLY_IN_CONTEXT.keys())
-    return re.compile("|".join([rf"\b(?:{any_word})\b", *ONLY_IN_CONTEXT.values(), r"--on\b(?!-)"]))
+    return words - ONLY_IN_CONTEXT.keys()
 
 
+def find_former_words(text):
+    """Return the former spellings in a text. One pattern for all of them would take seconds on the manual."""
+    found = list_former_words().intersection(re.findall(r"\w+", text))
+    for word, pattern in ONLY_IN_CONTEXT.items():
+        if word in text:
+            found |= {match[0] for match in re.finditer(pattern, text)}
+    return sorted(found)
+
+
+@cache
 def list_documents():
     files = [ROOT / "README.md", ROOT / "SECURITY.md", *(ROOT / "src").rglob("*.toml")]
     files += (ROOT / "src/hansa/cli").rglob("*.py")
@@ -87,8 +99,8 @@ def find_former_keys(table, renames):
                 yield from find_former_keys(nested, spellings.renames_in(renames.former(key)))
 
 
-def find_former_keywords(code):
-    """Yield the former keywords in the calls of Hansa's classes and stage functions."""
+@cache
+def list_renames_by_callee():
     by_name = dict(spellings.COMPONENTS)
     for group in ("protocols", "stages", "attacks"):
         for name in registry.names(group):
@@ -96,25 +108,28 @@ def find_former_keywords(code):
             by_name[kind.__name__] = spellings.renames_of(kind)
             if group == "stages":
                 by_name[name] = spellings.renames_of(kind)
+    return by_name
 
+
+def find_former_keywords(code):
+    """Yield the former keywords in the calls of Hansa's classes and stage functions."""
     for node in ast.walk(ast.parse(code)):
-        if isinstance(node, ast.Call):
+        if isinstance(node, ast.Call) and node.keywords:
             callee = ast.unparse(node.func).rpartition(".")[2]
-            formers = by_name.get(callee, spellings.NONE).settings.values()
+            formers = list_renames_by_callee().get(callee, spellings.NONE).settings.values()
             yield from (f"{callee}({keyword.arg}=)" for keyword in node.keywords if keyword.arg in formers)
 
 
 def test_the_searches_find_former_spellings():
-    pattern = compile_former_words()
-    assert pattern.search('name = "align"') and pattern.search("`row_noise`") and not pattern.search("align = {}")
+    assert find_former_words('name = "align"') and find_former_words("--on x") and not find_former_words("align = {}")
+    assert all(find_former_words(f"`{word}`") == [word] for word in ("row_noise", *list_former_words()))
     assert list(find_former_keywords("hs.clip(bound=1) | hs.mean(weights='uniform')")) == ["clip(bound=)"]
     node = {"log": "json", "policy": {"rules": [{"code": []}], "approval": "manual"}}
     assert list(find_former_keys(node, spellings.renames_in("node.toml"))) == ["log", "code"]
 
 
 def test_no_document_has_a_former_word():
-    pattern = compile_former_words()
-    assert not [f"{name}: {match[0]}" for name, text in list_documents().items() for match in pattern.finditer(text)]
+    assert not [f"{name}: {word}" for name, text in list_documents().items() for word in find_former_words(text)]
 
 
 def test_no_toml_in_a_document_has_a_former_key():
@@ -134,13 +149,14 @@ def test_no_toml_in_a_document_has_a_former_key():
 
 def test_no_python_in_a_document_has_a_former_keyword():
     snippets = [code for name, text in list_documents().items() for code in list_snippets(name, text, ("py", "python"))]
-    program = []
+    checked = 0
     for code in snippets:
         try:
-            program.append(ast.unparse(ast.parse(code)))
+            assert not list(find_former_keywords(code))
         except SyntaxError:  # a fragment
             continue
-    assert program and not list(find_former_keywords("\n".join(program)))
+        checked += 1
+    assert checked
 
 
 @pytest.mark.parametrize("case", PLANS)
@@ -150,7 +166,7 @@ def test_a_plan_is_shown_in_the_standard_spelling(case):
     if plan.data is None and not plan.codebook:  # these hold plain data, which is kept in the canonical spelling
         shown += repr(plan)
 
-    assert not compile_former_words().findall(shown)
+    assert not find_former_words(shown)
     for _, former in ALIAS.findall(PLANS[case]):
         if former not in ("align", "weights", "folds"):  # they are also current keys
             assert not re.search(rf"\b{former} ?=|= ?\[?[\"']{former}[\"']", shown), former
@@ -158,10 +174,9 @@ def test_a_plan_is_shown_in_the_standard_spelling(case):
 
 @pytest.mark.parametrize("group", sorted(set(registry.GROUPS) - {"metrics"}))
 def test_help_shows_the_standard_spelling(group):
-    pattern = compile_former_words()
     for name in registry.names(group):
         entry = registry.find(group, name)
-        assert not pattern.findall(inspect.getdoc(entry) or ""), name
+        assert not find_former_words(inspect.getdoc(entry) or ""), name
 
         formers = set(spellings.renames_of(entry).settings.values())
         assert not formers & {setting.name for setting in settings(entry)}, name
@@ -169,5 +184,6 @@ def test_help_shows_the_standard_spelling(group):
             signature = str(inspect.signature(documented))
             assert not formers & set(re.findall(r"(\w+): ", signature)), name
             assert not re.search(r"missing: \S+ = 'refuse'", signature), name
-            shown = pydoc.render_doc(documented, renderer=pydoc.plaintext)
-            assert strip_layout(signature) in strip_layout(shown) or not formers
+            if formers:
+                shown = pydoc.render_doc(documented, renderer=pydoc.plaintext)
+                assert strip_layout(signature) in strip_layout(shown)

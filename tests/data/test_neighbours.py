@@ -6,6 +6,7 @@ import json
 import pickle
 from collections import Counter
 from dataclasses import replace
+from functools import cache
 
 import numpy as np
 import pytest
@@ -32,11 +33,12 @@ CODEBOOK = {
 }
 
 
+@cache
 def make_rows(count=90):
     """Return rows with missing values and many duplicates."""
     rng = np.random.default_rng(0)
     choices = (["0.1", "0.7", ""], "12", ["ghent", "oslo"], "abcdefghijkl", ["train", "train", "test"], "nse", ["ill", "well"])  # fmt: skip
-    return [tuple(str(rng.choice(list(values))) for values in choices) for _ in range(count)]
+    return tuple(tuple(str(rng.choice(list(values))) for values in choices) for _ in range(count))
 
 
 def write_csv(folder, rows):
@@ -234,6 +236,22 @@ def test_label_skew_is_accepted_under_client_dp(names):
         assert check(CLIENT_DP, data).layout.size == 650
 
 
+@pytest.fixture(scope="module")
+def load_at_node(tmp_path_factory):
+    """Return a function that gives a table's measured shape and its examples, and reads each table once."""
+
+    @cache
+    def load(rows, missing, declared):
+        codebook = CODEBOOK if declared else {name: CODEBOOK[name] for name in ("dose", "age")}
+        source = write_csv(tmp_path_factory.mktemp("node"), rows)
+        bound = binding.Binding(source, options=make_options(missing=missing, codebook=codebook))
+        request = DataRequest(dp_unit="example")
+        shard = loading.load(bound, True, request)
+        return measuring.measure(bound, request), count_examples(shard.train), count_examples(shard.test)
+
+    return load
+
+
 @pytest.mark.parametrize("declared", [True, False])
 @pytest.mark.parametrize("missing", ["mean", "drop", "refuse"])
 @pytest.mark.parametrize(
@@ -254,20 +272,10 @@ def test_label_skew_is_accepted_under_client_dp(names):
     ],
     ids=str,
 )
-def test_node_skips_an_invalid_row(tmp_path, cells, missing, declared):
-    def load(rows):
-        codebook = CODEBOOK if declared else {name: CODEBOOK[name] for name in ("dose", "age")}
-        bound = binding.Binding(write_csv(tmp_path, rows), options=make_options(missing=missing, codebook=codebook))
-        shard = loading.load(bound, True, DataRequest(dp_unit="example"))
-        return (
-            measuring.measure(bound, DataRequest(dp_unit="example")),
-            count_examples(shard.train),
-            count_examples(shard.test),
-        )
-
+def test_node_skips_an_invalid_row(load_at_node, cells, missing, declared):
     rows = make_rows()
     row = [cells.get(index, cell) for index, cell in enumerate(("0.1", "1", "oslo", "a", "train", "n", "ill"))]
-    assert load([row, *rows]) == load(rows)
+    assert load_at_node((tuple(row), *rows), missing, declared) == load_at_node(rows, missing, declared)
 
 
 @pytest.mark.parametrize("classes", [(), ("0", "1")])

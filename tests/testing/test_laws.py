@@ -99,12 +99,15 @@ def test_equals_oracle_detects_mismatch() -> None:
         laws.equals_oracle(make_plan(), DATA, model.flat + 1e-6)
 
 
+def test_survives_dropouts_accepts_the_true_threshold() -> None:
+    laws.survives_dropouts(make_plan(rounds=1, quorum=0.5), DATA, 2, assert_quorum)
+
+
 @pytest.mark.parametrize(
     ("most", "quorum", "message"),
     [(3, 0.5, "the run aborts"), (1, 0.5, "1 is not its threshold"), (2, 0.25, "assert 1 >= 2")],
 )
 def test_survives_dropouts_detects_wrong_threshold(most: int, quorum: float, message: str) -> None:
-    laws.survives_dropouts(make_plan(rounds=1, quorum=0.5), DATA, 2, assert_quorum)
     with pytest.raises(AssertionError, match=message):
         laws.survives_dropouts(make_plan(rounds=1, quorum=quorum), DATA, most, assert_quorum)
 

@@ -70,8 +70,9 @@ def test_every_accepted_roster_and_survivor_list_resists_all_accomplices(cohort,
         n_accepted += len(accepted)
         assert all(len(survivors & honest) >= 2 for survivors in accepted)
         # Accomplices sign every list that has them, and an honest client signs one, so two lists need too many.
+        signatures = 2 * group.witnesses
         for a, b in combinations(accepted, 2):
-            assert 2 * group.witnesses - len(a - honest) - len(b - honest) > len((a | b) & honest), (roster, a, b)
+            assert signatures - len(a - honest) - len(b - honest) > len((a | b) & honest), (roster, a, b)
         # The shares of both secrets of one client would unmask it; an honest holder reveals only one of them.
         assert 2 * (group.threshold - len({*roster} - honest)) > len({*roster} & honest)
     assert n_accepted

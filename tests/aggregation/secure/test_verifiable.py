@@ -32,6 +32,7 @@ from hansa.core.params import Params
 from hansa.core.protocol import RoundContext
 from hansa.core.tensor import Tensor
 from hansa.core.update import Bounded, Update
+from hansa.crypto.primitives import secp256k1
 from hansa.crypto.primitives.key_agreement import public_key
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal import Fixed, TrainTask
@@ -44,6 +45,22 @@ from tests.aggregation.secure_sums import PLAIN, map_fields, tamper
 
 DATA = regression((8, 9, 7), features=5)
 VERIFIABLE = hs.clip(1.0) | hs.verifiable_sum()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def memoize_commitments():
+    """Compute each commitment once, because most tests tamper with the same round, whose proofs dominate its cost."""
+    multiply, products = secp256k1.multi_scalar_mul, {}
+
+    def multiply_once(points, weights, blind=0):
+        key = tuple(point.format() for point in points), tuple(weights), blind
+        if key not in products:
+            products[key] = multiply(points, weights, blind)
+        return products[key]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(secp256k1, "multi_scalar_mul", multiply_once)
+        yield
 
 
 def plan(aggregation: Any = VERIFIABLE, rounds: int = 1) -> hs.Plan:
