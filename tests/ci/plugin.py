@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Generator
 
 import pytest
 
 from tests.ci.sample import select_sample
-from tests.ci.seed import SEED
+from tests.ci.seed import SEED, choose
 
 COLLECTED_AT = pytest.StashKey[float]()
 OUT_OF_TIME = "the time for these tests ran out"
@@ -32,6 +33,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
+    _mark_resting_cases(items)
     yield  # to the plugins that apply `-m` and shuffle the tests
     part = config.option.sample
     if part is None:
@@ -49,6 +51,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=chosen)
         positions = {config.invocation_params.dir / file: position for position, file in enumerate(config.args)}
         items[:] = sorted(rest, key=lambda item: positions.get(item.path, len(positions)))
+
+
+def _mark_resting_cases(items: list[pytest.Item]) -> None:
+    """Mark as slow those cases of each ``rotating`` test that the seed does not choose."""
+    grids: dict[tuple[str, int], dict[str, pytest.Item]] = defaultdict(dict)
+    for item in items:
+        marker = item.get_closest_marker("rotating")
+        if marker is not None and not item.get_closest_marker("slow"):
+            function = item.nodeid.partition("[")[0]
+            grids[function, marker.args[0]][item.nodeid] = item
+
+    for (_, count), cases in grids.items():
+        for node_id in cases.keys() - choose(cases, count):
+            cases[node_id].add_marker(pytest.mark.slow)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

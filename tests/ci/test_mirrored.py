@@ -119,3 +119,14 @@ def test_seed_chooses_the_cases_and_the_examples_of_hypothesis(project, monkeypa
     other_cases, other_examples = run_sample()
     assert other_cases != cases
     assert other_examples != examples
+
+
+def test_each_case_of_a_rotating_test_is_either_fast_or_slow(project, monkeypatch):
+    monkeypatch.delenv("HANSA_TEST_EXHAUSTIVE", raising=False)
+    project.write("tests/test_a.py", CASES + "pytestmark = pytest.mark.rotating(3)\n")
+
+    fast, slow = (run_pytest(project, "-m", marks, "tests/test_a.py") for marks in ("not slow", "slow"))
+    assert (len(fast), len(slow), len({*fast, *slow})) == (3, 5, 8)
+
+    monkeypatch.setenv("HANSA_TEST_SEED", "second")
+    assert run_pytest(project, "-m", "not slow", "tests/test_a.py") != fast
