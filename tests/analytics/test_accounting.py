@@ -248,6 +248,7 @@ def draw_coded_sites():
     return sites
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize(
     ("query", "column", "labels"),
     [

@@ -40,6 +40,7 @@ def plan(query: Query, aggregation: Any = None, **settings: Any) -> hs.Plan:
     return hs.Plan(Analysis(query=query, **settings), aggregation=aggregation or hs.mean())
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize(
     "aggregation",
     [hs.clip(1.0) | hs.secure_sum(), hs.clip(300.0) | hs.secure_sum(bits=24), hs.clip(1.0) | hs.two_server_sum()],
@@ -147,6 +148,7 @@ def test_views_contain_only_sums_and_public_state() -> None:
     laws.discloses_only(plan(query), DATA, declared, single_updates={"server"}, record=("server", *DATA.names))
 
 
+@pytest.mark.slow
 def test_resumes_from_its_checkpoint() -> None:
     laws.resumes_identically(plan(Statistics(("age", "dose"))), DATA)
     laws.survives_state_loss(plan(Statistics(("age", "dose"))), DATA)

@@ -102,6 +102,7 @@ def test_frequency_table_equals_pandas_without_secure_aggregation(spelling):
     assert ask(HeavyHitters("kind"), read_apart(frames), 1, hs.mean())["count"] == expected
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.filterwarnings("ignore:.*differ only in case")
 @pytest.mark.parametrize("spelling", VOCABULARIES)
 def test_listed_values_match_as_in_tables_that_are_read_together(spelling):

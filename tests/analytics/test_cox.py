@@ -167,6 +167,7 @@ def test_local_and_pooled_risk_sets_give_the_same_robust_fit():
     assert_same(ask(make_query(strata="site", **settings), frame), ask(make_query(strata="centre", **settings), frame))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strata", ["site", "stage"])
 def test_weight_two_equals_a_repeated_row(strata):
     query = make_query("age", strata=strata, entry="enrolled")

@@ -29,6 +29,7 @@ def build_matrix(formula, frame=COHORT):
     return query._name_coefficients(design), query._build_matrix(open_table(frame), design)[0]
 
 
+@pytest.mark.rotating(4)
 @pytest.mark.parametrize(
     "formula",
     [

@@ -154,6 +154,7 @@ def test_kaplan_meier_and_log_rank_match_lifelines(ask, seed):
         assert answer.notes[f"arm {arm} median"] == fit.median_survival_time_
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize(
     "query",
     [
@@ -187,6 +188,7 @@ def test_results_do_not_depend_on_units(ask, scale, shift):
     assert ask(query, frame, secure=True).notes == pytest.approx(ask(query, base).notes, rel=1e-6)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("direction", [0, 1])
 @pytest.mark.parametrize("family", ["logistic", "poisson", "cox"])
 def test_separation_names_the_column_and_ridge_resolves_it(ask, family, direction):
@@ -230,6 +232,7 @@ def test_outlier_is_no_separation(ask):
     assert ask(query, frame)["coefficient"] == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize(
     ("event", "other", "named"),
     [

@@ -52,6 +52,7 @@ def ask(query, frame=FRAME, options=None, aggregation=None, **settings):
     return hs.simulate(plan, data).raise_if_failed().results["server"]
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize(("scale", "shift"), [(1e-9, 0), (1e9, 0), (1, 1e9), (1e9, -1e15)])
 def test_moments_ignore_unit_and_offset_behind_a_secure_sum(scale, shift):
     names = ["x", "y", "gappy"]
@@ -72,6 +73,7 @@ def fit_plain_clusters(query):
     return ask(query(("x",), 2, (-5,), (11,)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scale", "shift"), [(1e-9, 0), (1e9, 0), (1, 1e9)])
 def test_quantiles_and_clusters_ignore_unit_and_offset(scale, shift):
     frame, ranges = FRAME.assign(x=FRAME.x * scale + shift), ((shift - 5 * scale,), (shift + 11 * scale,))
@@ -95,6 +97,7 @@ WEIGHTED_QUERIES = [
 ]  # fmt: skip
 
 
+@pytest.mark.rotating(3)
 @pytest.mark.parametrize("query", WEIGHTED_QUERIES, ids=lambda query: type(query).__name__)
 def test_weight_equals_duplicated_rows(query):
     weighted, repeated = ask(query, options={"weight": "w"}), ask(query, FRAME.loc[FRAME.index.repeat(FRAME.w)])

@@ -45,6 +45,7 @@ def zipf() -> Any:
     return np.random.default_rng(2).zipf(1.3, 20_000).clip(max=10**6).astype(np.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings", [{"aggregation": SECURE}, {"row_noise": RecordLevelDP(20.0)}], ids=["secure", "noise"]
 )
@@ -74,6 +75,7 @@ def test_heavy_hitter_is_found_under_a_rare_prefix() -> None:
     assert answer(FrequencySketch("x", 60, most=1), data)["count"] == {"1e+20": 100}
 
 
+@pytest.mark.slow
 def test_narrow_sketch_still_gives_exact_counts() -> None:
     """Most candidates are hash collisions, which the exact counts of the second round remove."""
     values, counts = np.unique(TIME, return_counts=True)
@@ -84,6 +86,7 @@ def test_narrow_sketch_still_gives_exact_counts() -> None:
         answer(FrequencySketch("age", 300))
 
 
+@pytest.mark.slow
 def test_distinct_values_are_estimated_within_their_error() -> None:
     numbers = np.random.default_rng(0).integers(0, 30_000, 40_000)
     data = hs.data.arrays(numbers[:, None].astype(np.float32), np.zeros(40_000, int), features=["zip"])

@@ -97,6 +97,7 @@ def make_query(by, **settings):
     return TableOne((*CONTINUOUS, "pain", "smoker"), by, categorical=("grade",), **settings)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("by", [None, "ill", "site"])
 @pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.slow)])

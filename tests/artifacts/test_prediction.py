@@ -34,6 +34,7 @@ def train(folder: Path, options: str = "", **settings: Any) -> hs.monitoring.Sav
     return hs.read_run(folder / "run")
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("options", ["&drop=age", "&standardize=global", "&categories=ordinal&standardize=global"])
 def test_reordered_subset_uses_training_codes(options: str, tmp_path: Path) -> None:
     pyarrow = pytest.importorskip("pyarrow")
@@ -73,6 +74,7 @@ def test_per_party_standardization_applies_at_inference(tmp_path: Path) -> None:
             inference_rows.get_party_recipe(data.recipe, party)
 
 
+@pytest.mark.slow
 def test_mismatched_table_is_rejected(tmp_path: Path) -> None:
     run = train(tmp_path)
     for text, message in (

@@ -46,6 +46,7 @@ def clean() -> hs.Run:
     return run()
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize(
     ("attack", "max_accuracy"),
     [
@@ -101,6 +102,7 @@ def test_semantic_and_edge_case_backdoors_succeed(backdoor: Any, min_success: fl
     )
 
 
+@pytest.mark.slow
 def test_tailored_attack_beats_agnostic_attack() -> None:
     rule = hs.trimmed_mean(2)
     agnostic, tailored = (run(attack, aggregation=rule) for attack in (bad.SignFlip(), bad.Tailored()))
@@ -119,6 +121,7 @@ def sent(attacked_run: hs.Run) -> dict[str, Any]:
     return dict(updates(attacked_run))
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("kind", [hs.Scaffold, hs.FedCM, hs.IFCA, hs.FedLC, hs.QFedAvg])
 def test_attackers_follow_the_plans_algorithm(kind: Any) -> None:
     """Attackers receive the algorithm's shared vectors and send every field that it expects."""
@@ -157,6 +160,7 @@ def test_attackers_know_honest_momentum() -> None:
     assert min(float(np.abs(last["client-2"] - last[name]).max()) for name in last if name != "client-2") < 1e-6
 
 
+@pytest.mark.slow
 def test_attackers_obey_clip_and_results_do_not_depend_on_workers() -> None:
     first, second = (
         run(bad.MPAF(), aggregation=hs.clip(0.5) | hs.mean("uniform"), rounds=2, workers=n) for n in (1, 2)

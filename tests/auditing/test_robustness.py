@@ -25,6 +25,7 @@ def digits() -> hs.data.FederatedData:
     return hs.data.load("sklearn:digits").partition(hs.data.IID(), parties=5, seed=0)
 
 
+@pytest.mark.slow
 def test_row_matches_direct_run() -> None:
     attacks = {"flip": SignFlip(scale=20.0), "backdoor": Backdoor(target=1, value=3.0)}
     none, flip, backdoor = audit_attacks(PLAN, digits(), attacks=attacks, defences={"mean": PLAN.aggregation})
@@ -108,6 +109,7 @@ def make_sites(parties: int, positive_above: float = 0.0) -> hs.data.FederatedDa
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("parties", "omitted"), [(3, {"multi_krum"}), (5, set())])
 def test_default_defences_fit_a_small_cohort_with_the_default_quorum(parties: int, omitted: set[str]) -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort="all"), PLAN.learner)

@@ -93,6 +93,7 @@ def test_skew_falls_as_alpha_grows() -> None:
     assert distances[-1] < 0.1
 
 
+@pytest.mark.slow
 def test_dirichlet_proportions_have_expected_moments() -> None:
     """Over seeds, a party's proportion of a class has the variance of Dirichlet(alpha): (P - 1) / (P^2 (P alpha + 1))."""
     data = d.arrays(np.zeros((2000, 1)), np.zeros(2000, np.int64))

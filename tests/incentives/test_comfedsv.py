@@ -40,6 +40,7 @@ def completion_error(seed: int) -> float:
     return float(np.max(np.abs(completed_shapley(4, rounds) - exact) / np.maximum(1, np.abs(exact))))
 
 
+@pytest.mark.slow
 def test_values_are_independent_of_client_sampling_in_almost_all_games() -> None:
     """The low-rank completion is an iterative fit, which occasionally stops short of the optimum."""
     assert sum(completion_error(seed) < 1e-4 for seed in range(100)) >= 98

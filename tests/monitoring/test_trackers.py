@@ -117,6 +117,7 @@ def mlflow_runs(uri: str, experiment: str) -> tuple[Any, list[Any]]:
     return client, list(client.search_runs([client.get_experiment_by_name(experiment).experiment_id]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "mlflow_status"),
     [("completed", "FINISHED"), ("stopped", "FINISHED"), ("interrupted", "KILLED"), ("failed", "FAILED")],
@@ -138,6 +139,7 @@ def test_mlflow_logs_values_and_final_status(mlflow_uri: str, status: Status, ml
     assert path.read_text() == PLAN.replace("bound = ", "clip_norm = ")
 
 
+@pytest.mark.slow
 def test_mlflow_reuses_experiment_without_global_state(mlflow_uri: str) -> None:
     import mlflow
 
@@ -148,6 +150,7 @@ def test_mlflow_reuses_experiment_without_global_state(mlflow_uri: str) -> None:
     assert mlflow.active_run() is None and mlflow.get_tracking_uri() == before
 
 
+@pytest.mark.slow
 def test_mlflow_defaults_to_local_folder(mlflow_uri: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     follow(MLflow("here"))
     assert (tmp_path / "mlruns").is_dir()
@@ -167,6 +170,7 @@ def test_mlflow_batches_large_plans(mlflow_uri: str) -> None:
     assert len(run.data.params) == 252 and run.data.metrics["m249"] == 249.0
 
 
+@pytest.mark.slow
 def test_mlflow_invalid_uri_gives_one_line_error(mlflow_uri: str, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     for uri in ("gopher://nowhere", (tmp_path / "file").as_uri()):

@@ -82,6 +82,7 @@ def test_replace_one_epsilon_doubles_the_sensitivity():
     assert not claim.assumptions
 
 
+@pytest.mark.slow
 def test_replace_one_epsilon_under_poisson_sampling_matches_integration():
     rate, epsilon = 0.2, account_replacement(SelfComposed(PoissonSampled(GaussianEvent(1.0), 0.2), 1)).epsilon
     x, step = np.linspace(-12, 12, 240_001, retstep=True)

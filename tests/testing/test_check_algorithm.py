@@ -37,6 +37,7 @@ def test_correct_algorithm_passes():
     check(Requirements(features={Feature.EPOCHS}, overrides={"epochs": 3}), request(epochs=3))
 
 
+@pytest.mark.slow
 def test_override_in_a_pass_that_is_not_sent_needs_no_declaration():
     def make_hooks(learner):
         return {"passes": lambda local: [Pass(LocalWork(1, epochs=4), sends=False), Pass(LocalWork(local.round))]}

@@ -42,6 +42,7 @@ def test_joint_prediction_weights_its_metrics():
     assert run.metrics["test_roc_auc"] == pytest.approx(metrics.roc_auc_score(y, p, sample_weight=COUNTS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("y", "settings"), [((Y > 1) * 1, {}), (Y, {"top": REGRESSOR})])
 def test_split_learning_counts_weight_two_as_two_rows(y, settings):
     # Hosts standardize without the weights, so their column is balanced within each weight.
@@ -57,6 +58,7 @@ def test_split_learning_counts_weight_two_as_two_rows(y, settings):
     np.testing.assert_allclose(predict(actual, split(x, y)), predict(expected, split(x, y)), atol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("guest", [2, 0])
 def test_split_learning_ignores_units(guest):
     protocol = SplitLearning(epochs=8, batch_size=16, top=REGRESSOR, hide_labels="none", test=0.0)

@@ -176,6 +176,7 @@ def test_attackers_cannot_gain_majority_through_exclusions() -> None:
     assert combined.delta.tolist() == [1.0, 0.0]
 
 
+@pytest.mark.slow
 def test_filter_conformance_and_state() -> None:
     pipeline = hs.screen() | hs.quarantine() | hs.nnm(1) | hs.centered_clip(1.0)
     laws.resumes_identically(plan(pipeline), DATA)

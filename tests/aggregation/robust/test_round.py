@@ -172,6 +172,7 @@ def test_fltrust_requires_the_trusted_party() -> None:
         collect({k: [update(np.ones(4))] for k in range(2)}, hs.fltrust("client-2"), clients=2)
 
 
+@pytest.mark.slow
 def test_stateful_and_mixing_stage_conformance() -> None:
     pipeline = hs.worker_momentum(0.5) | hs.quantize(8) | hs.arc(1) | hs.bucketing(2) | hs.centered_clip(0.1)
     laws.resumes_identically(plan(pipeline), DATA)

@@ -258,6 +258,7 @@ def test_explain_and_summary_state_weights(secure, settings, phrase):
     assert phrase in run.summary() and phrase in statement(run.plan).protections[-1][1]
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("secure", SUMS)
 def test_exact_sums_ignore_example_weights(secure):
     data, protocol = make_data(), hs.FederatedGBDT(rounds=1, shown=True)

@@ -153,6 +153,7 @@ def test_ciphertexts_do_not_reveal_updates(monkeypatch: pytest.MonkeyPatch) -> N
     assert sorted(exposed_clients(hs.simulate(plan(rounds=1), DATA, record=("server", "client-0")))) == [*DATA.names]
 
 
+@pytest.mark.slow
 def test_resumes_from_checkpoint() -> None:
     laws.resumes_identically(plan(), DATA)
 

@@ -28,6 +28,7 @@ def simulate_both(plan, data):
     return (hs.simulate(plan, data, faults=faults).raise_if_failed() for faults in (FaultPlan(), DUPLICATES))
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("name", SUMS)
 def test_every_round_has_all_clients(name):
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=6, quorum=1.0), LeastSquares(), hs.clip(1.0) | SUMS[name])
@@ -42,6 +43,7 @@ def test_edges_ignore_a_repeated_invitation():
     np.testing.assert_allclose(run.params.flat, expected.params.flat, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "parts",
     [(Analysis(query=Quantiles(columns=("x",))),), (hs.FederatedGBDT(rounds=1), hs.learners.BoostedTrees(depth=1))],

@@ -85,6 +85,7 @@ def test_no_message_leaks_update(monkeypatch: pytest.MonkeyPatch) -> None:
         laws.discloses_only(plan(), DATA, RECEIVED)
 
 
+@pytest.mark.slow
 def test_resumes_from_checkpoint() -> None:
     laws.resumes_identically(plan(), DATA)
 

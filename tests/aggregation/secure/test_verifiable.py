@@ -94,6 +94,7 @@ def test_views_hold_only_what_is_declared() -> None:
     laws.discloses_only(plan(), DATA, received)
 
 
+@pytest.mark.slow
 def test_resumes_from_checkpoint() -> None:
     laws.resumes_identically(plan(), DATA)
 

@@ -35,6 +35,7 @@ def test_discriminant_detects_property(shift: float, minimum: float, maximum: fl
     assert minimum <= hit_rate(scores, target_labels) <= maximum
 
 
+@pytest.mark.slow
 def test_updates_leak_class_prevalence_and_secure_sum_leaves_only_the_model() -> None:
     plain = audit_property(hs.Plan(ROUND, LEARNER), clinics(), runs=8)
     assert plain.label == 2 and plain.view is not None and plain.view > 0.9 and plain.model > 0.9

@@ -177,6 +177,7 @@ def test_okamoto_uchiyama_rejects_a_degenerate_randomizer_base(base: int) -> Non
         OkamotoUchiyamaSecretKey(2039, 2063, 1019, (5, base), "toy")
 
 
+@pytest.mark.slow
 def test_safe_prime_has_the_requested_length() -> None:
     q = derive_safe_prime(SECRET, "q", MODULUS_BITS["112-bit"] // 3)
     assert q >> 680 == 3 and is_prime(q) and is_prime(q // 2)

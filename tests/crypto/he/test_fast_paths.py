@@ -39,6 +39,7 @@ def test_joint_buckets_match_one_product_per_bucket(seed, rows, width, count, ex
     assert bucket_products(factors, columns, count, modulus) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", get_args(Scheme))
 def test_results_do_not_depend_on_cores(scheme, monkeypatch):
     key, plain = secret_key(scheme, SECRET, "toy"), [*range(-11, 12)]

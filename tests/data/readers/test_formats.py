@@ -77,6 +77,7 @@ def assert_same(dataset, expected):
     np.testing.assert_array_equal(dataset.y, expected.y)
 
 
+@pytest.mark.rotating(3)
 @pytest.mark.parametrize("suffix", WRITERS)
 def test_format_loads_like_csv(suffix, tmp_path, monkeypatch):
     FRAME.to_csv("t.csv", index=False)

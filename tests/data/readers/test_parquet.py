@@ -50,6 +50,7 @@ def assert_same(dataset, expected):
     np.testing.assert_array_equal(dataset.y, expected.y)
 
 
+@pytest.mark.rotating(3)
 @pytest.mark.parametrize("text_type", ["string", "large_string", "binary"])
 @pytest.mark.parametrize(
     "encodings",

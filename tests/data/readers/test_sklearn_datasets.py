@@ -24,6 +24,7 @@ def test_toy_datasets_match_sklearn() -> None:
     assert sklearn_datasets.read("wine") is None
 
 
+@pytest.mark.slow
 def test_quickstart_imports_no_heavy_library_or_unused_protocol() -> None:
     code = (
         "import sys, hansa; hansa.data.load('sklearn:digits'), hansa.FedAvg; "

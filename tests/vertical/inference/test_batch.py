@@ -84,6 +84,7 @@ def test_trees_predict_as_on_the_joined_table(trained: hs.Run, monkeypatch: pyte
     assert actual.tobytes() == expected.tobytes() and len({*actual.tolist()}) > 2
 
 
+@pytest.mark.slow
 def test_regression_predicts_in_batch_and_online() -> None:
     run = hs.simulate(hs.Plan(MPCRegression(epochs=2, classes=3)), imputed_data("three classes"))
     x = np.split(NEW[4:12], [1, 3], axis=1)

@@ -136,6 +136,7 @@ def credit():
     return model, data, by_id(predict(model, *data.values()))
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("labels", [["good"], ["bad"], ["GOOD"], ["good", None], [1], [0, 1]], ids=str)
 def test_labels_are_matched_to_the_models_classes(load, credit, labels):
     model, data, expected = credit
@@ -203,6 +204,7 @@ def test_absent_column_is_named(load, credit):
         predict(model, load(FRAMES["guest"].drop(columns="city")), data["host"])
 
 
+@pytest.mark.slow
 def test_part_without_a_preprocessor_reads_the_datasets_own_features(credit):
     # Such a part imputed the mean of its whole table, as a training without test rows does.
     _, data, _ = credit
@@ -220,6 +222,7 @@ def test_part_without_a_preprocessor_reads_the_datasets_own_features(credit):
     assert by_id(predict(Old, *data.values())) == pytest.approx(expected)
 
 
+@pytest.mark.slow
 def test_standardized_arrays_use_the_training_moments():
     x, ids = np.random.default_rng(0).normal(5, 3, (N, 2)), np.arange(N)
     guest = hs.data.arrays(x[:, :1], (x.sum(axis=1) > 10).astype(int), ids=ids, standardize="party")
@@ -238,6 +241,7 @@ def test_integer_targets_of_a_regression_stay_numbers(load):
     assert predict(model, load(guest.head(3)), host).metrics["test_root_mean_squared_error"] < 1
 
 
+@pytest.mark.slow
 def test_training_threshold_binarizes_new_targets(load):
     guest = FRAMES["guest"][["customer", "stamp"]].assign(status=FRAMES["guest"].stamp - 1.7e9)
     host = load(FRAMES["host"][["customer", "stamp"]])
@@ -270,6 +274,7 @@ def test_guest_with_only_ids_and_labels_trains_and_predicts_from_ids(load, proto
         assert by_id(predict(model, load(one), host)) == pytest.approx({"C0": expected}, abs=1e-6)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("write", ["to_csv", "to_parquet", "to_feather", "to_excel", "to_stata", "to_json"])
 def test_table_of_only_ids_is_intersected(tmp_path, credit, write):
     suffix = {"to_excel": "xlsx", "to_stata": "dta", "to_json": "jsonl"}.get(write, write[3:])

@@ -105,6 +105,7 @@ def central(
     return w
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize(("family", "batch_size", "l1", "l2"), [
     ("linear", 9, 0.6, 0.0), ("logistic", 14, 0.0, 0.1), ("poisson", 14, 0.0, 0.1), ("exponential", None, 0.0, 0.0)
 ])  # fmt: skip
@@ -127,6 +128,7 @@ def test_matches_centralized_gradient_descent(
     assert np.abs(actual).max() > 0.2 and (l1 == 0 or (actual == 0).any())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [VerticalRegression, MPCRegression])
 def test_multiclass_is_one_vs_rest(kind: Any, target_noise: list[Array]) -> None:
     y, config = np.digitize(SCORE, [-0.5, 0.7]), dict[str, Any](epochs=3, classes=3, l1=0.05, l2=0.1)

@@ -101,6 +101,7 @@ def test_linear_fit_is_least_squares(make, kind, layout):
     assert run.results["guest"].fit.converged and "fit:" not in run.summary()
 
 
+@pytest.mark.rotating(1)
 @BOTH
 @pytest.mark.parametrize("family", ["linear", "logistic", "poisson"])
 def test_weight_two_equals_a_duplicated_row(make, family):
@@ -116,6 +117,7 @@ def test_weight_two_equals_a_duplicated_row(make, family):
     )
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     ("setting", "rate", "options"),
@@ -155,6 +157,7 @@ def test_default_solvers_resume_with_row_weights(protocol):
     laws.survives_network_partitions(hs.Plan(protocol), data, cuts=(5, 6), atol=5e-3)
 
 
+@pytest.mark.slow
 @BOTH
 def test_ridge_with_an_offset(make):
     x, y = make_table("plain")
@@ -164,6 +167,7 @@ def test_ridge_with_an_offset(make):
     )
 
 
+@pytest.mark.slow
 def test_coefficients_undo_a_codebook_scale(tmp_path):
     x, y = make_table("plain")
     x = x * 100 + 500

@@ -174,6 +174,7 @@ def test_normalized_ids_match(key: tuple[str, ...], guest_ids: list[str], host_i
     assert run(PSI(key=key), guest_ids, host_ids).raise_if_failed().metrics["common"] == len(guest_ids)
 
 
+@pytest.mark.slow
 def test_result_is_independent_of_workers() -> None:
     assert intersection_ids(run(PSI(), BANK, SHOP, workers=2), "guest", BANK) == intersection_ids(
         run(PSI(), BANK, SHOP), "guest", BANK

@@ -105,6 +105,7 @@ def test_stratified_order_is_unknown_without_the_guests_ids() -> None:
     assert (first & second).sum() < 20
 
 
+@pytest.mark.slow
 def test_seed_changes_the_test_rows_and_zero_is_the_default() -> None:
     by_seed = [list_test_ids(run(PSI(split=Split(seed=seed)), load())) for seed in range(3)]
     assert len({tuple(ids) for ids in by_seed}) == 3

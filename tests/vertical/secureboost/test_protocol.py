@@ -85,6 +85,7 @@ def joined(run: hs.Run, config: GradientBoosting, target: str) -> tuple[Trees, A
     return replace(config, categorical=(2,)).train(X[train], TARGETS[target][train], rng=rng), X[order]
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize(("target", "settings"), [
     ("two classes", {}),
     ("two classes", {"leaves": 4, "depth": 5, "scheme": None, "bins": 11}),
