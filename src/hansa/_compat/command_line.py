@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Mapping
+from functools import cache, partial
 from pathlib import Path
 from typing import Annotated, Any, Final, get_type_hints
 
@@ -278,15 +279,17 @@ class FormerCommandLines(TyperGroup):
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """Return a former command, or a standard one with its former subcommands, options and flags."""
+        # Typer takes long to build a group, and many former commands lead to the same one.
+        load = cache(partial(super().get_command, ctx))
         if cmd_name in _list_former_commands():
-            return self._build_former_command(ctx, cmd_name)
+            return self._build_former_command(load, cmd_name)
 
-        command: Any = super().get_command(ctx, cmd_name)
+        command: Any = load(cmd_name)
         if command is None:
             return None
 
         for name in _list_former_commands(cmd_name):
-            command.add_command(self._build_former_command(ctx, f"{cmd_name} {name}"))
+            command.add_command(self._build_former_command(load, f"{cmd_name} {name}"))
         if cmd_name in _FLAT_FORMS:
             _add_flat_form(command, _FLAT_FORMS[cmd_name])
         if cmd_name in _FORMER_OPTIONS:
@@ -302,7 +305,7 @@ class FormerCommandLines(TyperGroup):
             words = to_subcommand_line(command, words)
         return name, command, words
 
-    def _build_former_command(self, ctx: Any, line: str) -> Any:
+    def _build_former_command(self, load: Callable[[str], Any], line: str) -> Any:
         """Return the hidden command for a former line such as ``refuse`` or ``model mark``."""
         name = line.rpartition(" ")[2]
         command: Any
@@ -311,7 +314,7 @@ class FormerCommandLines(TyperGroup):
         else:
             standard_line = RENAMED_COMMANDS[line]
             top_level_name, _, subcommand = standard_line.partition(" ")
-            command = super().get_command(ctx, top_level_name)
+            command = load(top_level_name)
             if subcommand:
                 command = command.commands[subcommand]
 

@@ -16,7 +16,7 @@ from importlib import import_module
 from typing import Annotated, Any, Final, NamedTuple, final
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 from typer.main import get_command
 
 from hansa._compat.command_line import FormerCommandLines
@@ -128,6 +128,11 @@ _NAME_WIDTH: Final = 10
 class Panels(TyperGroup):
     """The standard commands. Only the one that is invoked is imported, so that ``hansa --help`` starts fast."""
 
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        # Typer takes the names that it lists and suggests from these placeholders, which never run.
+        self.commands = {name: TyperCommand(name) for commands in PANELS.values() for name in commands}
+
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the panels, with one line per command at 80 columns."""
         for panel, commands in PANELS.items():
@@ -180,7 +185,7 @@ def options(
 
 
 def application() -> typer.Typer:
-    """Build the command line. Placeholders supply the names for suggestions; :class:`Panels` loads the real commands."""
+    """Build the command line. :class:`Panels` loads its commands."""
     app = typer.Typer(
         cls=TopLevelGroup,
         context_settings={"help_option_names": ["--help", "-h"]},
@@ -191,15 +196,7 @@ def application() -> typer.Typer:
         help="Federated learning: the model moves, the data stays.",
     )
     app.callback()(options)
-    for commands in PANELS.values():
-        for name in commands:
-            app.command(name)(_placeholder)
-
     return app
-
-
-def _placeholder() -> None:
-    """Stand in for a command that has not been imported. It never runs."""
 
 
 def _run(arguments: list[str]) -> None:
