@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import linecache
 import os
 import re
 import shutil
@@ -79,15 +80,27 @@ settings.register_profile("explore", settings.get_profile("few"), derandomize=Fa
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "few"))
 
 
-class DoctestFilter:
-    """Stops pytest from importing files without doctests, and the libraries that those import."""
+SLOW_FILE = re.compile(rb"\npytestmark = \[?\s*pytest\.mark\.slow\b")
+
+
+class CollectionFilter:
+    """Stops pytest from importing files that have no test or doctest to run, and the libraries that those import."""
+
+    def __init__(self, skips_slow: bool) -> None:
+        self.skips_slow = skips_slow
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_collect_file(self, file_path: Path) -> Generator[None, list[pytest.Collector], list[pytest.Collector]]:
+    def pytest_collect_file(
+        self, file_path: Path, parent: pytest.Collector
+    ) -> Generator[None, list[pytest.Collector], list[pytest.Collector]]:
         collectors = yield
         if file_path.suffix != ".py":
             return collectors
-        if not re.search(rb"^\s*>>> ", file_path.read_bytes(), re.MULTILINE):
+
+        source = file_path.read_bytes()
+        if self.skips_slow and SLOW_FILE.search(source) and not parent.session.isinitpath(file_path):
+            collectors = [collector for collector in collectors if type(collector) is not pytest.Module]
+        if b">>> " not in source or not re.search(rb"^\s*>>> ", source, re.MULTILINE):
             return [collector for collector in collectors if type(collector) is pytest.Module]
         if file_path.is_relative_to(SOURCE):
             # Import it by its real name first; otherwise pytest imports it twice and duplicates its classes.
@@ -97,9 +110,23 @@ class DoctestFilter:
         return collectors
 
 
+class FastDoctests:
+    """Stops the debugger, which every doctest resets, from checking thousands of source files for changes."""
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None]:
+        if not isinstance(item, pytest.DoctestItem):
+            return (yield)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(linecache, "checkcache", lambda filename=None: None)
+            return (yield)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     # A registered plugin also applies to src/ and docs/, unlike the hooks of this conftest.
-    config.pluginmanager.register(DoctestFilter())
+    config.pluginmanager.register(CollectionFilter(skips_slow=config.option.markexpr == "not slow"))
+    config.pluginmanager.register(FastDoctests())
 
 
 def pytest_collection_finish() -> None:

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -40,6 +41,9 @@ _SLOW_PREFIXES = (
     "vertical/",
     "scaling/",
     "analytics/study",
+    "analytics/regression",
+    "simulation/cnn",
+    "learners/boosting",
     "data/expressions",
     "data/tables",
     "cli/starter",
@@ -154,7 +158,15 @@ def test_unavailable_suite_does_not_stop_others(
 ) -> None:
     (tmp_path / "file").touch()
     monkeypatch.setenv("HANSA_BENCH_DIR", str(tmp_path / "file"))  # no environment can be created in it
-    monkeypatch.chdir(Path(__file__).parents[2])
+
+    def run_in_this_process(line, check):  # a new interpreter would take seconds to import every suite
+        assert line[:3] == [sys.executable, "-m", "bench"]
+        process = subprocess.CompletedProcess(line, command.main(line[3:]))
+        if check:
+            process.check_returncode()
+        return process
+
+    monkeypatch.setattr(command, "subprocess", SimpleNamespace(run=run_in_this_process))
     assert command.main(["peers/pfl", "aggregation/noise", "--json", "--quick"]) == 1
     printed = capfd.readouterr()
     assert "\npeers/pfl: pfl cannot be installed" in printed.err

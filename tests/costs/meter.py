@@ -4,13 +4,17 @@ import gc
 import sys
 import tempfile
 from dataclasses import astuple, dataclass
+from itertools import pairwise
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 memray = pytest.importorskip("memray")
 
 BUFFER_BYTES = 16 << 10
+SEPARATOR_BYTES = 1_234_577
+"""An allocation of this unlikely size marks where those of the next function begin."""
 DEALLOCATORS = {memray.AllocatorType.FREE, memray.AllocatorType.PYMALLOC_FREE, memray.AllocatorType.MUNMAP}
 
 
@@ -44,32 +48,50 @@ def count_calls(function):
     return calls
 
 
-def list_allocations(function):
-    """Return the size of each allocation during ``function()``."""
+def list_allocations(functions):
+    """Return for each function the size of each allocation during its call.
+
+    Starting a tracker patches every loaded library, which is slow, so the functions share one.
+    """
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "allocations.bin"
         with memray.Tracker(path, trace_python_allocators=True):
-            function()
+            for function in functions:
+                np.empty(SEPARATOR_BYTES, np.uint8)
+                function()
         with memray.FileReader(path) as reader:
-            return [record.size for record in reader.get_allocation_records() if record.allocator not in DEALLOCATORS]
+            sizes = [record.size for record in reader.get_allocation_records() if record.allocator not in DEALLOCATORS]
+
+    separators = [index for index, size in enumerate(sizes) if size == SEPARATOR_BYTES]
+    assert len(separators) == len(functions)
+    return [sizes[start + 1 : end] for start, end in pairwise([*separators, len(sizes)])]
 
 
-def measure(function):
-    """Return the cost of ``function()``, which is called twice because both counters need the profiler's hook."""
+def measure_each(*functions):
+    """Return the cost of each function, which is called twice because both counters need the profiler's hook."""
     collecting = gc.isenabled()
     gc.disable()  # finalizers of earlier tests' garbage would count
     try:
-        calls, sizes = count_calls(function), list_allocations(function)
+        call_counts = [count_calls(function) for function in functions]
+        allocations = list_allocations(functions)
     finally:
         if collecting:
             gc.enable()
-    return Cost(calls, len(sizes), sum(size for size in sizes if size >= BUFFER_BYTES))
+
+    return [
+        Cost(calls, len(sizes), sum(size for size in sizes if size >= BUFFER_BYTES))
+        for calls, sizes in zip(call_counts, allocations, strict=True)
+    ]
+
+
+def measure(function):
+    return measure_each(function)[0]
 
 
 def measure_per_unit(function, few, many):
     """Return the marginal cost of one unit in ``function(units)``, without imports, caches and other fixed costs."""
     function(few)
-    small, large = measure(lambda: function(few)), measure(lambda: function(many))
+    small, large = measure_each(lambda: function(few), lambda: function(many))
     return Cost(*((b - a) / (many - few) for a, b in zip(astuple(small), astuple(large), strict=True)))
 
 

@@ -69,6 +69,7 @@ from hansa.deployment.worker.inline import InlineWorkers
 from hansa.deployment.worker.process import Workers
 from hansa.errors import MessageError, TrustError
 from hansa.monitoring.spans import AddSpan
+from tests.deployment.store.databases import open_sqlite
 
 PATIENCE = 120.0
 """Timeout for a hanging test, in seconds. Generous, because a busy machine can be very slow."""
@@ -148,7 +149,7 @@ def _template(federation: str, names: tuple[str, ...]) -> Path:
     create(folder / "hub", federation, "operator", HubSettings(), time.time())
     for name in names:
         enrol(folder / "hub", folder / name, name, "node")
-        Database(folder / name / "node.db").close()  # create the schema once, not in every test
+        open_sqlite(folder / name / "node.db").close()  # create the schema once, not in every test
     return folder
 
 

@@ -11,6 +11,7 @@ import hansa as hs
 from hansa.errors import ConfigError
 from hansa.export import export, to_skops
 
+pytestmark = pytest.mark.slow  # importing skops takes seconds
 io = pytest.importorskip("skops.io")
 
 

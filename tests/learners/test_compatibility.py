@@ -8,7 +8,6 @@ import os
 import sys
 import tempfile
 
-import lightning
 import numpy as np
 import pytest
 import torch
@@ -40,22 +39,27 @@ def train(model, batches, context):
         optimizer.step()
 
 
-class Classifier(lightning.LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.net = make_model()
+def make_lightning_module():
+    import lightning
 
-    def forward(self, x):
-        return self.net(x)
+    class Classifier(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = make_model()
 
-    def training_step(self, batch, index):
-        return nn.functional.cross_entropy(self(batch[0]), batch[1])
+        def forward(self, x):
+            return self.net(x)
 
-    def validation_step(self, batch, index):
-        self.log("val_loss", nn.functional.cross_entropy(self(batch[0]), batch[1]))
+        def training_step(self, batch, index):
+            return nn.functional.cross_entropy(self(batch[0]), batch[1])
 
-    def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), 0.1)
+        def validation_step(self, batch, index):
+            self.log("val_loss", nn.functional.cross_entropy(self(batch[0]), batch[1]))
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    return Classifier()
 
 
 def loader(split, part):
@@ -110,7 +114,7 @@ SETTINGS = {
     "script": {"program": "p", "initial": lambda: {"body.w": np.zeros(2), "head.w": np.zeros(2)}},
     "torch": {"model": make_model, "engine": "sequential"},
     "torch_loop": {"model": make_model, "train": train},
-    "lightning": {"model": Classifier},
+    "lightning": {"model": make_lightning_module},
     "sklearn": {"estimator": "sklearn.linear_model:SGDClassifier"},
     "xgboost": {"params": {"objective": "binary:logistic"}},
     "lightgbm": {"params": {"objective": "binary"}},

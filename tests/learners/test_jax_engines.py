@@ -36,6 +36,8 @@ OPTIMIZERS = {
     "AdamW": (AdamW(RATE, eps=0.01, weight_decay=0.2), optax.adamw(RATE, eps=0.01, weight_decay=0.2)),
 }
 
+pytestmark = pytest.mark.slow
+
 
 class Network(linen.Module):
     layer: str
@@ -113,7 +115,6 @@ ENGINES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layer", "optimizer_name", "engine"),
     [
@@ -152,7 +153,6 @@ def test_engines_equal_a_plain_loop(
         assert update.scalars["loss"] == pytest.approx(loss, rel=1e-5)
 
 
-@pytest.mark.slow
 def test_a_party_trains_alike_in_any_cohort() -> None:
     """Alone, the first party gets a pool of only its batches. The others change its pool, its padding and its position."""
 
@@ -180,7 +180,6 @@ def make_mlp(width: int) -> Any:
     return linen.Sequential([linen.Dense(width), linen.relu, linen.Dense(width), linen.relu, linen.Dense(3)])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "sizes", "is_looped", "widths"),
     [
@@ -209,7 +208,6 @@ def test_the_engine_follows_from_the_model_and_the_batches(
     assert engines.choose_loop_widths(config, cohort) == widths
 
 
-@pytest.mark.slow
 def test_a_loss_of_shape_one_and_a_cohort_without_steps() -> None:
     model = (lambda key, x: {"weight": jnp.zeros(4)}, lambda variables, x: x @ variables["weight"][:, None])
     learner = Jax(model=model, loss=lambda output, target: (output - target) ** 2, optimizer=SGD(RATE), batch_size=64)

@@ -15,6 +15,8 @@ from jax import lax
 
 from hansa.learners.jax.squeezing import call_squeezed
 
+pytestmark = pytest.mark.slow
+
 
 def broadcast_and_reduce(weight: Any, x: Any) -> Any:
     outer = x[:, :, None] * weight[None, :, :1] + jnp.float32(2) * jnp.ones((1, 1, 1))
@@ -59,7 +61,6 @@ def use_custom_derivatives_and_keys(weight: Any, x: Any) -> Any:
     return reverse_gradient(jax.nn.relu(x @ weight)) + mask * lax.stop_gradient(x @ weight).astype(jnp.float16)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "model", [broadcast_and_reduce, contract, scan, branch_and_index, use_custom_derivatives_and_keys]
 )

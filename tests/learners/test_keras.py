@@ -22,6 +22,8 @@ from hansa.learners.jax import Jax
 X = np.random.default_rng(2).normal(size=(48, 5)).astype(np.float32)
 DATA = Examples(X, np.arange(48) % 3)
 
+pytestmark = pytest.mark.slow
+
 
 def affine() -> Any:
     return keras.Sequential([keras.Input((5,)), keras.layers.Dense(3, kernel_initializer="zeros")])
@@ -32,7 +34,6 @@ def dropout_net() -> Any:
     return keras.Sequential([keras.Input((5,)), dense(8, "relu"), keras.layers.Dropout(0.5), dense(3)])
 
 
-@pytest.mark.slow
 def test_fedprox_matches_numpy_learner() -> None:
     parties = hs.data.arrays(X, DATA.y).partition(hs.data.IID(), parties=3, seed=0)
     keras_run, numpy_run = (
@@ -45,7 +46,6 @@ def test_fedprox_matches_numpy_learner() -> None:
     np.testing.assert_allclose(bias, numpy_run.params["bias"], rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_dropout_applies_only_in_training_and_is_seeded() -> None:
     learner = Jax(model=dropout_net)
     start = learner.init(Key.root(0), DATA)
@@ -58,7 +58,6 @@ def test_dropout_applies_only_in_training_and_is_seeded() -> None:
     np.testing.assert_allclose(learner.to_native(start)(X), learner.predict(start, X), rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_unsupported_keras_model_is_rejected() -> None:
     dense = keras.layers.Dense
     for make, message in (
@@ -71,7 +70,6 @@ def test_unsupported_keras_model_is_rejected() -> None:
         Jax(model=affine())
 
 
-@pytest.mark.slow
 def test_frozen_base_batch_norm_regularizer_and_constraint_match_fit() -> None:
     def make() -> Any:
         keras.utils.set_random_seed(0)
@@ -91,7 +89,6 @@ def test_frozen_base_batch_norm_regularizer_and_constraint_match_fit() -> None:
     assert learner.find_layers("head", start, DATA) == {"head.kernel", "head.bias"}
 
 
-@pytest.mark.slow
 def test_flax_layers_come_from_the_jaxpr() -> None:
     linen = pytest.importorskip("flax.linen")
 

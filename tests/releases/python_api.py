@@ -7,6 +7,7 @@ import inspect
 import re
 import types
 from collections.abc import Iterator, Mapping
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, TypeAlias, get_origin
@@ -180,6 +181,7 @@ def _list_hansa_classes(cls: type) -> list[type]:
     return [parent for parent in cls.__mro__ if parent.__module__.startswith("hansa")]
 
 
+@cache
 def _list_declared_members(cls: type) -> Members:
     """Return the public members in the body of a class."""
     annotated = inspect.get_annotations(cls)
@@ -194,6 +196,7 @@ def _list_declared_members(cls: type) -> Members:
     return {name: member for name, member in members.items() if not name.startswith("_") or name in PUBLIC_DUNDERS}
 
 
+@cache
 def _list_assigned_attributes(cls: type) -> list[str]:
     """Return the public attributes that the constructor of a class sets."""
     constructor = vars(cls).get("__init__")

@@ -8,6 +8,7 @@
 import json
 import re
 import sys
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 
@@ -31,6 +32,7 @@ VALID_FIELDS = {"Vocabulary": {"ranks": (0,)}}
 """By class, the fields for which not every value of their type is valid."""
 
 
+@cache
 def find_classes():
     """Return the message classes by tag."""
     package = Path(hansa.__file__).parent

@@ -1,4 +1,7 @@
-"""Describes the interfaces outside Python: commands, settings, routes, Prometheus series and messages."""
+"""Describes the interfaces outside Python: commands, settings, routes, Prometheus series and messages.
+
+Every release is compared with the same descriptions, so they are cached, and callers must not change them.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ import tomllib
 import types
 import typing
 from collections.abc import Iterator, Mapping
+from functools import cache
 from importlib import import_module
 from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin
 
@@ -36,6 +40,7 @@ SETTINGS_CLASSES: Final = {
 # Commands
 
 
+@cache
 def describe_commands() -> Table:
     """Describe each command and subcommand: its arguments in order, its flags, and the words that may follow it."""
     application = import_module("hansa.cli.app").application()
@@ -107,6 +112,7 @@ def _describe_parameter(parameter: Any, hint: Any) -> Table:
 # Settings
 
 
+@cache
 def describe_parts() -> Table:
     """Describe the settings of each part that a plan can name, by group and name."""
     parts: Table = {}
@@ -123,6 +129,7 @@ def describe_parts() -> Table:
     return parts
 
 
+@cache
 def describe_files() -> Table:
     """Describe the settings of a hub's and a node's file, and of the tables of a plan that name no part."""
     classes = {title: resolve(module, name) for title, (module, name) in SETTINGS_CLASSES.items()}
@@ -227,6 +234,7 @@ def _format_default(value: Any) -> str:
 # Routes and messages
 
 
+@cache
 def describe_words() -> dict[str, list[str]]:
     """Return the routes, Prometheus series, extras and environment variables."""
     code = "\n".join(read_text(file) for file in sorted(SOURCE.rglob("*.py")))
@@ -258,6 +266,7 @@ def _find_routes(code: str) -> set[str]:
     return routes
 
 
+@cache
 def describe_messages() -> Table:
     """Describe the fields of each message that is sent or stored, by its tag."""
     return {tag: describe_fields(cls) for tag, cls in find_classes().items()}

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -140,6 +141,7 @@ async def with_malicious_hub(
 PLAN = FEDAVG_PLAN.replace("cohort = 2", "cohort = 2\nquorum = 1.0")
 
 
+@cache
 def describe_plan() -> Described:
     match = describe(PLAN)
     assert isinstance(match, Described)

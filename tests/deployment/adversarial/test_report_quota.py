@@ -19,6 +19,7 @@ from hansa.deployment.store.tables import runs as table
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.packets import Refused, Report, Trouble
 from tests.deployment.federation import PLAN, TWO, Federation, drive, federation, refusal
+from tests.deployment.store.databases import open_sqlite
 
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
 LONG = FEDAVG.replace("rounds = 3", "rounds = 400")
@@ -150,7 +151,7 @@ def test_quota_suffices_for_honest_program(rounds: int | None, parties: int) -> 
 
 
 def make_event_table(folder: Path, sizes: list[int]) -> tuple[Database, RunTable]:
-    database = Database(folder / "hub.db")
+    database = open_sqlite(folder / "hub.db")
     runs = RunTable(database, Mailbox(database, Spool(folder / "spool")))
     for number, size in enumerate(sizes):
         runs.add_event(0.0, "r", "round" if number % 2 else "note", "", "", number, b"x" * size)

@@ -19,7 +19,7 @@ from hansa.deployment.audit_log.reader import records
 from hansa.deployment.guard.policy import Policy, check_privacy
 from hansa.deployment.operations.doctor.budgets import check_budgets
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database, ExpenseTable, NodeRunTable
+from hansa.deployment.store import ExpenseTable, NodeRunTable
 from hansa.deployment.store.snapshot import reset_after_restore
 from hansa.deployment.wire import api
 from hansa.deployment.wire.plan_summary import PlanSummary
@@ -27,6 +27,7 @@ from hansa.errors import PolicyRefused, StoreError
 from hansa.privacy import GaussianEvent, SelfComposed, account
 from hansa.privacy.renyi_filter import Expense, expense, lifetime
 from tests.deployment.federation import ANYTHING, DATA, Federation, drive, federation
+from tests.deployment.store.databases import open_sqlite
 
 PLAN = """
 [protocol]
@@ -64,7 +65,7 @@ def answers(fed: Federation) -> list[int]:
 @pytest.fixture
 def table(tmp_path: Path) -> ExpenseTable:
     """Return the ledger of a node that has accepted run "a"."""
-    database = Database(tmp_path / "node.db")
+    database = open_sqlite(tmp_path / "node.db")
     database.write("INSERT INTO node_runs (run, state, offer, since) VALUES ('a', 'accepted', x'', 0)")
     ledger = ExpenseTable(database)
     ledger.reserve("a", DATA, COST)

@@ -21,7 +21,6 @@ from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.machine.supervisor import RunSpec
 from hansa.deployment.node.budget_handlers import confirm_budget
 from hansa.deployment.operations import backup, restore
-from hansa.deployment.store import Database
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.plan_summary import summary_of
@@ -36,6 +35,7 @@ from hansa.vertical import (
     VerticalRegression,
 )
 from tests.deployment.federation import ANYTHING, DATA, drive, federation
+from tests.deployment.store.databases import open_sqlite
 
 SERVICE = hs.Plan(PredictionService(max_rows_per_day=3), inputs={"model": "run:model"}, name="service")
 X = np.random.default_rng(0).normal(size=(40, 4))
@@ -46,7 +46,7 @@ def load(shard: Shard, binding: object, many: bool) -> Shard:
 
 
 def test_runs_on_same_dataset_share_daily_quota(tmp_path: Path) -> None:
-    database, hours = Database(tmp_path / "node.db"), [0]
+    database, hours = open_sqlite(tmp_path / "node.db"), [0]
     with AuditLog(tmp_path / "audit", float) as audit:
 
         def count_rows(run: str, data: str, rows: int) -> str:

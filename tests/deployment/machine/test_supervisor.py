@@ -15,7 +15,7 @@ from hansa.deployment.machine.supervisor import MAX_CRASHES, RunSpec, Supervisor
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database, Journal, Mailbox
+from hansa.deployment.store import Journal, Mailbox
 from hansa.deployment.wire.worker_messages import (
     Began,
     Body,
@@ -31,6 +31,7 @@ from hansa.deployment.wire.worker_messages import (
     Unusable,
 )
 from tests.deployment.federation import drive
+from tests.deployment.store.databases import open_sqlite
 
 RUN = "00000000000000aa"
 BODY = Body("t", 1, b"1")
@@ -69,7 +70,7 @@ class Harness:
     """A supervisor with fake workers. The harness acts as both its worker pool and its egress."""
 
     def __init__(self, folder: Path) -> None:
-        self.database = Database(folder / "a.db")
+        self.database = open_sqlite(folder / "a.db")
         self.spool = Spool(folder / "spool")
         self.mailbox = Mailbox(self.database, self.spool)
         self.journal = Journal(self.database, self.mailbox)

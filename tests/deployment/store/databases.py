@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import tempfile
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,9 +34,25 @@ POOL: list[Pool] = []
 """Holds one pool while the tests run against PostgreSQL, and is empty otherwise."""
 
 
+@cache
+def _make_empty_file() -> bytes:
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder) / "empty.db"
+        Database(path).close()
+        return path.read_bytes()
+
+
+def open_sqlite(path: Path) -> Database:
+    """Open a database. A new one is copied from an empty one, because the migrations take longer than most tests."""
+    if not path.exists():
+        path.touch(0o600)
+        path.write_bytes(_make_empty_file())
+    return Database(path)
+
+
 def open_database(folder: Path) -> Database:
     if not POOL:
-        return Database(folder / "a.db")
+        return open_sqlite(folder / "a.db")
     from tests.deployment import postgresql
 
     url, new = POOL[0].url(folder)

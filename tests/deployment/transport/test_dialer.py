@@ -216,7 +216,7 @@ CLIENT_LIBRARIES = (
     "websockets.asyncio",
     "websockets.sync",
 )
-MENTION = re.compile(rf"({'|'.join(OPENERS)})\(|(import|from) ({'|'.join(CLIENT_LIBRARIES)})")
+CLIENT_IMPORTS = [re.compile(rf"{keyword} ({'|'.join(CLIENT_LIBRARIES)})") for keyword in ("import", "from")]
 PERMITTED = {
     "deployment/transport/dialer.py": {"open_connection", "open_socket"},
     "deployment/transport/rpc.py": {"secure_channel"},  # to the bridge, or where the dialer needs no layer
@@ -259,7 +259,9 @@ def test_no_connection_is_opened_outside_the_dialer() -> None:
     root, strays = Path(hansa.__file__).parent, {}
     for file in root.rglob("*.py"):
         name, source = file.relative_to(root).as_posix(), file.read_text(encoding="utf-8")
-        mentions = MENTION.search(source)  # parsing every file takes seconds
-        if mentions and (openers := list_openers(source) - PERMITTED.get(name, set())):
+        # Parsing every file would take seconds.
+        may_call = any(f"{opener}(" in source for opener in OPENERS)
+        may_import = any(pattern.search(source) for pattern in CLIENT_IMPORTS)
+        if (may_call or may_import) and (openers := list_openers(source) - PERMITTED.get(name, set())):
             strays[name] = openers
     assert not strays, "use transport.dialer for hubs and peers, and process.http_client for HTTP"

@@ -14,7 +14,7 @@ import pytest
 
 from hansa.core.message import Message, decode, encode
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database, Mailbox, Parcel
+from hansa.deployment.store import Mailbox, Parcel
 from hansa.deployment.transport import link
 from hansa.deployment.transport.link import Link
 from hansa.deployment.wire import packets
@@ -23,6 +23,7 @@ from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import HansaError, LinkError, MalformedMessage, MessageRefused
 from tests.deployment.federation import drive
 from tests.deployment.store import databases
+from tests.deployment.store.databases import open_sqlite
 
 A, B = "00000000000000aa", "00000000000000bb"
 
@@ -32,7 +33,7 @@ class Endpoint:
 
     def __init__(self, folder: Path, name: str, peer: str, largest: int = 1 << 40) -> None:
         self.name = name
-        self.database = Database(folder / f"{name}.db")
+        self.database = open_sqlite(folder / f"{name}.db")
         self.spool = Spool(folder / name)
         self.mailbox = Mailbox(self.database, self.spool)
         self.peer = peer

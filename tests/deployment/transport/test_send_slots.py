@@ -10,12 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database, Mailbox
+from hansa.deployment.store import Mailbox
 from hansa.deployment.transport.link import Link
 from hansa.deployment.transport.send_slots import SendSlots
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.worker_messages import Body
 from tests.deployment.federation import drive
+from tests.deployment.store.databases import open_sqlite
 
 RUN = "00000000000000aa"
 MIB = 1 << 20
@@ -83,7 +84,7 @@ class Sender:
     """A machine with links to several peers. Each peer accepts packets only while its event is set."""
 
     def __init__(self, folder: Path, peers: int, send_slots: SendSlots) -> None:
-        self.database = Database(folder / "x.db")
+        self.database = open_sqlite(folder / "x.db")
         self.spool = Spool(folder / "spool")
         self.mailbox = Mailbox(self.database, self.spool)
         self.pieces: list[str] = []

@@ -13,11 +13,12 @@ from hypothesis import strategies as st
 
 from hansa.core.message import encode
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database, Mailbox, Parcel
+from hansa.deployment.store import Mailbox, Parcel
 from hansa.deployment.transport.link import Link
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.packets import Refused, Sending
 from hansa.errors import LinkError
+from tests.deployment.store.databases import open_sqlite
 
 CAPACITY = 1000
 
@@ -33,7 +34,7 @@ class Hub:
         self.open()
 
     def open(self) -> None:
-        self.database = Database(self.folder / "hub.db")
+        self.database = open_sqlite(self.folder / "hub.db")
         self.spool = Spool(self.folder / "spool")
         self.mailbox = Mailbox(self.database, self.spool)
         self.links: dict[str, Link] = {}
