@@ -38,6 +38,7 @@ def with_other_rows(party: str) -> SmallData:
     return SmallData(arrays, NAMES)
 
 
+@pytest.mark.slow
 def test_unseen_clients_do_not_shift_restart_round(tmp_path: Path) -> None:
     train(tmp_path / "run", rounds=5, keep_checkpoints=1, evaluation=hs.Evaluation(unseen=2))
     outcome = unlearn_party(tmp_path / "run", "client-1", DATA, out=tmp_path / "without").run
@@ -81,6 +82,7 @@ def test_gbdt_supports_unlearning(tmp_path: Path) -> None:
     assert "without client-2" in str(after[0])
 
 
+@pytest.mark.slow
 def test_restarts_from_last_unaffected_checkpoint(tmp_path: Path) -> None:
     train(tmp_path / "run", rounds=5, keep_checkpoints=1)
     since = {}
@@ -94,6 +96,7 @@ def test_restarts_from_last_unaffected_checkpoint(tmp_path: Path) -> None:
     assert len(set(since.values())) > 1, "all began at the same round, so nothing was tested"
 
 
+@pytest.mark.slow
 def test_membership_inference_fails_after_unlearning(tmp_path: Path) -> None:
     rng = np.random.default_rng(1)
     clinics = {f"clinic-{i}": (rng.normal(size=(60, 300)), rng.integers(2, size=60)) for i in range(3)}
@@ -107,6 +110,7 @@ def test_membership_inference_fails_after_unlearning(tmp_path: Path) -> None:
     assert abs(aucs[1] - 0.5) < 0.2
 
 
+@pytest.mark.slow
 def test_federaser_replays_run_and_approximates_retraining(
     tmp_path: Path,
 ) -> None:
@@ -143,6 +147,7 @@ def test_party_test_rows_leave_central_test_set() -> None:
     assert isinstance(left.shard(0).train, Examples)
 
 
+@pytest.mark.slow
 def test_unsupported_runs_are_rejected(tmp_path: Path) -> None:
     train(tmp_path / "run", rounds=1)
     with pytest.raises(ConfigError, match="no party is named 'client-9'"):

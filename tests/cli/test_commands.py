@@ -73,6 +73,7 @@ def test_json_flag_prints_only_json(capfd: pytest.CaptureFixture[str]) -> None:
     assert {d["message"] for d in output["disclosures"] if d["receiver"] == "server"} >= {"Contribution", "Scores"}
 
 
+@pytest.mark.slow
 def test_analyze_prints_table_json_and_plot(capfd: pytest.CaptureFixture[str]) -> None:
     Path("plan.toml").write_text("""
         protocol = { name = "analysis", query = { name = "histogram", column = "petal length (cm)", edges = [2.0, 5.0] } }
@@ -113,6 +114,7 @@ def test_seed_and_overrides_affect_run(capfd: pytest.CaptureFixture[str]) -> Non
     assert last("--workers", "2") == last()
 
 
+@pytest.mark.slow
 def test_resumed_run_matches_uninterrupted_run(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,6 +156,7 @@ def test_failed_run_reports_cause(capfd: pytest.CaptureFixture[str]) -> None:
     assert status["status"] == "failed" and "server, round 1" in status["cause"]
 
 
+@pytest.mark.slow
 def test_existing_run_is_not_overwritten(capfd: pytest.CaptureFixture[str]) -> None:
     ran(capfd, "simulate", str(VALID_PLAN), "--out", "run")
     ran(capfd, "simulate", str(VALID_PLAN), "--out", "run", code=2)
@@ -293,6 +296,7 @@ def test_simulated_demo_beats_local_training(capfd: pytest.CaptureFixture[str]) 
     assert events[-1]["gains"]["verdict"].startswith("Federation helps.")
 
 
+@pytest.mark.slow
 def test_forget_party_writes_unlearned_run(capfd: pytest.CaptureFixture[str]) -> None:
     ran(capfd, "simulate", str(VALID_PLAN), "--out", "run")
     result = json.loads(ran(capfd, "unlearn", "run", "client-2", "--json"))
@@ -321,6 +325,7 @@ def test_pooled_files_print_hint(capfd: pytest.CaptureFixture[str]) -> None:
         assert capfd.readouterr().err.count("each file is a party") == output
 
 
+@pytest.mark.slow
 def test_version_and_help(capfd: pytest.CaptureFixture[str]) -> None:
     assert ran(capfd, "--version").startswith("hansa 0.")
     lines = ran(capfd, "--help").splitlines()
@@ -386,6 +391,7 @@ def test_property_audit_prints_auc(capfd: pytest.CaptureFixture[str], monkeypatc
     assert "AUC 75%" in ran(capfd, "privacy-audit", "property", str(VALID_PLAN))
 
 
+@pytest.mark.slow
 def test_attack_audit_prints_row_per_attack(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     few = {"mpaf": MPAF(scale=1e30), "backdoor": Backdoor()}
     monkeypatch.setattr("hansa.auditing.robustness.select_attacks", lambda plan, data: few)

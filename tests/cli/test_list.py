@@ -99,6 +99,7 @@ def test_full_listing_has_every_kind_and_no_settings(listed):
     assert " = " not in text and max(map(len, text.splitlines())) <= 100
 
 
+@pytest.mark.slow
 def test_listing_imports_no_component():
     program = "import sys\nfrom hansa.cli import main\ntry: main(['list'])\nfinally: print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

@@ -42,6 +42,7 @@ def test_every_internal_path_has_a_successor():
         assert path.with_suffix(".py").is_file() or (path / "__init__.py").is_file(), new
 
 
+@pytest.mark.slow
 def test_internal_path_warns_at_the_users_line(tmp_path):
     program = tmp_path / "program.py"
     program.write_text("import hansa as hs\nfrom hansa.horizontal.fedavg import FedAvg\nassert FedAvg is hs.FedAvg\n")
@@ -49,6 +50,7 @@ def test_internal_path_warns_at_the_users_line(tmp_path):
     assert "program.py:2: DeprecationWarning" in done.stderr and "hansa.horizontal.optimization.fedavg" in done.stderr
 
 
+@pytest.mark.slow
 def test_moved_module_is_an_attribute_after_a_bare_import():
     code = "import hansa as hs; print(hs.learner.__name__, hs.transfer.__name__, hs.protocol.Occasion.__name__)"
     done = subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, check=True)

@@ -200,6 +200,7 @@ def test_event_filter_and_model_download(browser: Browser, tmp_path: Path) -> No
         assert browser.ask(f"/runs/run/{file}")[0] == 404, file
 
 
+@pytest.mark.slow
 def test_study_is_shown_and_its_files_download(browser: Browser, tmp_path: Path) -> None:
     write(tmp_path / "study", [], status={"status": "completed", "answer": describe_answer(STUDY)})
     page = browser.ask("/runs/study")[2]

@@ -36,6 +36,7 @@ def hub_home(home: Path, records: int) -> Member:
     return Member(home, lambda: operator)
 
 
+@pytest.mark.slow
 def test_page_serves_export_tiles_and_raw_records(tmp_path: Path) -> None:
     member, sessions = hub_home(tmp_path, 300), Sessions(lambda: 0.0)
     console = Console(Folders(tmp_path), sessions, frozenset({HOST}), lambda _: None, member=member)

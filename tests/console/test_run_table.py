@@ -44,6 +44,7 @@ def list_names(browser: Browser, **query: Any) -> list[str]:
     return [name.removeprefix("run-") for name in re.findall('data-run="(.*?)"', page)]
 
 
+@pytest.mark.slow
 def test_sorting_and_filters_span_all_pages(browser: Browser, tmp_path: Path) -> None:
     write_sweep(tmp_path, 60)
     write(tmp_path / "empty", [], status={"began": 1.8e9})

@@ -45,6 +45,7 @@ def run(homes, rounds):
     return outcome.cluster
 
 
+@pytest.mark.slow
 def test_transactions_statements_and_packets_per_round(homes, monkeypatch):
     statements = Counter()
     for name, method in (("read", SQLite.read), ("write", SQLite.write)):

@@ -12,6 +12,7 @@ QUIET = hs.Evaluation(every=0, parties=0)
 
 
 @pytest.mark.parametrize("bound", [0.01, 1000.0], ids=["clipped", "unclipped"])
+@pytest.mark.slow
 def test_copies_of_an_update(bound):
     """A client allocates its masked vector; the server the masked sum, the unmasked sum, the mean and the model."""
     data = hs.data.arrays(np.ones((6, 2)), np.zeros(6, np.int64)).partition(hs.data.IID(), parties=PARTIES, test=0.0)
@@ -24,6 +25,7 @@ def test_copies_of_an_update(bound):
     check_budget(measure_per_unit(run, 1, 2).copied / (4 * parameters * PARTIES), 2.4)
 
 
+@pytest.mark.slow
 def test_copies_of_a_gradient_histogram():
     """Counted beyond plaintext sums, so that the budget does not depend on how trees are grown."""
     x = np.random.default_rng(0).normal(size=(255, 8)).astype(np.float32)  # a value for every bin

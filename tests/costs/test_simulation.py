@@ -68,18 +68,21 @@ def count_client_calls(aggregation, **settings):
     return (count_calls(lambda: run(3 * COHORT)) - count_calls(lambda: run(COHORT))) / (2 * COHORT)
 
 
+@pytest.mark.slow
 def test_a_client_of_a_vectorized_round():
     cost = measure_client(NoOp(), hs.mean())
     check_budget(cost.calls, 21)
     check_budget(cost.allocations, 63)
 
 
+@pytest.mark.slow
 def test_a_client_under_central_dp():
     cost = measure_client(NoOp(), hs.clip(1.0) | hs.mean("uniform") | hs.aggregation.gaussian(1.0))
     check_budget(cost.calls, 45)
     check_budget(cost.allocations, 100)
 
 
+@pytest.mark.slow
 def test_a_client_with_its_own_coroutine(monkeypatch):
     monkeypatch.setattr(scheduler, "plan_round", lambda *_: None)
     cost = measure_client(NoOp(), hs.mean())
@@ -112,6 +115,7 @@ def test_a_client_of_an_emulated_secure_sum():
     check_budget(count_client_calls(hs.clip(1.0) | hs.secure_sum(), emulate_secure_sums=True), 112)
 
 
+@pytest.mark.slow
 def test_a_client_of_the_pytorch_logistic_model():
     torch = pytest.importorskip("torch")
     learner = hs.learners.Torch(model=lambda: torch.nn.Linear(64, 10), optimizer=hs.SGD(0.05), batch_size=10, epochs=1)
@@ -120,6 +124,7 @@ def test_a_client_of_the_pytorch_logistic_model():
     check_budget(cost.allocations, 98)
 
 
+@pytest.mark.slow
 def test_the_simulator_copies_no_update():
     size = 20_000
     check_budget(measure_client(NoOp(size), hs.mean()).copied / (4 * size), 1.1)  # 1 is the learner's own allocation

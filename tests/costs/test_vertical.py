@@ -34,6 +34,7 @@ def test_multiplications_per_row_and_feature(bins, budget, monkeypatch):
     check_budget(sum(counts) / columns.size, budget)
 
 
+@pytest.mark.slow
 def test_allocations_per_encryption():
     key = secret_key("okamoto-uchiyama", bytes(32), "toy")
     check_budget(measure_per_unit(lambda rows: key.encrypt([5] * rows, bytes(32)), 256, 768).allocations, 75)

@@ -36,6 +36,7 @@ def get_waits(fed, run):
     return find_waits(fed.hub.runs.view(get_record(fed, run)))
 
 
+@pytest.mark.slow
 def test_approval_standby_and_busy_are_told_apart_across_restarts(tmp_path):
     async def restart_hub(fed):
         await fed.stop_hub()
@@ -86,6 +87,7 @@ def test_node_that_restarts_without_its_hub_still_sends_codes(tmp_path):
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_unknown_code_counts_as_waiting_for_a_person(tmp_path):
     async def scenario():
         async with federation(tmp_path, TWO, start=["node-0"]) as fed:
@@ -102,6 +104,7 @@ def test_unknown_code_counts_as_waiting_for_a_person(tmp_path):
 
 @pytest.mark.parametrize("case", ["client", "host"])
 @pytest.mark.parametrize("server", ["hub", "node-3"])
+@pytest.mark.slow
 def test_failure_is_traced_to_its_cause(case, server, tmp_path, monkeypatch):
     plan, roles, party, _ = test_failures.CASES[case]
     test_failures.sabotage(monkeypatch, party, "raises")
@@ -116,6 +119,7 @@ def test_failure_is_traced_to_its_cause(case, server, tmp_path, monkeypatch):
     drive(scenario(), test_failures.PATIENCE)
 
 
+@pytest.mark.slow
 def test_refused_dataset_keeps_its_remedy(tmp_path):
     async def scenario():
         async with federation(tmp_path, TWO, start=["node-0"]) as fed:
@@ -141,6 +145,7 @@ def test_rejected_request_reaches_the_caller_with_its_code(tmp_path):
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_quarantined_party_is_found_and_released(tmp_path):
     async def list_quarantined(fed, run):
         history = [event async for event in fed.caller.events(run, follow=False)]

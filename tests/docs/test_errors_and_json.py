@@ -129,6 +129,7 @@ def test_local_commands_print_the_documented_json(hansa, tmp_path, monkeypatch):
     assert exported.keys() == read_document_keys("`hansa export`")
 
 
+@pytest.mark.slow
 def test_simulation_ends_with_the_documented_codes(hansa, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("plan.toml").write_text(PLAN + DATA)

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 import hansa as hs
 from docs.tools import learner_table
 from hansa.config import registry
@@ -23,6 +25,7 @@ def test_only_trees_and_variants_of_listed_learners_are_left_out():
     assert left_out == {"boosted_trees", "xgboost", "lightgbm", "linear", "softmax", "pretrained"}
 
 
+@pytest.mark.slow
 def test_page_ticks_exactly_the_combinations_that_a_plan_accepts():
     page = learner_table.on_page_markdown(PAGE.read_text(encoding="utf-8"))
     protocols = [learner_table.build_protocol(name) for name in learner_table.ALGORITHMS]

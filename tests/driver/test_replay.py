@@ -54,6 +54,7 @@ def interrupt(workflow, folder, **settings):
 
 
 @pytest.mark.parametrize("checkpoints", [False, True])
+@pytest.mark.slow
 def test_resumed_driver_gives_the_undisturbed_run(checkpoints, tmp_path):
     expected = hs.simulate(Workflow().make_plan(), iris()).raise_if_failed()
     workflow = Workflow(checkpoints, fails_at=3)
@@ -66,6 +67,7 @@ def test_resumed_driver_gives_the_undisturbed_run(checkpoints, tmp_path):
     assert not list(tmp_path.rglob("*.call"))
 
 
+@pytest.mark.slow
 def test_driver_that_diverges_is_stopped(tmp_path):
     workflow = Workflow(fails_at=3)
     _, resume = interrupt(workflow, tmp_path)
@@ -83,6 +85,7 @@ def test_damaged_journal_is_named(tmp_path):
     assert f"{entry} is damaged" in resume().cause
 
 
+@pytest.mark.slow
 def test_full_journal_is_announced_and_stays_within_its_limit(tmp_path):
     run, resume = interrupt(Workflow(fails_at=3), tmp_path, max_journal_size=2500)
 

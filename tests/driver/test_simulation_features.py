@@ -43,6 +43,7 @@ def test_workers_and_baselines_give_what_fedavg_gives():
     [SignFlip(parties=1), LabelFlip(parties=1, start_round=2), ALIE(parties=1, z=1.5, knowledge="all")],
     ids=lambda attack: type(attack).__name__,
 )
+@pytest.mark.slow
 def test_attacker_trains_with_the_settings_of_the_driver(attack):
     expected = simulate(hs.Plan(FEDAVG, build_learner("mlp", epochs=3)), attacks=(attack,))
     run = simulate(make_plan(config={"epochs": 3}), attacks=(attack,))
@@ -50,6 +51,7 @@ def test_attacker_trains_with_the_settings_of_the_driver(attack):
     assert_same_model(run.params, expected.params)
 
 
+@pytest.mark.slow
 def test_run_continues_from_the_model_of_an_earlier_one(tmp_path):
     first = simulate(make_plan(), folder=tmp_path / "first")
     inputs = {"model": "run:first"}
@@ -109,6 +111,7 @@ def train_five_rounds(fed):
     return model
 
 
+@pytest.mark.slow
 def test_driver_that_ran_out_of_rounds_resumes_with_more(tmp_path):
     options = {"folder": tmp_path, "checkpoint_every": 1}
     failed = hs.simulate(make_plan(main=train_five_rounds), DATA, **options)

@@ -78,6 +78,7 @@ class Recorder:
         self.begin = self.round = self.end = self.calls.append
 
 
+@pytest.mark.slow
 def test_training_gives_the_run_of_a_simulation(tmp_path: Path) -> None:
     def cell(fed: Federation) -> None:
         assert fed.nodes()["node-1"].datasets[0].target == "grade"
@@ -109,6 +110,7 @@ def test_training_gives_the_run_of_a_simulation(tmp_path: Path) -> None:
     use_federation(tmp_path, cell)
 
 
+@pytest.mark.slow
 def test_query_gives_the_answer_of_a_simulation(tmp_path: Path) -> None:
     def cell(fed: Federation) -> None:
         for query in (Statistics(columns=("age",)), Histogram(column="dose", edges=(-9.0, 0.0, 9.0))):

@@ -447,6 +447,7 @@ for command in ("--help", "runs --home .", "simulate plan.toml"):
 """
 
 
+@pytest.mark.slow
 def test_commands_import_only_what_they_need(tmp_path: Path) -> None:
     process = subprocess.run(
         [sys.executable, "-c", IMPORT_PROBE], capture_output=True, text=True, check=True, timeout=60, cwd=tmp_path
@@ -459,6 +460,7 @@ def test_commands_import_only_what_they_need(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_missing_extra_is_named() -> None:
     code = (
         "import importlib.util, sys\nfind = importlib.util.find_spec\n"

@@ -70,6 +70,7 @@ def listener(answer: bytes | None) -> Iterator[str]:
             connection.close()
 
 
+@pytest.mark.slow
 def test_diagnosis_names_the_invalid_certificate(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=["node-0", "node-1"]) as fed:
@@ -103,6 +104,7 @@ def test_diagnosis_names_the_invalid_certificate(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["expired", "foreign"])
+@pytest.mark.slow
 def test_clients_and_nodes_report_rejection_reason(tmp_path: Path, kind: str) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=["node-0", "node-1"]) as fed:

@@ -114,6 +114,7 @@ INVALID_PACKETS: list[tuple[str, bytes, str]] = [
 ]
 
 
+@pytest.mark.slow
 def test_invalid_packet_closes_stream_without_state_change(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with rogue_federation(tmp_path) as (fed, identity, lines):
@@ -153,6 +154,7 @@ INVALID_FIRST_PACKETS: list[bytes] = [
 ]
 
 
+@pytest.mark.slow
 def test_invalid_hello_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with rogue_federation(tmp_path) as (fed, identity, _):
@@ -195,6 +197,7 @@ def test_peer_that_reads_no_responses_is_disconnected(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_rpc_methods_reject_garbage(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with rogue_federation(tmp_path) as (fed, identity, _), channel(fed, identity) as opened:
@@ -270,6 +273,7 @@ FORBIDDEN_MESSAGES: list[tuple[str, Callable[[str, int], bytes], str]] = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_forbidden_messages_are_rejected_and_run_continues(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with rogue_federation(tmp_path) as (fed, identity, lines), scripted_node(fed, identity) as rogue:
@@ -302,6 +306,7 @@ def test_forbidden_messages_are_rejected_and_run_continues(tmp_path: Path) -> No
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_piece_at_wrong_offset_closes_stream_and_leaves_no_file(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with rogue_federation(tmp_path) as (fed, identity, _):
@@ -327,6 +332,7 @@ def test_piece_at_wrong_offset_closes_stream_and_leaves_no_file(tmp_path: Path) 
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_rejected_messages_are_not_stored(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with rogue_federation(tmp_path) as (fed, identity, _), scripted_node(fed, identity) as rogue:
@@ -344,6 +350,7 @@ def test_rejected_messages_are_not_stored(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_fuzzed_packets_only_close_stream(tmp_path: Path) -> None:
     rng = random.Random(0)
 

@@ -41,6 +41,7 @@ def test_token_bucket_is_per_member_and_counts_drops() -> None:
         rates.count("a", "renewals")
 
 
+@pytest.mark.slow
 def test_audit_records_of_denials_are_rate_limited(tmp_path: Path) -> None:
     now, limit = [time.time()], authentication.MAX_AUDITED_DENIALS_PER_MINUTE
 

@@ -83,6 +83,7 @@ def test_report_quota_is_enforced_per_attempt(tmp_path: Path, size: int, crash: 
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_all_message_types_share_one_quota(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -100,6 +101,7 @@ def test_all_message_types_share_one_quota(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_refusals_from_non_participants_are_ignored(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -186,6 +188,7 @@ def test_event_pages_are_ordered_and_bounded(tmp_path: Path, sizes: list[int], k
 
 
 @pytest.mark.parametrize("reads", ["watch", "fetch"])
+@pytest.mark.slow
 def test_watch_and_fetch_read_events_in_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reads: str) -> None:
     async def scenario() -> None:
         (tmp_path / "fed").mkdir()

@@ -31,6 +31,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_oversized_model_fails_run_with_reason(tmp_path: Path) -> None:
     large = FEDAVG.replace('"softmax"', '"mlp"\nhidden = [200]')
 
@@ -44,6 +45,7 @@ def test_oversized_model_fails_run_with_reason(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_unsolicited_messages_are_limited(tmp_path: Path) -> None:
     """A contribution counts once; duplicates would only cost the hub's disk space and the server's time."""
 

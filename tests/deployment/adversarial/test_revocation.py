@@ -56,6 +56,7 @@ def test_revocation_closes_direct_links(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("server", ["hub", "node-0"])
+@pytest.mark.slow
 def test_rounds_do_not_wait_for_revoked_party(tmp_path: Path, server: str) -> None:
     """Without the notification, each round would wait for its 600 s deadline."""
 
@@ -75,6 +76,7 @@ def test_rounds_do_not_wait_for_revoked_party(tmp_path: Path, server: str) -> No
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_run_fails_if_revocation_leaves_too_few_parties(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(3), start=["node-0", "node-1"]) as fed:
@@ -96,6 +98,7 @@ def test_run_fails_if_revocation_leaves_too_few_parties(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_run_fails_if_all_parties_are_offline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_supervision, "LOST_AFTER", 0.1)
     skipping = LONG.replace("cohort = 3", 'cohort = 3\ndeadline = 0.2\nmissed_quorum = "skip"')

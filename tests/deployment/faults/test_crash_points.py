@@ -116,6 +116,7 @@ def check(homes: Homes, tmp_path: Path, name: str, kind: str, step: int, first: 
 
 
 @pytest.mark.parametrize("name", PLANS)
+@pytest.mark.slow
 def test_fault_free_run_leaves_no_garbage(homes: Homes, tmp_path: Path, name: str) -> None:
     run_baseline(homes, tmp_path, name)
 
@@ -192,6 +193,7 @@ def test_duplicate_piece_closes_stream_but_not_run(homes: Homes, tmp_path: Path)
     )
 
 
+@pytest.mark.slow
 def test_recovers_from_several_crashes_in_one_run(homes: Homes, tmp_path: Path) -> None:
     baseline = run_baseline(homes, tmp_path, "scaffold")
     kills = [Kill("hub", 7, True), Kill("ada", 6, False), Kill("cleo", 9, True), Kill("hub", 12, False)]

@@ -328,6 +328,7 @@ def test_fsync_failure_leaves_no_frame(tmp_path: Path, monkeypatch: pytest.Monke
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_states_and_results_are_written_durably(
     tmp_path: Path, boots: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

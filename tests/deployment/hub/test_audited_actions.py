@@ -26,6 +26,7 @@ def read_audit_entries(fed: Federation, *kinds: str) -> list[dict[str, Any]]:
     return [{"kind": record.kind, **record.fields} for record in records(log) if record.kind in kinds]
 
 
+@pytest.mark.slow
 def test_audit_log_records_run_and_user_of_each_action(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path) as fed:

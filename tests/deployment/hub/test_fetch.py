@@ -56,6 +56,7 @@ def read_status(path: Path) -> dict[str, object]:
     return status
 
 
+@pytest.mark.slow
 def test_fetch_returns_model_metrics_and_traffic(tmp_path: Path) -> None:
     async def scenario() -> None:
         (tmp_path / "fed").mkdir()
@@ -173,6 +174,7 @@ def test_missing_and_forbidden_runs_raise_the_same_error(tmp_path: Path) -> None
     assert [path.name for path in tmp_path.iterdir()] == ["fed"]
 
 
+@pytest.mark.slow
 def test_concurrent_fetches_return_identical_files(tmp_path: Path) -> None:
     async def scenario() -> None:
         (tmp_path / "fed").mkdir()

@@ -127,6 +127,7 @@ def test_hub_rejects_spoofed_senders_and_wrong_sealing(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_no_messages_or_programs_remain_after_runs_end(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -147,6 +148,7 @@ def test_no_messages_or_programs_remain_after_runs_end(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_run_survives_hub_storage_failure(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -202,6 +204,7 @@ def test_second_hub_on_same_home_is_rejected(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_metrics_report_queued_messages_and_workers(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=["node-0", "node-1"]) as fed:

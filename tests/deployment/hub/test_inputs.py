@@ -43,6 +43,7 @@ def test_second_run_continues_from_first(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_missing_or_foreign_input_run_is_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:

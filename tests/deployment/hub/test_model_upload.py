@@ -144,6 +144,7 @@ def test_server_on_a_node_starts_from_the_uploaded_model_and_verifies_it(tmp_pat
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_invalid_upload_is_rejected_and_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = write_model(tmp_path)
     content, request = file.read_bytes(), make_request(file)

@@ -55,6 +55,7 @@ async def list_all_pages(caller: Any, **fields: Any) -> list[str]:
         before = api.Before(answer.runs[-1].created, answer.runs[-1].run)
 
 
+@pytest.mark.slow
 def test_listing_larger_than_a_packet_is_paginated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pagination, "MAX_PAGE_BYTES", MAX_PAGE_BYTES // 16)
 

@@ -150,6 +150,7 @@ def test_revocation_applies_to_unexamined_offer(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_revoking_unrelated_names_is_harmless(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(3)) as fed:

@@ -98,6 +98,7 @@ def test_completed_run_has_expected_events_and_state(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_refusal_by_min_parties_names_the_quorum_that_the_nodes_accept(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=[]) as fed:
@@ -119,6 +120,7 @@ def test_refusal_by_min_parties_names_the_quorum_that_the_nodes_accept(tmp_path:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_run_starts_only_with_min_parties(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=["node-0"]) as fed:
@@ -140,6 +142,7 @@ def test_run_starts_only_with_min_parties(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_unresponsive_node_is_excluded_after_join_window(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=["node-0"]) as fed:
@@ -162,6 +165,7 @@ def test_unresponsive_node_is_excluded_after_join_window(tmp_path: Path) -> None
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_decisive_refusal_fails_run_immediately(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=["node-0"]) as fed:
@@ -208,6 +212,7 @@ def test_cause_lists_all_timely_refusals(tmp_path: Path, monkeypatch: pytest.Mon
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_revoking_submitter_stops_its_runs(tmp_path: Path) -> None:
     async def scenario() -> None:
         limits = HubSettings(limits=HubLimits(runs_at_once=2))
@@ -295,6 +300,7 @@ def test_parties_named_in_plan_are_in_every_roster() -> None:
     assert roster.parties == ("server", "node-3", "node-1", "node-2") and roster.others == {"client": 1}
 
 
+@pytest.mark.slow
 def test_join_event_names_offline_nodes(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=["node-0"]) as fed:
@@ -323,6 +329,7 @@ def test_join_event_names_offline_nodes(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_long_offline_list_is_abbreviated(tmp_path: Path) -> None:
     async def scenario() -> None:
         names = [f"node-{number}" for number in range(10)]
@@ -349,6 +356,7 @@ def test_server_refusal_fails_run_immediately(tmp_path: Path) -> None:
     drive(scenario(), 15.0)
 
 
+@pytest.mark.slow
 def test_manual_approval_extends_join_window_until_timeout(tmp_path: Path) -> None:
     async def scenario() -> None:
         now, hub = time.time(), HubSettings(limits=HubLimits(approval=100.0))
@@ -414,6 +422,7 @@ def test_stopped_run_resumes_to_identical_model(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_queued_and_joining_runs_can_be_stopped_and_resumed(tmp_path: Path) -> None:
     settings = HubSettings(limits=HubLimits(runs_at_once=1))
 
@@ -518,6 +527,7 @@ def test_run_fails_at_time_limit(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.slow
 def test_run_fails_when_server_node_stays_offline(
     restart: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -545,6 +555,7 @@ def test_run_fails_when_server_node_stays_offline(
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_events_report_disconnect_and_reconnect(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -562,6 +573,7 @@ def test_events_report_disconnect_and_reconnect(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("others_finished", [False, True])
+@pytest.mark.slow
 def test_decentralized_run_reports_a_lost_peer(others_finished: bool, tmp_path: Path) -> None:
     rounds = 2 if others_finished else 400
     plan = (
@@ -687,6 +699,7 @@ def test_plans_run_with_sufficient_invited_parties(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_node_enforces_runs_at_once(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, limits=NodeLimits(runs_at_once=1)) as fed:

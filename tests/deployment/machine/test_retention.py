@@ -101,6 +101,7 @@ def test_forget_deletes_everything_and_is_audited(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_forget_deletes_saved_state_of_that_run_only(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(1)) as fed:
@@ -117,6 +118,7 @@ def test_forget_deletes_saved_state_of_that_run_only(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_forget_rejects_active_run(tmp_path: Path) -> None:
     async def scenario() -> None:
         settings = HubSettings(limits=HubLimits(runs_at_once=2))
@@ -271,6 +273,7 @@ def test_failed_folder_removal_is_retried_before_auditing(tmp_path: Path, monkey
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_sweep_deletes_expired_runs(tmp_path: Path) -> None:
     now = [time.time()]
 
@@ -417,6 +420,7 @@ def queued_tags(fed: Federation, peer: str) -> list[str]:
     return [tag for (tag,) in rows]
 
 
+@pytest.mark.slow
 def test_queued_offers_of_ended_run_are_retracted(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(2), start=["node-0"]) as fed:
@@ -442,6 +446,7 @@ def test_queued_offers_of_ended_run_are_retracted(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_node_that_accepted_retracted_offer_receives_end(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(2), start=["node-0"]) as fed:
@@ -478,6 +483,7 @@ def deleted_on_node(fed: Federation, name: str) -> list[str]:
     return [record.fields["run"] for record in records(fed.folder / name / "audit.log") if record.kind == "forgot"]
 
 
+@pytest.mark.slow
 def test_node_deletes_expired_runs_at_start(tmp_path: Path) -> None:
     now = [time.time()]
 
@@ -535,6 +541,7 @@ def test_retention_that_is_set_later_counts_from_end_of_run(tmp_path: Path, has_
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_node_refuses_to_resume_deleted_run(tmp_path: Path) -> None:
     now = [time.time()]
 
@@ -567,6 +574,7 @@ def test_node_refuses_to_resume_deleted_run(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_node_deletion_is_atomic_across_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = [time.time()]
 

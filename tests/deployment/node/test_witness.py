@@ -212,6 +212,7 @@ def test_hub_rejects_unsolicited_or_foreign_cosignature(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_corrupt_checkpoint_file_is_logged_and_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, logged: list[logging.LogRecord]
 ) -> None:

@@ -174,6 +174,7 @@ def test_https_proxy_and_inspection_of_plain_address(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_direct_links_follow_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with ConnectProxy().running() as proxy, federation(tmp_path, TWO, start=[]) as fed:

@@ -122,6 +122,7 @@ def test_unexpected_dial_error_is_logged_and_retried(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.parametrize("is_port_taken", [False, True])
+@pytest.mark.slow
 def test_run_continues_after_restart_of_node_on_port_zero(tmp_path: Path, is_port_taken: bool) -> None:
     async def scenario() -> None:
         async with federation(tmp_path) as fed:

@@ -92,6 +92,7 @@ async def greet(member: Credentials) -> None:
         pass
 
 
+@pytest.mark.slow
 def test_errors_tell_ingress_faults_apart(tmp_path: Path) -> None:
     faulty = f"""
         location /stopped {{ proxy_pass http://127.0.0.1:{free_port()}; }}
@@ -207,6 +208,7 @@ def test_pings_outlast_idle_timeout(tmp_path: Path, keepalive: float, survives: 
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_node_fails_over_between_urls_and_outlasts_a_hub_restart(tmp_path: Path) -> None:
     standby = f"location /standby {{ proxy_pass http://127.0.0.1:{free_port()}; }} location /hansa {{"
 

@@ -61,6 +61,7 @@ async def relayed(hub: Address) -> AsyncIterator[Relay]:
             writer.transport.abort()
 
 
+@pytest.mark.slow
 def test_node_fails_over_only_from_unresponsive_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_module, "PROBE_INTERVAL", 0.01)
     monkeypatch.setattr(node_module, "FAILOVER_TIMEOUT", 0.2)

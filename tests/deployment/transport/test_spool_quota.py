@@ -173,6 +173,7 @@ def test_hub_may_use_whole_node_spool(hub: Hub) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 400), st.booleans()), max_size=25))
+@pytest.mark.slow
 def test_admission_matches_quota_rule(actions: list[tuple[str, int, bool]]) -> None:
 
     with tempfile.TemporaryDirectory() as folder:

@@ -130,6 +130,7 @@ def test_node_applies_plan_codebook_like_simulator(tmp_path: Path) -> None:
         assert shard.train.x.tolist() == simulated.shard(index).train.x.tolist()
 
 
+@pytest.mark.slow
 def test_hub_without_data_matches_simulation(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path) as fed:
@@ -146,6 +147,7 @@ def test_hub_without_data_matches_simulation(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("least", [0, 3])
+@pytest.mark.slow
 def test_party_with_mismatched_features_is_excluded(tmp_path: Path, least: int) -> None:
     async def scenario() -> None:
         async with federation(tmp_path) as fed:

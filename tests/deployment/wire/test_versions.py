@@ -105,6 +105,7 @@ def test_command_refuses_hub_without_shared_protocol(newest, oldest, remedy):
 
 
 @pytest.mark.parametrize("away", [False, True])
+@pytest.mark.slow
 def test_secure_run_continues_without_protocol_1_node(away, tmp_path, monkeypatch):
     plan, hello = SECURE["secure_sum"].replace("cohort = 30", "cohort = 3"), handshake.hello
 

@@ -148,6 +148,7 @@ def test_fedbuff_is_close_to_simulation(tmp_path: Path) -> None:
     assert len(after.progress) == len(simulated.history)
 
 
+@pytest.mark.slow
 def test_worker_loads_binding_and_exits_on_eof(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     np.savez(tmp_path / "rows.npz", x=rng.normal(size=(20, 4)).astype(np.float32), y=np.arange(20) % 3)
@@ -272,6 +273,7 @@ def test_unresponsive_worker_is_killed_after_grace(tmp_path: Path) -> None:
     run(test, faulty_workers("deaf"))
 
 
+@pytest.mark.slow
 def test_worker_exits_on_invalid_message(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     async def test(workers: Workers) -> None:
         collector = Collector()
@@ -340,6 +342,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_workers_die_with_owner() -> None:
     environment = {**os.environ, "PYTHONPATH": str(ROOT / "src")}
     owner = subprocess.Popen([sys.executable, "-c", OWNER], stdout=subprocess.PIPE, text=True, env=environment)

@@ -127,6 +127,7 @@ def test_run_continues_at_once_without_a_dispensable_party(plan, party, server, 
     drive(scenario(), PATIENCE)
 
 
+@pytest.mark.slow
 def test_refusal_by_all_names_no_single_party_and_advises_the_data_option(tmp_path):
     async def scenario():
         async with federation(tmp_path, TWO, start=["node-0"]) as fed:

@@ -150,6 +150,7 @@ def test_waiting_run_reserves_no_privacy_budget(sampling, tmp_path):
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_node_of_protocol_1_gets_no_standby(tmp_path):
     async def scenario():
         async with federation(tmp_path, iris(3), start=OTHERS) as fed:
@@ -172,6 +173,7 @@ def test_node_of_protocol_1_gets_no_standby(tmp_path):
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_run_with_enough_parties_starts_with_all_that_stood_by(tmp_path):
     async def scenario():
         async with federation(tmp_path, iris(3), start=OTHERS) as fed:

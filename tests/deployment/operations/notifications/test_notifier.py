@@ -73,6 +73,7 @@ def test_signature_matches_the_reference_vector_of_standard_webhooks():
     assert signature.split()[0] == "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=" and len(signature.split()) == 2
 
 
+@pytest.mark.slow
 def test_hub_and_node_report_approval_and_end_while_the_receiver_hangs(receiver, tmp_path):
     receiver.gate.clear()
 
