@@ -1,8 +1,11 @@
 """A user's components may have annotations that only a type checker can resolve."""
 
 import sys
+from unittest.mock import Mock
 
 import pytest
+
+from hansa.client import loop, nvflare_helpers
 
 PROGRAM = """
 import hansa as hs
@@ -27,3 +30,15 @@ def test_learner_with_unresolvable_annotations_trains():
     namespace = {"__name__": __name__}
     exec(header + PROGRAM, namespace)
     assert namespace["run"].status == "completed"
+
+
+def test_script_functions_with_unresolvable_annotations_are_called(monkeypatch):
+    header = "" if sys.version_info >= (3, 14) else "from __future__ import annotations\n"
+    namespace = {}
+    exec(header + "def evaluate(model: OnlyForTypeCheckers): raise InterruptedError", namespace)
+    monkeypatch.setattr(loop, "get_session", Mock())
+
+    with pytest.raises(InterruptedError):
+        loop.answer_evaluation(None, namespace["evaluate"])
+    with pytest.raises(InterruptedError):
+        nvflare_helpers._call_with_task(namespace["evaluate"], Mock(), (), {})

@@ -6,7 +6,6 @@ The differences come from comparing the finished plan with the published one, so
 from __future__ import annotations
 
 import copy
-import inspect
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -15,6 +14,7 @@ from typing import Any, Final
 from hansa.benchmarks.setting import Benchmark, Method
 from hansa.config import registry, schema
 from hansa.config.toml import inline, put, to_toml
+from hansa.core.introspection import get_signature
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.errors import ConfigError, PlanError
@@ -182,7 +182,7 @@ def _build_plan_of_choice(
 
 def _select_accepted(function: Callable[..., Any], arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keyword arguments that ``function`` takes."""
-    parameters = inspect.signature(function).parameters
+    parameters = get_signature(function).parameters
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     return {name: value for name, value in arguments.items() if takes_any or name in parameters}
 

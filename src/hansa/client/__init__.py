@@ -10,6 +10,7 @@ This package needs only NumPy and safetensors. A node copies it onto the script'
 environment needs no Hansa. It also offers NVFlare's Client API: ``import hansa.client as flare``.
 """
 
+# The modules import safetensors where they use it, because `hansa import flower --python` must work without it.
 from hansa.client.dp_sgd import make_private
 from hansa.client.fl_model import FLModel, MetaKey, ParamsType
 from hansa.client.loop import get_final_model, receive, rounds, send

@@ -14,7 +14,6 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Final, NamedTuple, final
 
 import numpy as np
-from safetensors.numpy import save_file
 
 from hansa.client import trees
 from hansa.client.frozen import compute_sketch, has_values
@@ -165,6 +164,8 @@ def save_initial_model(path: str, snapshot: Snapshot) -> None:
         "buffers": sorted(snapshot.statistics),
         "frozen": snapshot.description.encode().hex(),
     }
+
+    from safetensors.numpy import save_file
 
     arrays = {name: array.astype(dtype, copy=False) for name, array in arrays.items()}
     save_file(arrays, path, {"hansa.layout": json.dumps(layout)})

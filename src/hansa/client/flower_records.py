@@ -12,8 +12,6 @@ from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
-from safetensors import SafetensorError
-from safetensors.numpy import load, save
 
 Arrays = dict[str, npt.NDArray[Any]]
 
@@ -39,6 +37,8 @@ def decode_records(encoded: bytes) -> Any:
 
 def encode_state(records: Any, counters: Mapping[str, npt.NDArray[Any]]) -> bytes:
     """Encode a party's ``context.state`` together with its counters, the model's arrays that stay with it."""
+    from safetensors.numpy import save
+
     tensors: Arrays = {_COUNTER + name: np.asarray(array, order="C") for name, array in counters.items()}
     kinds = dict.fromkeys(records.array_records, "array") | dict.fromkeys(records.metric_records, "metric")
 
@@ -56,6 +56,8 @@ def decode_state(encoded: bytes) -> tuple[Any, Arrays]:
         ValueError: the bytes are malformed.
     """
     from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+    from safetensors import SafetensorError
+    from safetensors.numpy import load
 
     kinds = {"array": ArrayRecord, "metric": MetricRecord, "config": ConfigRecord}
     records = RecordDict()

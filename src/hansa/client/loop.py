@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import inspect
 import os
 import sys
 import tempfile
@@ -11,12 +10,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from safetensors.numpy import save_file
-
 from hansa.client.answers import SplitModel, flatten_metrics, split_model, split_tensors
 from hansa.client.description import save_initial_model, take_snapshot
 from hansa.client.fl_model import FLModel, MetaKey, ParamsType
 from hansa.client.generators import preserve_generators
+from hansa.client.introspection import get_signature
 from hansa.client.models.tree import TreeView
 from hansa.client.models.views import make_view
 from hansa.client.session import NOT_LAUNCHED, Task, get_rank, get_session
@@ -97,6 +95,8 @@ def send(
     split = _split_answer(given, task, is_delta)
     if is_training and get_rank() == 0:
         if split.local:
+            from safetensors.numpy import save_file
+
             save_file(split.local, str(task.state / LOCAL_TENSORS))
         _save_objects(task, session.kept)
 
@@ -244,7 +244,7 @@ def answer_evaluation(model: Any, evaluate: Callable[..., Any] | None) -> None:
         return
 
     try:
-        inspect.signature(evaluate).bind()
+        get_signature(evaluate).bind()
         arguments = []
     except TypeError:
         arguments = [session.task.params]

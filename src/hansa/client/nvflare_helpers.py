@@ -6,7 +6,6 @@ A helper loads its library from the script's environment when it is called.
 from __future__ import annotations
 
 import functools
-import inspect
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -14,6 +13,7 @@ from importlib import import_module
 from typing import Any, NoReturn
 
 from hansa.client.fl_model import FLModel, MetaKey
+from hansa.client.introspection import get_signature
 from hansa.client.loop import receive, send
 from hansa.client.session import Task
 
@@ -91,7 +91,7 @@ def evaluate(function: Any = None, **_: Any) -> Any:
 
 def _call_with_task(function: Callable[..., Any], task: Task, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Call ``function`` with the task in place of whatever the script passed as the first argument."""
-    first_name = next(iter(inspect.signature(function).parameters))
+    first_name = next(iter(get_signature(function).parameters))
     kwargs.pop(first_name, None)
     return function(task, *args[1:], **kwargs)
 

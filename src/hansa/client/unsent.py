@@ -8,8 +8,6 @@ from functools import lru_cache, reduce
 from pathlib import Path
 from typing import Any, Final
 
-from safetensors.numpy import load_file
-
 from hansa.client.description import Description
 from hansa.client.frozen import compute_sketch, is_same_sketch
 from hansa.client.generators import call_seeded
@@ -22,6 +20,8 @@ LOCAL_TENSORS: Final = "local-tensors.safetensors"
 
 def read_local_tensors(state: Path) -> dict[str, Any]:
     """Return the local tensors that the party's last update committed."""
+    from safetensors.numpy import load_file
+
     path = state / LOCAL_TENSORS
     return load_file(str(path)) if path.exists() else {}
 

@@ -165,3 +165,11 @@ def test_roles_come_from_module_that_server_app_builds(tmp_path, strategy, role)
     server.write_text(server.read_text().replace("net.to_numpy()", "[v.numpy() for v in net.state_dict().values()]"))
     specs = hs.learners.Flower(program="app").list_tensors(import_project(folder, None, {}).params)
     assert [spec.role for spec in specs] == [*[role] * 2, *["trainable"] * 2, *["statistic"] * 2, "counter"]
+
+
+def test_import_needs_no_safetensors_in_the_environment_of_the_app(tmp_path, monkeypatch):
+    (tmp_path / "safetensors.py").write_text("raise ModuleNotFoundError('safetensors')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+
+    project = import_project(write_project(tmp_path / "app"), None, {}, python=sys.executable)
+    assert project.params.flat.size == 5

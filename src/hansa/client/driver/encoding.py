@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 import numpy as np
-from safetensors.numpy import load, save
 
 _STRUCTURE: Final = "structure"
 
@@ -64,12 +63,16 @@ def encode_value(value: Any, extensions: Mapping[str, Extension] | None = None) 
             " dicts and lists"
         )
 
+    from safetensors.numpy import save
+
     structure = json.dumps(describe(value)).encode()
     return save({**tensors, _STRUCTURE: np.frombuffer(structure, np.uint8)})
 
 
 def decode_value(encoded: bytes, extensions: Mapping[str, Extension] | None = None) -> Any:
     """Invert :func:`encode_value`."""
+    from safetensors.numpy import load
+
     tensors = load(encoded)
 
     def build(node: Any) -> Any:

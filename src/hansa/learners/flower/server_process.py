@@ -162,5 +162,5 @@ def _summarize_output(log: Path) -> str:
     with log.open(encoding="utf-8", errors="replace") as lines:
         summary = "".join(deque(lines, _QUOTED_LINES)).strip()
     if "ModuleNotFoundError" in summary:
-        summary += "\nInstall the app's dependencies, flwr 1.21 or later and safetensors, or name its interpreter with --python"
+        summary += "\nInstall the app's dependencies and flwr 1.21 or later, or name its interpreter with --python"
     return summary

@@ -141,3 +141,14 @@ def test_unusable_settings_send_no_request(configure, arguments, kind, reason):
     with pytest.raises(kind, match=reason) as raised:
         list_frames()
     assert not signed and "hunter2" not in str(raised.value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("config", "key"), [("[default]\n", "FILE"), (ROLE, "ROLE")], ids=["keys", "role"])
+def test_files_may_begin_with_a_byte_order_mark(configure, tmp_path, monkeypatch, config, key):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    signed = configure({}, f"\ufeff{config}region = eu-west-3\n", "\ufeff[default]\n" + KEYS.format("FILE"))
+
+    assert list_frames() == []
+    assert signed[0][1:3] == (key, "eu-west-3")
+    assert not list(tmp_path.glob("hansa-*"))

@@ -9,7 +9,6 @@ Flower has two APIs: the Message API of ``flwr.serverapp``, and the older one of
 from __future__ import annotations
 
 import functools
-import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NoReturn, TypeAlias
@@ -21,6 +20,7 @@ from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import Strategy
 
 from hansa.client.driver.flower.components import describe_component, list_custom
+from hansa.client.introspection import get_signature
 
 StartReader: TypeAlias = Callable[[], dict[str, Any]]
 """Returns the ``model`` and the fields of ``hansa.learners.flower.observation.Start`` that do not depend on it."""
@@ -54,8 +54,9 @@ def _walk_subclasses(kind: type) -> Iterator[type]:
 def _read_start(method: Any, strategy: Any, /, *args: Any, **kwargs: Any) -> dict[str, Any]:
     """Read the call of a strategy's ``start`` method in the Message API."""
     # An override that takes *args passes them on to Flower's own method.
-    passes_on = inspect.getfullargspec(method).varargs is not None
-    bound = inspect.signature(Strategy.start if passes_on else method).bind_partial(strategy, *args)
+    parameters = get_signature(method).parameters.values()
+    passes_on = any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters)
+    bound = get_signature(Strategy.start if passes_on else method).bind_partial(strategy, *args)
     bound.apply_defaults()
     arguments = bound.arguments | kwargs
 

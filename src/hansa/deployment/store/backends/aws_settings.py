@@ -8,10 +8,12 @@ References: AWS SDKs and Tools Reference Guide, "Settings reference" and "Standa
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import logging
 import os
 import re
+import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -61,14 +63,15 @@ def read_aws_settings(bucket: str) -> AwsSettings:
     Raises:
         ConfigError: a file or setting is invalid, or there are no credentials.
     """
-    session = _open_session()
-    ca_bundle = _read_ca_bundle(session.get_config_variable("ca_bundle"))
-    provider = _find_provider(session)
-    config = {"region": session.get_config_variable("region"), **_configure_endpoint(session, bucket)}
+    with contextlib.ExitStack() as cleanup:
+        session = _open_session(cleanup)
+        ca_bundle = _read_ca_bundle(session.get_config_variable("ca_bundle"))
+        provider = _find_provider(session)
+        config = {"region": session.get_config_variable("region"), **_configure_endpoint(session, bucket)}
     return AwsSettings(config, ca_bundle, provider)
 
 
-def _open_session() -> Any:
+def _open_session(cleanup: contextlib.ExitStack) -> Any:
     """Return a botocore session that has read its files."""
     settings = {}
     for setting, variables in _SETTING_VARIABLES.items():
@@ -76,6 +79,7 @@ def _open_session() -> Any:
         settings[setting] = (key, [name for name in variables if os.environ.get(name)], default, convert)
 
     session = Session(settings)
+    originals = _strip_byte_order_marks(session, cleanup)
     try:
         session.get_scoped_config()
     except ProfileNotFound:
@@ -84,10 +88,31 @@ def _open_session() -> Any:
         ) from None
     except ConfigParseError as error:  # its cause may quote a key
         path = error.kwargs["path"]
-        raise ConfigError(f"{path} is not a valid AWS configuration file, or begins with a byte order mark") from None
+        raise ConfigError(f"{originals.get(path, path)} is not a valid AWS configuration file") from None
 
     session.set_config_variable("region", session.get_config_variable("region") or "us-east-1")
     return session
+
+
+def _strip_byte_order_marks(session: Any, cleanup: contextlib.ExitStack) -> dict[str, str]:
+    """Point the session to a private copy of each file that has a byte order mark, and return each copy's original.
+
+    Windows editors write the mark. botocore cannot parse it, and reads its files only by their paths.
+    """
+    originals = {}
+    for setting in ("config_file", "credentials_file"):
+        path = os.path.expanduser(os.path.expandvars(session.get_config_variable(setting)))
+        try:
+            content = Path(path).read_bytes()
+        except OSError:
+            continue  # botocore ignores such a file too
+
+        if content.startswith(codecs.BOM_UTF8):
+            copy = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="hansa-")), setting)
+            copy.write_bytes(content.removeprefix(codecs.BOM_UTF8))
+            session.set_config_variable(setting, str(copy))
+            originals[str(copy)] = path
+    return originals
 
 
 def _configure_endpoint(session: Any, bucket: str) -> dict[str, Any]:
