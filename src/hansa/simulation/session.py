@@ -81,7 +81,7 @@ from hansa.simulation.provenance import Provenance, fingerprint_data
 from hansa.simulation.recording.build import Determinants
 from hansa.simulation.rehearsal import Node, Rehearsal, list_losses
 from hansa.simulation.resume import Resumption
-from hansa.simulation.run import Run
+from hansa.simulation.run import Run, has_skipped_every_round
 from hansa.simulation.secure_sums import accept_plaintext
 from hansa.simulation.server_devices import warn_of_drawn_servers
 from hansa.simulation.settings import Simulation
@@ -401,6 +401,7 @@ class Session:
         """Run the programs, and return the run's status, its cause and its error."""
         try:
             scheduler.run()
+            self._require_trained_model()
         except KeyboardInterrupt:
             cause = "interrupted from the keyboard"
             if self.folder is not None:
@@ -410,6 +411,18 @@ class Session:
             detailed_error = _attach_cause(error, self.failures)
             return "failed", str(detailed_error), detailed_error
         return "completed", "", None
+
+    def _require_trained_model(self) -> None:
+        """Fail a run in which parties raised errors and no round counted, which ``missed_quorum = "skip"`` would hide."""
+        if not self.failures or not has_skipped_every_round(self.history):
+            return
+
+        first = self.failures[0]
+        text = " ".join(str(first.error).split())[:MAX_ERROR_CHARS]
+        raise QuorumNotReached(
+            f"every round missed its quorum, so the model is untrained; {first.party}: {type(first.error).__name__}: {text}",
+            remedy=remedy(first.error),
+        ) from first.error
 
     def _end(self, scheduler: Scheduler, status: Status, cause: str, error: Exception | None) -> Run:
         """Build the run, write its results to the folder, train the baselines, and tell the trackers."""

@@ -173,3 +173,15 @@ def test_import_needs_no_safetensors_in_the_environment_of_the_app(tmp_path, mon
 
     project = import_project(write_project(tmp_path / "app"), None, {}, python=sys.executable)
     assert project.params.flat.size == 5
+
+
+def test_simulation_fails_if_every_client_does(tmp_path, capsys):
+    folder = write_project(tmp_path / "app")
+    app = folder / "tiny_app.py"
+    app.write_text(app.read_text() + "\ndef read_rows(context): raise OSError('the table is missing')\n")
+    run_command(capsys, "import", "flower", folder)
+
+    code, output = run_command(capsys, "simulate", folder / "plan.toml", "--out", tmp_path / "run")
+    assert code == 1
+    assert "untrained" in output and "the table is missing" in output
+    assert "--resume" not in output

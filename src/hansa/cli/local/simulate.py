@@ -26,7 +26,7 @@ from hansa.config.extras import require
 from hansa.config.toml import inline
 from hansa.data import ByColumn, FederatedData
 from hansa.data.readers.detection.record import describe_record
-from hansa.errors import ConfigError, NonFinite
+from hansa.errors import ConfigError, NonFinite, QuorumNotReached
 from hansa.monitoring.by_name import create_tracker
 from hansa.monitoring.display import is_terminal
 from hansa.monitoring.progress import progress
@@ -39,7 +39,7 @@ from hansa.presentation.plots.chart import Plot, make_empty_chart
 from hansa.presentation.plots.choice import list_plots
 from hansa.simulation.checks import check
 from hansa.simulation.plan_data import load_role_data
-from hansa.simulation.run import Run
+from hansa.simulation.run import Run, has_skipped_every_round
 from hansa.simulation.secure_sums import suggest_emulation
 from hansa.simulation.settings import TABLES, Simulation, build_settings
 
@@ -283,10 +283,12 @@ def finish(run: Run, folder: Path, json: bool, resume_command: str = "", resumed
 def _suggest_resuming(run: Run, folder: Path, resume_command: str, resumed: bool) -> None:
     """Show how to continue a run that ended early, or how to extend a completed one that was already resumed once."""
     if run.status != "completed":
-        # The same settings would diverge again.
+        # The same settings would diverge again, and a run that skipped every round has none left.
         errors = [run.error, *(failure.error for failure in run.failures)]
         diverged = any(isinstance(error, NonFinite) or getattr(error, "diverged", False) for error in errors)
-        if (folder / "checkpoint.bin").exists() and not (diverged and run.status == "failed"):
+        is_untrained = isinstance(run.error, QuorumNotReached) and has_skipped_every_round(run.history)
+        must_restart = run.status == "failed" and (diverged or is_untrained)
+        if (folder / "checkpoint.bin").exists() and not must_restart:
             show(f"  resume from the last checkpoint: {resume_command}")
     elif resumed:
         last_round = max(record.round for record in run.history)
