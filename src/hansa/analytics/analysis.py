@@ -35,7 +35,6 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, Final, final
 
-import numpy as np
 from msgspec.structs import replace
 
 from hansa.aggregation.dp.failures import conceal_failure
@@ -52,7 +51,7 @@ from hansa.analytics.rounds.exchange import Exchange, ask_and_sum, make_sum
 from hansa.analytics.rounds.messages import Inquiry as Inquiry  # noqa: PLC0414 - 0.3.0 defined the three here
 from hansa.analytics.rounds.messages import LastAnswer as LastAnswer  # noqa: PLC0414
 from hansa.analytics.rounds.messages import Question as Question  # noqa: PLC0414
-from hansa.analytics.rounds.party import PartyRows
+from hansa.analytics.rounds.party import PartyRows, ReleasedVector
 from hansa.analytics.rounds.questions import PreparedQuestion, QuestionReader
 from hansa.analytics.rounds.setup import DEFAULT_MAX_ABS_SUM, QuerySetup
 from hansa.analytics.scheduling import programs
@@ -60,7 +59,7 @@ from hansa.analytics.scheduling.parts import list_plain_queries, walk_queries
 from hansa.analytics.scheduling.schedule import CompoundCheckpoint
 from hansa.analytics.studies.study import Study
 from hansa.analytics.table import SITE, Table
-from hansa.analytics.vectors import count_elements, flatten, unflatten
+from hansa.analytics.vectors import count_elements, unflatten
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
@@ -609,11 +608,13 @@ class Analysis(Protocol):
     ) -> None:
         """Contribute this party's vector to an exchange of a plain query."""
         vector = await _compute_vector(aggregation, me, question, prepared)
+
+        add_noise = None
         if self.record_level_dp is not None:
             round = prepared.round
             sensitivity = round.setup.query.reach(round.state.query)
-            vector = await self._add_noise(me, question.round, vector, sensitivity)
-        await prepared.summation.contribute(me, server, vector)
+            add_noise = partial(self._add_noise, me, question.round, sensitivity=sensitivity)
+        await party.send_vector(me, server, prepared.summation, vector, add_noise)
 
     async def _add_noise(self, me: Party, round: int, vector: Array, sensitivity: float | None) -> Array:
         """Record the round as answered, and add row-level DP noise to this party's sums.
@@ -659,22 +660,24 @@ def _make_sum(
 
 async def _compute_vector(
     aggregation: Aggregation[Any, Any], me: Party, question: Question, prepared: PreparedQuestion
-) -> Array:
+) -> ReleasedVector:
     """Return the vector that this party contributes; under client-level DP, zeros if its rows cause an error."""
     setup = prepared.round.setup
     state = prepared.round.state
     shapes = prepared.shapes
     if state.requested:
-        return flatten(await me.compute(party.compute_tallies, setup, PartyRows(me.data, me.name), state), shapes)
+        tallies = await me.compute(party.compute_tallies, setup, PartyRows(me.data, me.name), state)
+        return party.make_vector([(tallies, shapes)])
 
     with conceal_failure(aggregation, me):
         data = PartyRows(me.data, me.name, _find_position(me, question, state))
-        return flatten(await me.compute(party.compute_sums, prepared.round, data), shapes)
+        sums = await me.compute(party.compute_sums, prepared.round, data)
+        return party.make_vector([(sums, shapes)])
 
     # This is reached only if conceal_failure suppressed an error. One that recurs without rows, such as a misspelt
     # column, reveals nothing about them and is reported.
     await me.compute(_compute_empty_sums, setup.query, me.data, state.query)
-    return np.zeros(count_elements(shapes))
+    return party.make_zero_vector(shapes)
 
 
 def _find_position(me: Party, question: Question, state: PublicState) -> int:

@@ -27,6 +27,7 @@ from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Feature, Requirements, check_components
+from hansa.core.disclosure import OutputChecker
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, SupportsPredict
 from hansa.core.message import Message
@@ -41,6 +42,7 @@ from hansa.core.terms import Terms, share_of
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, train_chain
 from hansa.errors import ConfigError, DataError, QuorumNotReached
 from hansa.learners import MLP, Softmax
+from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
 from hansa.learners.metrics import values
 
 THREAT_MODEL: Final = ThreatModel(
@@ -231,11 +233,11 @@ async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
         key = me.rng("lessons", round)
         settings = apply_round_schedule(protocol.distillation, round)
         params, logits = await me.compute(_train_server, settings, learner, state.params, replies, key)
-        test_metrics = await me.compute(_evaluate, learner, params, replies)
+        test_metrics = await me.compute(_evaluate, learner, params, replies, me.data.output_checker)
 
         metrics = {"contributors": float(len(replies)), **test_metrics}
         note = "; ".join(f"{name}: {reason}" for name, reason in refusals.items())
-        await me.send(OBSERVER, Progress(round, metrics, note=note))
+        await me.send(OBSERVER, note_withheld(Progress(round, metrics, note=note)))
 
         # A client that missed this round keeps the logits of its last one.
         state = LargeHead(round, params, {**state.scores, **logits})
@@ -310,15 +312,21 @@ def _train_server(
     return params, logits
 
 
-def _evaluate(learner: Learner, params: Params, replies: Mapping[str, Features]) -> dict[str, float]:
-    """Evaluate the server's model on the features of the clients' test examples."""
+def _evaluate(
+    learner: Learner, params: Params, replies: Mapping[str, Features], checker: OutputChecker | None
+) -> dict[str, float]:
+    """Evaluate the server's model on the features of the clients' test examples.
+
+    The clients have entrusted these rows to the server, so it is the server's ``checker`` that judges the metrics.
+    """
     x = np.concatenate([reply.test_features.array for reply in replies.values()])
     y = np.concatenate([reply.test_labels.array for reply in replies.values()])
     if not len(y):
         return {}
 
-    metrics = values(learner.evaluate(params, Examples(x, y)))
-    return {f"test_{name}": value for name, value in metrics.items()}
+    test = Examples(x, y)
+    released, _ = check_metrics(checker, learner.evaluate(params, test), test, len(test))
+    return {f"test_{name}": value for name, value in values(released).items()}
 
 
 async def _run_client(protocol: FedGKT, me: Party) -> None:

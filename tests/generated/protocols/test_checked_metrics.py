@@ -29,8 +29,6 @@ STRICT = OutputChecker(10**6, DisclosureRules())
 METRIC = re.compile("loss|accuracy|auc|error")
 STOPPED = {"analysis": "small cell", "analysis_on_node": "small cell", "boosting": "no rows to train on"}
 """The protocols that cannot go on when all their sums are withheld, with their errors."""
-UNCHECKED = {"fedgkt": {("Progress", "test_accuracy"), ("Progress", "test_loss")}}
-"""FedGKT's server receives every test row's features and label, and measures on those, beyond their owners' checkers."""
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -83,7 +81,7 @@ def find_leaks(name, folder, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*recipes.NAMES, "baselines"])
 def test_no_metric_leaves_unchecked(name, folder, monkeypatch):
-    assert find_leaks(name, folder, monkeypatch) == UNCHECKED.get(name, set())
+    assert not find_leaks(name, folder, monkeypatch)
 
 
 @pytest.mark.parametrize(
@@ -121,6 +119,13 @@ def test_only_the_checker_builds_released_metrics():
     users = [path for path, text in sources.items() if "hansa.core.disclosure" in text]
 
     assert [path.name for path in users if builds.search(sources[path])] == ["metric_checks.py"]
+
+
+def test_one_module_builds_and_sends_the_sums_of_queries():
+    builds_or_sends = re.compile(r"""Released(Sums|Vector)(\(| as )|cast\(["']?Released|\.contribute\(""")
+    paths = (Path(hs.__file__).parent / "analytics").rglob("*.py")
+
+    assert [path.name for path in paths if builds_or_sends.search(path.read_text(encoding="utf-8"))] == ["party.py"]
 
 
 def test_metric_does_not_pass_as_a_notice():

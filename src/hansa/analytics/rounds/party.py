@@ -2,19 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import final
+from typing import Final, NewType, final
 
 import numpy as np
 
+from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.analytics import spelling_rules
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup, RoundSetup
 from hansa.analytics.table import SITE, Table
-from hansa.core.disclosure import Criteria, OutputChecker
+from hansa.analytics.vectors import Shapes, count_elements, flatten
+from hansa.core.disclosure import REFUSALS, Criteria, DisclosureRefusal, OutputChecker
 from hansa.core.examples import Shard
+from hansa.core.party import Party
 from hansa.core.tensor import Array
+
+ReleasedSums = NewType("ReleasedSums", Mapping[str, Array])
+"""Sums that have passed the output checker. Only this module builds them."""
+
+ReleasedVector = NewType("ReleasedVector", Array)
+"""Released sums, flattened. :func:`send_vector` takes nothing else, so a sender that skips the checker fails the type check."""
+
+REFUSALS_SUM: Final = "@refusals"
+"""The only sum of a compound query's phase ``"consent"``. It has an entry for each of :data:`~hansa.core.disclosure.REFUSALS`."""
 
 
 @final
@@ -72,16 +85,16 @@ def open_table(setup: QuerySetup, data: PartyRows, state: PublicState) -> Table:
     )
 
 
-def compute_tallies(setup: QuerySetup, data: PartyRows, state: PublicState) -> dict[str, Array]:
+def compute_tallies(setup: QuerySetup, data: PartyRows, state: PublicState) -> ReleasedSums:
     """Return a party's tallies of the requested supports, and the criteria by which it wants them judged."""
     table = open_table(setup, data, state)
     checker = get_checker(data.shard, setup.min_rows)
     tallies = checker.tally(setup.list_requested(state), table)
     _check_columns(setup, data, table)
-    return {FLAGS: checker.criteria.to_flags(), **tallies}
+    return ReleasedSums({FLAGS: checker.criteria.to_flags(), **tallies})
 
 
-def compute_sums(round: RoundSetup, data: PartyRows) -> dict[str, Array]:
+def compute_sums(round: RoundSetup, data: PartyRows) -> ReleasedSums:
     """Return a party's sums as they may leave it. No other path leads from its rows to a query's sums."""
     setup = round.setup
     state = round.state
@@ -94,16 +107,48 @@ def compute_sums(round: RoundSetup, data: PartyRows) -> dict[str, Array]:
 
     census = round.census
     if census is None:
-        return sums
+        return ReleasedSums(sums)
 
     # Beside sums that the checker has thinned, the counts would tell how many rows it withheld.
     if sums.get(PARTIAL):
-        return sums | census.make_empty_sums()
+        return ReleasedSums(sums | census.make_empty_sums())
 
     checker = get_checker(data.shard, setup.min_rows)
     rules = checker.criteria if setup.checks_outputs else Criteria(min_rows=1)
     judges_locally = not setup.is_secure or checker.rules.scope == "site"
-    return sums | census.compute_sums(table, rules, judges_locally=judges_locally)
+    return ReleasedSums(sums | census.compute_sums(table, rules, judges_locally=judges_locally))
+
+
+def flag_refusal(setup: QuerySetup, data: PartyRows, state: PublicState) -> ReleasedSums:
+    """Return a sum with a 1 for the first rule that a round breaks, if it breaks any."""
+    flags = np.zeros(len(REFUSALS))
+    try:
+        require_allowed(setup, data, state)
+    except DisclosureRefusal as refusal:
+        flags[list(REFUSALS).index(refusal.setting)] = 1
+    return ReleasedSums({REFUSALS_SUM: flags})
+
+
+def make_vector(parts: Iterable[tuple[ReleasedSums, Shapes]]) -> ReleasedVector:
+    """Flatten the sums of one query or of several into one vector."""
+    return ReleasedVector(np.concatenate([flatten(sums, shapes) for sums, shapes in parts]))
+
+
+def make_zero_vector(shapes: Shapes) -> ReleasedVector:
+    """Return the vector of a party that adds nothing."""
+    return ReleasedVector(np.zeros(count_elements(shapes)))
+
+
+async def send_vector(
+    me: Party,
+    server: str,
+    summation: ExactSum,
+    vector: ReleasedVector,
+    add_noise: Callable[[Array], Awaitable[Array]] | None = None,
+) -> None:
+    """Contribute a party's vector to an exchange, with its row-level DP noise if the plan has any."""
+    contribution = vector if add_noise is None else await add_noise(vector)
+    await summation.contribute(me, server, contribution)
 
 
 def require_allowed(setup: QuerySetup, data: PartyRows, state: PublicState) -> None:

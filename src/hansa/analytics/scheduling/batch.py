@@ -17,12 +17,12 @@ import numpy as np
 
 from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.rounds import party
-from hansa.analytics.rounds.party import PartyRows
+from hansa.analytics.rounds.party import REFUSALS_SUM, PartyRows, ReleasedSums, ReleasedVector
 from hansa.analytics.rounds.setup import QuerySetup, RoundSetup, SumRange
 from hansa.analytics.scheduling.parts import PartName, ResolvedPart, resolve_path
 from hansa.analytics.scheduling.views import make_view
-from hansa.analytics.vectors import Shapes, count_elements, flatten, unflatten
-from hansa.core.disclosure import REFUSALS, DisclosureRefusal
+from hansa.analytics.vectors import Shapes, count_elements, unflatten
+from hansa.core.disclosure import REFUSALS
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageRefused
 
@@ -30,8 +30,6 @@ Phase: TypeAlias = Literal["consent", "tallies", "sums"]
 
 MAX_PARTS: Final = 1024
 """The maximum number of parts in one exchange."""
-REFUSALS_SUM: Final = "@refusals"
-"""The only sum of the phase ``"consent"``. It has an entry for each of :data:`~hansa.core.disclosure.REFUSALS`."""
 _HEADERS: Final = "@parts"
 """The entry of a question's state that lists the parts. Entry ``NAME`` of the state of part ``i`` is ``i/NAME``."""
 
@@ -128,15 +126,15 @@ def split_total(requests: Sequence[Request], total: Array, parties: int) -> list
     return totals
 
 
-def compute_vector(root: QuerySetup, data: PartyRows, requests: Sequence[Request], parties: int) -> Array:
+def compute_vector(root: QuerySetup, data: PartyRows, requests: Sequence[Request], parties: int) -> ReleasedVector:
     """Return a party's vector for an exchange."""
     views: dict[tuple[PartName, ...], PartyRows] = {}
-    vectors = []
+    parts = []
     for request in requests:
         view = _open_view(root, data, request, views)
         sums = _compute_sums(request, view, parties)
-        vectors.append(flatten(sums, request.list_shapes(parties)))
-    return np.concatenate(vectors)
+        parts.append((sums, request.list_shapes(parties)))
+    return party.make_vector(parts)
 
 
 def _open_view(
@@ -153,23 +151,13 @@ def _open_view(
     return data
 
 
-def _compute_sums(request: Request, data: PartyRows, parties: int) -> dict[str, Array]:
+def _compute_sums(request: Request, data: PartyRows, parties: int) -> ReleasedSums:
     """Return one part's sums. The policy applies in every phase, so a server that skips the consent gains nothing."""
     if request.phase == "consent":
-        return {REFUSALS_SUM: _flag_refusal(request, data)}
+        return party.flag_refusal(request.setup, data, request.state)
 
     checker = party.get_checker(data.shard, request.setup.min_rows)
     checker.require_allowed(request.setup.outline(request.state))
     if request.state.requested:
         return party.compute_tallies(request.setup, data, request.state)
     return party.compute_sums(RoundSetup(request.setup, request.state, parties), data)
-
-
-def _flag_refusal(request: Request, data: PartyRows) -> Array:
-    """Return a vector with a 1 for the first rule that a part breaks, if it breaks any."""
-    flags = np.zeros(len(REFUSALS))
-    try:
-        party.require_allowed(request.setup, data, request.state)
-    except DisclosureRefusal as refusal:
-        flags[list(REFUSALS).index(refusal.setting)] = 1
-    return flags

@@ -10,7 +10,7 @@ from hansa.analytics.disclosure.output_checks import POSITION
 from hansa.analytics.query import Answer
 from hansa.analytics.rounds.exchange import ask_and_sum, make_sum
 from hansa.analytics.rounds.messages import Question
-from hansa.analytics.rounds.party import PartyRows
+from hansa.analytics.rounds.party import PartyRows, send_vector
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.analytics.scheduling import batch
 from hansa.analytics.scheduling.parts import PartName
@@ -104,7 +104,8 @@ async def answer_question(
 
     data = PartyRows(me.data, me.name, position)
     vector = await me.compute(batch.compute_vector, setup, data, requests, question.parties)
-    await make_sum(aggregation, question, len(vector), batch.choose_range(requests)).contribute(me, server, vector)
+    summation = make_sum(aggregation, question, len(vector), batch.choose_range(requests))
+    await send_vector(me, server, summation, vector)
 
 
 async def _start_or_resume(me: Party) -> CompoundCheckpoint:
