@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 from hansa.config import schema
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.programs import Program
+from hansa.config.respell import to_standard
 from hansa.config.spellings import renames_of
 from hansa.config.toml import Lines, describe_error, read_toml_text
 from hansa.data.site.binding import Binding
@@ -532,6 +533,9 @@ def parse(kind: type[Kind], text: str, path: Path, *, will_join: bool = False) -
             line_prefix = f"line {line}: " if line else ""
             table_prefix = f"[{place}] " if place else ""
             errors.append((line, line_prefix + table_prefix + message))
+
+    if isinstance(table.get("policy"), Mapping):
+        table["policy"] = to_standard(table["policy"], file="policy")  # the policy's modules know no former spelling
 
     _check_names(table, note)  # It must come first, because it removes misplaced settings from the policy's rules.
     policy = table.get("policy", {})

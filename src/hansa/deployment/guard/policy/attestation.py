@@ -11,14 +11,14 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal, final
 
 import msgspec
 
 from hansa.config.aliases import accepts_former_spellings
-from hansa.config.spellings import renames_of
+from hansa.config.spellings import list_standard_fields
 from hansa.crypto.attestation import (
     Firmware,
     GpuPolicy,
@@ -91,9 +91,7 @@ class RequiredEvidence:
 
     def _check_platform_settings(self) -> None:
         """Check that the settings that are given are those that the platform requires or allows."""
-        # The fields are stored under their former names, whereas the tables above and the errors use the standard ones.
-        names = [renames_of(type(self)).standard(setting.name) for setting in fields(self)]
-        settings = {name: getattr(self, name) for name in names if name != "platform"}
+        settings = {name: getattr(self, name) for name in list_standard_fields(self) if name != "platform"}
         provided = {name for name, value in settings.items() if value is not None}
         if self.platform is None:
             if provided:

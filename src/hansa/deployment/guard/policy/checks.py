@@ -16,7 +16,6 @@ from typing import Final, final
 from msgspec import structs
 
 from hansa.config import registry
-from hansa.config.respell import find_component_renames
 from hansa.config.toml import inline
 from hansa.core.disclosure.outline import PER_SITE_REASON, find_violations
 from hansa.core.privacy.claim import DPClaim
@@ -299,17 +298,16 @@ def _check_stages(policy: Policy, plan: PlanSummary) -> Violations:
 
 def _violated_bound(stage: StageSummary, requirement: Required) -> str:
     """Describe the first bound that a stage's settings violate; "" if there is none."""
-    # The summary has the settings under their former names. The comparisons are negated so that NaN violates a bound.
-    renames = find_component_renames("stages", stage.name)
+    # The comparisons are negated so that NaN violates a bound.
     for name, bound in requirement.min.items():
-        value = stage.numbers.get(renames.former(name))
+        setting, value = stage.find_number(name)
         if value is None or not value >= bound:
-            return f"{renames.standard(name)} of at least {bound:g}, not {value}"
+            return f"{setting} of at least {bound:g}, not {value}"
 
     for name, bound in requirement.max.items():
-        value = stage.numbers.get(renames.former(name))
+        setting, value = stage.find_number(name)
         if value is None or not value <= bound:
-            return f"{renames.standard(name)} of at most {bound:g}, not {value}"
+            return f"{setting} of at most {bound:g}, not {value}"
 
     return ""
 

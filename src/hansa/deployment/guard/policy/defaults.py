@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from hansa.config import schema
-from hansa.config.spellings import renames_of
 from hansa.core.disclosure import DisclosureRules
 from hansa.deployment.guard.policy.table import Policy
 
@@ -39,7 +38,7 @@ def fill_defaults(policy: Mapping[str, Any], home_edition: str, note: schema.Not
     {'trust_hub': True, 'published_constructions_only': True, 'check_every_delta': True, 'disclosure': {}}
 
     Args:
-        policy: the table, before it is checked against the schema.
+        policy: the table in the standard spelling, before it is checked against the schema.
         home_edition: the edition that applies unless the table names one.
         note: called if the edition is unknown.
     """
@@ -50,8 +49,6 @@ def fill_defaults(policy: Mapping[str, Any], home_edition: str, note: schema.Not
         note("policy", f"defaults must be {known}, not {edition!r}")
         return filled
 
-    given = {renames_of(Policy).standard(key) for key in filled}
     for setting, value in EDITIONS[edition].items():
-        if setting not in given:
-            filled[setting] = value
+        filled.setdefault(setting, value)
     return filled

@@ -11,7 +11,7 @@ from typing import Any
 
 from hansa.config import registry, schema
 from hansa.config.spellings import renames_of
-from hansa.deployment.guard.policy.table import ANY, NODE_WIDE, STABLE, Policy, Required
+from hansa.deployment.guard.policy.table import ANY, NODE_WIDE, STABLE
 
 
 def check_policy_table(policy: Mapping[str, Any], note: schema.Note) -> None:
@@ -39,8 +39,7 @@ def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note
     for setting, component in components.items():
         group = f"{component}s"
         registered = registry.names(group)
-        former_spelling = renames_of(Policy).former(setting)
-        entries = policy.get(setting, policy.get(former_spelling))
+        entries = policy.get(setting)
         if not isinstance(entries, list):
             continue
 
@@ -64,7 +63,7 @@ def _check_bounds(stage: str, required: Mapping[str, Any], place: str, note: sch
 
     bounded_names: set[str] = set()
     for key, bounds in required.items():
-        if renames_of(Required).standard(key) in ("min", "max") and isinstance(bounds, Mapping):
+        if key in ("min", "max") and isinstance(bounds, Mapping):
             bounded_names.update(bounds)
 
     for name in bounded_names:

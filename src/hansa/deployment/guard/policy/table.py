@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar, final
 
 from hansa.config import registry, schema
 from hansa.config.aliases import accepts_former_spellings
-from hansa.config.spellings import renames_of
+from hansa.config.spellings import list_standard_fields, renames_of
 from hansa.config.stability import list_stable
 from hansa.config.toml import Lines
 from hansa.core.disclosure import DisclosureRules, OutputChecker
@@ -608,7 +608,7 @@ class PolicyRule:
     @property
     def overrides(self) -> dict[str, Any]:
         """The settings that the rule gives, by name."""
-        names = [renames_of(type(self)).standard(item.name) for item in fields(self)]
+        names = list_standard_fields(self)
         return {name: getattr(self, name) for name in names if getattr(self, name) is not None}
 
     def matches(self, data: str, submitter: str) -> bool:
