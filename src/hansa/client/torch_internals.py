@@ -1,6 +1,6 @@
 """Every private name of PyTorch that Hansa uses, so that a new release of PyTorch concerns this file alone.
 
-It lies in ``hansa.client`` because that package must stand alone, and all others may import it.
+It is part of ``hansa.client`` because that package must be self-contained, and all others may import it.
 
 A missing name never fails an import. Where public functions can do the same work, they take over. Otherwise a use raises
 :class:`MissingInternalError`: a fast engine then leaves the model to the sequential one, and the export for devices,
@@ -34,7 +34,7 @@ def _find(path: str, fallback: Any) -> Any:
 
 
 def _require(path: str) -> Any:
-    """Return the function or class at ``path``, or a stand-in that can be subclassed, and raises when it is called."""
+    """Return the function or class at ``path``, or a placeholder that can be subclassed, and raises when it is called."""
 
     class Missing:
         def __init__(self, *args: Any, **kwargs: Any) -> None:

@@ -197,7 +197,7 @@ def _get_css_class(key: str) -> str:
 
 
 def _format_cell(row: RunRow, key: str) -> tuple[str, str]:
-    """Return a cell's text, and a note that stands beside it or in its tooltip."""
+    """Return a cell's text, and a note that is shown beside it or in its tooltip."""
     kind, _, name = key.partition(":")
     if kind == "final" and name in row.final:
         return _format_metric(row, name)

@@ -38,7 +38,7 @@ from hansa.learners.metrics import MODEL_PREFIXES, WITHHELD, values
 
 NO_METRICS: Final = Released({})
 NOTICE_PREFIX: Final = "notice:"
-"""Starts the name of a setting or flag that travels in a message for metrics."""
+"""Starts the name of a setting or flag that is sent in a message for metrics."""
 
 _MEANS_OVER_ALL_ROWS: Final = frozenset(
     (

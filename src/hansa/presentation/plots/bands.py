@@ -82,10 +82,10 @@ def _draw(bands: Sequence[Band], x_axis: XAxis, y_label: str, y_range: tuple[flo
         axes.plot(x, mean, marker="o" if has_marker.any() else "", markersize=6, markevery=has_marker, **style)
 
         # Matplotlib simplifies long lines, but not areas.
-        kept = np.linspace(0, len(x) - 1, min(len(x), MAX_POINTS)).round().astype(int)
-        low = (mean - spread)[kept]
-        high = (mean + spread)[kept]
-        axes.fill_between(x[kept], low, high, color=style["color"], alpha=0.15, linewidth=0)
+        sample_indices = np.linspace(0, len(x) - 1, min(len(x), MAX_POINTS)).round().astype(int)
+        low = (mean - spread)[sample_indices]
+        high = (mean + spread)[sample_indices]
+        axes.fill_between(x[sample_indices], low, high, color=style["color"], alpha=0.15, linewidth=0)
 
     if any(band.name for band in bands):
         draw_legend(axes, list(axes.lines), [band.name for band in bands])

@@ -70,7 +70,7 @@ def get_line_style(index: int) -> dict[str, Any]:
 
 
 def set_tooltips(artist: Artist, tooltips: Iterable[str]) -> None:
-    """Give each shape of an artist a tooltip. Matplotlib has none, so they travel to the SVG in the artist's id."""
+    """Give each shape of an artist a tooltip. Matplotlib has none, so they are passed to the SVG in the artist's id."""
     artist.set_gid(json.dumps(list(tooltips)))
 
 

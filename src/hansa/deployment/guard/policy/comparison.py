@@ -19,9 +19,15 @@ _SETTINGS: Final = list_declarations(Policy) | {
     f"disclosure.{name}": declared for name, declared in list_declarations(DisclosureRules).items()
 }
 _LISTED_FIRST: Final = (
-    "trust_hub", "published_constructions_only", "max_delta", "check_every_delta", "min_parties", "per_site_output",
-    "min_rows", "min_key_level",
-)  # fmt: skip
+    "trust_hub",
+    "published_constructions_only",
+    "max_delta",
+    "check_every_delta",
+    "min_parties",
+    "per_site_output",
+    "min_rows",
+    "min_key_level",
+)
 """The settings with which a list of weaker ones begins. All others follow in the order of their fields."""
 
 

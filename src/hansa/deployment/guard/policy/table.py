@@ -59,8 +59,18 @@ STABLE: Final = "stable"
 """The entry of ``protocols`` and ``learners`` for every stable built-in one. It counts only under manual approval."""
 HUB: Final = "hub"
 _COMMON_PROTOCOLS: Final = (
-    "fedsgd", "fedavg", "fedprox", "fedavgm", "fedadagrad", "fedadam", "fedyogi", "scaffold", "fednova", "fedbuff", "analysis",
-)  # fmt: skip
+    "fedsgd",
+    "fedavg",
+    "fedprox",
+    "fedavgm",
+    "fedadagrad",
+    "fedadam",
+    "fedyogi",
+    "scaffold",
+    "fednova",
+    "fedbuff",
+    "analysis",
+)
 PARTY: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 """The form of a member's name, which is that of a DNS label."""
 

@@ -92,7 +92,7 @@ def accelerate(setting: str, batch: ClientBatch) -> list[TrainedGroup]:
                 groups += engine.fit(batch, parties, is_forced=is_forced)
         except Exception as error:
             # The forward is the user's code, and these batches may take a branch that the trial did not. If the fault
-            # lies in the model or the data, the sequential engine raises the plain module's own error.
+            # is in the model or the data, the sequential engine raises the plain module's own error.
             if is_forced:
                 _warn_once(_describe_fallback(setting, error))
             continue
@@ -116,7 +116,7 @@ def describe_engine(setting: str, config: TrainConfig, cached: CachedModule, exa
 
     gate = _get_gate(config, cached, example)
     features, targets = example.base
-    if not len(features):  # a trial on synthetic examples must not stand in for the parties' own
+    if not len(features):  # a trial on synthetic examples must not replace one on the parties' own
         gate = _Gate(config, cached.seed, example.shape)
         features = make_examples((_SYNTHETIC_EXAMPLES, *example.shape)).astype(features.dtype)
         example = Examples(features, np.zeros((_SYNTHETIC_EXAMPLES, *targets.shape[1:]), targets.dtype))

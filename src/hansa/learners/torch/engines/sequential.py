@@ -39,8 +39,11 @@ _BLOCK_ELEMENTS = 2**20
 
 def fit_sequential(batch: ClientBatch) -> tuple[Dense, list[float]]:
     """Train each party; return deltas as rows, and mean training losses."""
-    config, cached, start = batch.config, batch.cached, batch.start
-    datas, works = batch.datas, batch.works
+    config = batch.config
+    cached = batch.cached
+    start = batch.start
+    datas = batch.datas
+    works = batch.works
 
     size = start.shape[-1]
     dtype = "float64" if start.dtype == torch.float64 else "float32"

@@ -75,7 +75,10 @@ def fit_batched(batch: ClientBatch, probe: ModelProbe, limits: PassLimits) -> tu
 
     The parties should be in descending order of their examples, since adjacent parties share a pass without a copy.
     """
-    config, cached, schedules = batch.config, batch.cached, batch.schedules
+    config = batch.config
+    cached = batch.cached
+    schedules = batch.schedules
+
     origins = batch.start.expand(len(schedules), -1)
     matrix = np.empty(origins.shape, cached.layout.dtype)  # NumPy asks for huge pages, which torch does not
     weights = torch.from_numpy(matrix).to(cached.device).copy_(origins)
