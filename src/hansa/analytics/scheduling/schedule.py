@@ -18,8 +18,9 @@ from hansa.analytics.compound.query import CompoundQuery, Outcomes
 from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.query import Answer, Sums
 from hansa.analytics.rounds import server
+from hansa.analytics.rounds.party import REFUSALS_SUM
 from hansa.analytics.rounds.setup import QuerySetup
-from hansa.analytics.scheduling.batch import MAX_PARTS, REFUSALS_SUM, Phase, Request
+from hansa.analytics.scheduling.batch import MAX_PARTS, Phase, Request
 from hansa.analytics.scheduling.parts import PartName, ResolvedPart, resolve_part
 from hansa.core.disclosure import REFUSALS, DisclosureError, has_limits
 from hansa.core.message import Message
