@@ -1,6 +1,7 @@
 """Imported Flower projects, against Flower's own strategies."""
 
 import json
+import os
 import sys
 
 import numpy as np
@@ -169,7 +170,7 @@ def test_roles_come_from_module_that_server_app_builds(tmp_path, strategy, role)
 
 def test_import_needs_no_safetensors_in_the_environment_of_the_app(tmp_path, monkeypatch):
     (tmp_path / "safetensors.py").write_text("raise ModuleNotFoundError('safetensors')")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
 
     project = import_project(write_project(tmp_path / "app"), None, {}, python=sys.executable)
     assert project.params.flat.size == 5
