@@ -200,16 +200,11 @@ class Timeline:
         return Intercepted(protocol, lambda me, original: original(_PartyProxy(me, self.effects)))
 
 
-@final
-class _PartyProxy(Party):
-    """A party proxy that records effects as the program observes them and optionally rewrites outgoing messages."""
+class DelegatingParty(Party):
+    """A party that shares the identity, data and keys of another."""
 
-    __slots__ = ("_effects", "_party", "_rewrite", "agreement", "data", "inputs", "name", "roster", "saved")
-
-    def __init__(self, party: Party, effects: list[Effect], rewrite: Rewriter | None = None) -> None:
+    def __init__(self, party: Party) -> None:
         self._party = party
-        self._effects = effects
-        self._rewrite = rewrite
         self.name = party.name
         self.data = party.data
         self.roster = party.roster
@@ -220,6 +215,28 @@ class _PartyProxy(Party):
     @property
     def secure_sum_emulation(self) -> SecureSumEmulation | None:
         return get_secure_sum_emulation(self._party)
+
+    def rng(self, label: str, *indices: int) -> Key:
+        return self._party.rng(label, *indices)
+
+    def secret(self, label: str, *indices: int) -> bytes:
+        return self._party.secret(label, *indices)
+
+    async def sign(self, label: str, data: bytes) -> bytes:
+        return await self._party.sign(label, data)  # the simulator's signatures are deterministic and immediate
+
+    def verify(self, party: str, label: str, data: bytes, signature: bytes) -> None:
+        self._party.verify(party, label, data, signature)
+
+
+@final
+class _PartyProxy(DelegatingParty):
+    """A party proxy that records effects as the program observes them and optionally rewrites outgoing messages."""
+
+    def __init__(self, party: Party, effects: list[Effect], rewrite: Rewriter | None = None) -> None:
+        super().__init__(party)
+        self._effects = effects
+        self._rewrite = rewrite
 
     def _record(self, kind: Any, value: object, other: str = "") -> None:
         self._effects.append(Effect(time=self._party.now(), party=self.name, kind=kind, other=other, value=value))
@@ -251,15 +268,3 @@ class _PartyProxy(Party):
 
     def sleep(self, seconds: float) -> Awaitable[None]:
         return self._party.sleep(seconds)
-
-    def rng(self, label: str, *indices: int) -> Key:
-        return self._party.rng(label, *indices)
-
-    def secret(self, label: str, *indices: int) -> bytes:
-        return self._party.secret(label, *indices)
-
-    def sign(self, label: str, data: bytes) -> Awaitable[bytes]:
-        return self._party.sign(label, data)
-
-    def verify(self, party: str, label: str, data: bytes, signature: bytes) -> None:
-        self._party.verify(party, label, data, signature)

@@ -16,11 +16,10 @@ from typing import Any, TypeVar, final
 
 from hansa.core.message import Message, decode, encode
 from hansa.core.params import Params
-from hansa.core.party import Party, SecureSumEmulation, Senders, get_secure_sum_emulation
-from hansa.core.rng import Key
+from hansa.core.party import Party, Senders
 from hansa.errors import DeadlineExpired
 from hansa.plan import Plan
-from hansa.testing.interception import Intercepted, Program
+from hansa.testing.interception import DelegatingParty, Intercepted, Program
 
 R = TypeVar("R")
 
@@ -56,37 +55,8 @@ class _Stop(BaseException):
     """Ends a replay, bypassing the program's error handlers; its argument describes a divergence, if there is one."""
 
 
-class _Delegate(Party):
-    """A party that shares the identity, data and keys of another."""
-
-    def __init__(self, party: Party) -> None:
-        self._party = party
-        self.name = party.name
-        self.data = party.data
-        self.roster = party.roster
-        self.saved = party.saved
-        self.agreement = party.agreement
-        self.inputs = party.inputs
-
-    @property
-    def secure_sum_emulation(self) -> SecureSumEmulation | None:
-        return get_secure_sum_emulation(self._party)
-
-    def rng(self, label: str, *indices: int) -> Key:
-        return self._party.rng(label, *indices)
-
-    def secret(self, label: str, *indices: int) -> bytes:
-        return self._party.secret(label, *indices)
-
-    async def sign(self, label: str, data: bytes) -> bytes:
-        return await self._party.sign(label, data)  # the simulator's signatures are deterministic and immediate
-
-    def verify(self, party: str, label: str, data: bytes, signature: bytes) -> None:
-        self._party.verify(party, label, data, signature)
-
-
 @final
-class _Recorder(_Delegate):
+class _Recorder(DelegatingParty):
     """Journals a live program. As in a worker, the journal restarts when a self-starting program saves."""
 
     def __init__(self, party: Party, program: Program, starts: bool, divergences: list[str]) -> None:
@@ -162,7 +132,7 @@ class _Recorder(_Delegate):
 
 
 @final
-class _Replayer(_Delegate):
+class _Replayer(DelegatingParty):
     """Feeds a program its journal, and returns the journalled values of the computations at the indices ``skipped``."""
 
     def __init__(self, party: Party, entries: list[_Entry], skipped: set[int], since: float, starts: bool) -> None:
