@@ -29,7 +29,7 @@ from hansa.learners.numpy.dp_sgd import clipped_sum
 from hansa.learners.numpy.network import Network
 from hansa.plan import DataSpec, parse
 from hansa.privacy import PrivacyBudget, account, two_sample_bound
-from hansa.privacy.dp_sgd import PrivateSteps
+from hansa.privacy.dp_sgd import PrivateSteps, _round_up, training_key
 from hansa.privacy.statement import statement
 from hansa.simulation.plan_data import load_data
 from hansa.testing import FakeParty, LeastSquares, laws, loopback
@@ -320,3 +320,25 @@ def test_noise_of_a_step_is_proportional_to_the_clip_norm(clip_norm):
     gradient = steps.mean(np.zeros(20_000), bytes(32), 0)
 
     assert gradient.std() == pytest.approx(2.0 * clip_norm / 10, rel=0.03)
+
+
+@pytest.mark.parametrize("setting", ["noise_multiplier", "max_grad_norm"])
+@pytest.mark.parametrize("value", [0.0, -1.0, np.inf, np.nan])
+def test_rejects_noise_that_is_not_positive_and_finite(setting, value):
+    with pytest.raises(ConfigError, match=setting):
+        DPSGDConfig(**{setting: value})
+
+
+def test_batches_are_sampled_at_the_accounted_rate():
+    steps = PrivateSteps(DPSGDConfig(1.0), examples=10_000, batch_size=1000, steps=1)
+
+    assert len(steps.batch(bytes(32), 0)) == pytest.approx(1000, abs=150)  # five standard deviations
+
+
+def test_calibration_rounds_the_sampling_rate_up_to_two_digits():
+    assert _round_up(0.01201) == pytest.approx(0.013)
+
+
+def test_rejects_an_algorithm_that_changes_the_loss():
+    with pytest.raises(ConfigError, match="changes the loss"):
+        training_key("softmax", np.zeros(1), examples(), LocalWork(round=1, logit_offsets=np.zeros(3)), SECRET)

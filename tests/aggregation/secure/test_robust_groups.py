@@ -240,3 +240,12 @@ def test_group_with_lost_update_is_excluded() -> None:
     faults = hs.simulation.FaultPlan(drop=0.1, only=("Masked",))
     run = hs.simulate(plan(rounds=4, missed_quorum="skip"), DATA, faults=faults).raise_if_failed()
     assert any(record.metrics.get("contributors") == 9 for record in run.history)
+
+
+def test_group_that_does_not_confirm_its_survivors_is_excluded() -> None:
+    def drop_signature(sender, to, message):
+        return None if sender == "client-1" and isinstance(message, Witnessed) else message
+
+    run = hs.simulate(hs.Plan(tampered(plan().protocol, drop_signature), LeastSquares(), ROBUST), DATA)
+
+    assert "too few clients in its group confirmed" in run.raise_if_failed().history[-1].note

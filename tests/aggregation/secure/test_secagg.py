@@ -28,7 +28,9 @@ from hansa.aggregation.secure.messages import (
     Witnesses,
 )
 from hansa.core.message import Message
+from hansa.core.params import Params
 from hansa.core.party import Party
+from hansa.core.protocol import RoundContext
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.deployment.wire.worker_messages import Sent
@@ -400,3 +402,21 @@ def test_restarted_worker_resends_identical_frames(tmp_path: Path) -> None:
                 result, expected = killed.results["server"], baseline.results["server"]
                 assert result is not None and expected is not None
                 np.testing.assert_array_equal(result.flat, expected.flat)
+
+
+def test_tolerances_that_leave_no_threshold_are_rejected() -> None:
+    with pytest.raises(ConfigError, match="must be below 1"):
+        hs.secure_sum(max_colluding_fraction=0.5, dropout_rate=0.25)
+
+
+def test_group_of_a_large_cohort_needs_nine_tenths_of_its_share_of_the_quorum() -> None:
+    context = RoundContext(1, bytes(32), Params.of({}), 60.0, cohort=6000, quorum=3000)
+
+    assert stage._get_min_group_size(context, n_groups=3) == 900
+
+
+def test_client_that_withholds_the_digest_of_a_share_is_excluded() -> None:
+    change = tamper(Shares, lambda m: map_fields(m, digests=lambda _: {"unknown": b""}), sender="client-1")
+    run = hs.simulate(hs.Plan(tampered(plan(rounds=1).protocol, change), LeastSquares(), SECURE), DATA)
+
+    assert "client-1: share recipients" in run.history[-1].note

@@ -5,7 +5,7 @@ import pytest
 from msgspec import structs
 
 import hansa as hs
-from hansa.aggregation.secure import messages
+from hansa.aggregation.secure import messages, secagg
 from hansa.analytics import Analysis, Regression, Statistics
 from hansa.core.tensor import Tensor
 from hansa.core.update import Bounded, Update
@@ -101,3 +101,9 @@ def test_dropout_fails_the_query_or_leaves_its_answer_exact():
         else:
             assert "client-2" in run.cause
     assert statuses == {"completed", "failed"}
+
+
+def test_query_fails_if_a_mask_remains_in_the_sum(monkeypatch):
+    monkeypatch.setattr(secagg, "mask_pairwise", secagg.mask)  # adds a self mask, which nobody removes
+
+    assert "the masks do not cancel" in simulate(Statistics(columns=("x",))).cause

@@ -169,3 +169,29 @@ def test_a_sum_needs_rows_from_min_parties_sites():
 
 def test_several_rows_of_one_person_count_once():
     assert count_people(np.array([7, 7, 7, 8, 9]), np.array([True, True, True, True, False])) == 2
+
+
+@pytest.mark.parametrize("check_inference", [False, True])
+@pytest.mark.parametrize("guards_inference", [False, True])
+def test_check_inference_switches_only_its_own_supports(check_inference, guards_inference):
+    checker = replace(SITE, check_inference=check_inference)
+    supports = [replace(WARDS, guards_inference=guards_inference)]
+    site = make_site(3, 10, 20, 30)
+
+    is_exempt = guards_inference and not check_inference
+    assert checker.release(count_wards(site), supports, site).sums["count"][0] == (3 if is_exempt else 0)
+
+
+def test_per_site_output_needs_the_owners_consent():
+    replace(POOLED, allows_per_site_output=True).require_per_site_output()
+    with pytest.raises(PolicyRefused, match="per_site_output"):
+        POOLED.require_per_site_output()
+
+
+def test_finding_with_too_many_cells_is_refused():
+    with pytest.raises(MessageRefused, match="no valid finding"):
+        POOLED.require_allowed_findings([WARDS], {"count": np.zeros(5, bool)})
+
+
+def test_site_of_exactly_min_site_rows_takes_part():
+    assert release_wards(POOLED, make_site(5), None) == ([5, 0, 0, 0], False)

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from hansa.core.tensor import Array
 from hansa.crypto.primitives.key_agreement import public_key
 from hansa.crypto.primitives.prg import add_keystream
+from hansa.crypto.secagg.masking_graph import choose_graph_params
 from hansa.crypto.secagg.pairwise_masks import (
     DealtShares,
     MaskingGroup,
@@ -165,3 +166,14 @@ def test_dealer_of_inconsistent_shares_is_named() -> None:
     commitments = {name: dealt(group, name).commitment for name in group.names} | {"party-2": attacker.commitment}
     with pytest.raises(SealError, match="'party-2' dealt inconsistent shares"):
         unmask(group, [vector("party-0")], group.names, revealed, commitments)
+
+
+def test_large_roster_has_a_symmetric_sparse_graph_unless_the_plan_forbids_it() -> None:
+    group = replace(make_group(120), corrupt=0.05)
+    expected = choose_graph_params(120, 6, 12)
+    neighbours = {name: group.neighbours(name, group.names) for name in group.names}
+
+    assert group.threshold == expected.threshold
+    assert {len(peers) for peers in neighbours.values()} == {expected.degree}
+    assert all(name in neighbours[peer] for name, peers in neighbours.items() for peer in peers)
+    assert replace(group, complete_graph=True).holders("party-0") == group.names

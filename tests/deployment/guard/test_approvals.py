@@ -13,17 +13,19 @@ import pytest
 pytest.importorskip("grpc")
 
 import asyncio
+from unittest.mock import Mock
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from hansa.crypto.primitives.ssh_signature import fingerprint, read_key
 from hansa.deployment.audit_log.reader import records
-from hansa.deployment.guard.approvals import NAMESPACE
+from hansa.deployment.guard.approvals import NAMESPACE, Approvals
 from hansa.deployment.guard.policy import Policy
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.node import owner_messages, owner_socket
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api
+from hansa.deployment.wire.packets import Offer
 from hansa.errors import ConfigError
 from tests.deployment.federation import ANYTHING, PLAN, Federation, drive, federation
 
@@ -137,3 +139,16 @@ def test_policy_rejects_invalid_approvers(approvers: dict[str, str], why: str) -
         Policy(approvers=approvers)
     with pytest.raises(ConfigError, match='requires approval = "manual"'):
         Policy(approvers=approvers, approval="automatic")
+
+
+@pytest.mark.parametrize(
+    ("key", "signed_attempt", "missing"), [(INES, 2, ["jan"]), (INES, 1, ["ines", "jan"]), (EVE, 2, ["ines", "jan"])]
+)
+def test_stored_signature_counts_only_for_its_offer_and_the_configured_key(key, signed_attempt, missing) -> None:
+    runs = Mock()
+    runs.review.return_value = None
+    stored = Approvals("north", lambda _: BOTH.approvers, runs, float)
+    offers = {attempt: Offer("run", attempt, "", "", "", "ada", "hearts", {}, {}, {}, 1.0) for attempt in (1, 2)}
+    runs.approvals.return_value = [("ines", sign(key, stored.text(offers[signed_attempt])), 0.0)]
+
+    assert stored.missing(offers[2]) == missing

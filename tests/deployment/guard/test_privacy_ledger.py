@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -17,6 +18,8 @@ from hansa.core.privacy.events import LocalDPEvent, PoissonSampled, PureDPEvent
 from hansa.core.privacy.relation import Relation
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.guard.policy import Policy, check_privacy
+from hansa.deployment.guard.privacy_ledger import DataBudgets, compute_balance
+from hansa.deployment.machine.supervisor import RunSpec
 from hansa.deployment.operations.doctor.budgets import check_budgets
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import ExpenseTable, NodeRunTable
@@ -341,3 +344,43 @@ def test_row_noise_is_charged_to_the_budget(tmp_path: Path, protocol: str) -> No
             assert "does not allow an epsilon of 4.5" in (await fed.end(await fed.submit(plan, parties=NAMES))).cause
 
     drive(scenario())
+
+
+def test_balance_states_what_it_assumes_and_leaves_out() -> None:
+    spent = [(msgspec.structs.replace(COST, noise="distributed"), 3)]
+    qualified = compute_balance(Policy(), spent, unbudgeted=1).qualify()
+
+    assert "the hub invents no peers" in qualified
+    assert "1 run without a privacy budget" in qualified
+    assert not compute_balance(Policy(peers={"south": "5" * 32}), spent, unbudgeted=0).assumptions
+
+
+def test_each_counted_answer_is_audited_once(table: ExpenseTable) -> None:
+    audit = Mock()
+    budgets = DataBudgets(table._db, Policy, audit, float)
+
+    for round in (1, 1, 2):
+        assert not budgets.count(RunSpec("a", 1, "", {}, frozenset(), {}), round, rows=1)
+
+    assert [call.kwargs["answers"] for call in audit.append.call_args_list] == [1, 2]
+
+
+@pytest.mark.parametrize("adjacency", ["add/remove", "replace-one"])
+def test_expense_of_0_2_gets_the_adjacency_of_its_statement(table: ExpenseTable, adjacency: str) -> None:
+    runs = Mock()
+    runs.described.return_value.statement.has_former_replace_one_claim = adjacency == "replace-one"
+
+    DataBudgets(table._db, Policy, Mock(), float).record_earlier_runs(runs, "north")
+
+    assert [cost.adjacency for cost, _ in table.of(DATA)] == [adjacency]
+
+
+def test_run_of_0_2_without_a_budget_shows_in_the_balance(table: ExpenseTable) -> None:
+    table._db.write("INSERT INTO node_runs (run, state, offer, since, began) VALUES ('b', 'ended', x'', 0, 0)")
+    runs = Mock()
+    runs.offer.return_value = Mock(data=DATA, hosts={"north": "north"})
+    budgets = DataBudgets(table._db, Policy, Mock(), float)
+
+    budgets.record_earlier_runs(runs, "north")
+
+    assert budgets.balance(DATA).unbudgeted == 1

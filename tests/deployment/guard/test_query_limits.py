@@ -171,3 +171,25 @@ def test_node_enforces_query_policy(tmp_path: Path) -> None:
             assert "would reveal the sum over 1" in ends[1] and "max_queries = 3" in ends[4]
 
     drive(scenario())
+
+
+def test_max_queries_counts_other_runs_whatever_their_ids() -> None:
+    policy = Policy(max_queries={DATA: 4})
+    answered = [("a", OTHER), ("z", OTHER)]
+
+    require_query_left(policy, DATA, "m", answered, needed=2)
+    with pytest.raises(PolicyRefused, match="max_queries = 4"):
+        require_query_left(policy, DATA, "m", answered, needed=3)
+
+
+@pytest.mark.parametrize(
+    ("parties", "approved", "is_refused"), [(FOUR[:3], True, False), (FOUR[:3], False, True), (FOUR, True, True)]
+)
+def test_approved_differencing_covers_only_the_approved_parties(parties, approved, is_refused) -> None:
+    answered = [
+        ("first", Answered("mean", FOUR, True, ("age",))),
+        ("second", Answered("mean", parties, True, ("age",), approved=approved)),
+    ]
+    query = Answered("mean", FOUR[:3], True, ("age",))
+
+    assert bool(find_differencing(Policy(min_parties=2), query, "third", answered)) == is_refused
