@@ -19,7 +19,8 @@ def test_limits_are_applied_and_restored() -> None:
         assert threadpool_info() == before
 
 
-def test_import_invalidates_library_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("unloads", [False, True])
+def test_import_invalidates_library_cache(unloads: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     controllers: list[ThreadpoolController] = []
 
     def discover() -> ThreadpoolController:
@@ -32,3 +33,5 @@ def test_import_invalidates_library_cache(monkeypatch: pytest.MonkeyPatch) -> No
         for _ in range(3):
             with threads.limit_threads(1):
                 assert len(controllers) == number
+        if unloads:  # so that the next import restores the number of modules
+            monkeypatch.delitem(sys.modules, f"loads_a_library_{number}")

@@ -195,8 +195,9 @@ def standard_name(group: str, name: str) -> str:
     >>> standard_name("protocols", "align")
     'psi'
     """
+    normalized = normalize_name(name)
     for standard, former in _aliases(group).items():
-        if former == normalize_name(name):
+        if former == normalized:
             return standard
     return name
 

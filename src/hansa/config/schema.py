@@ -172,8 +172,9 @@ def display_name(kind: type) -> str:
     """Return the name of a class for messages: the standard spelling of its name in a plan, or else its own."""
     name = type_name(kind) or kind.__name__
     for group in spellings.NAMES:
-        if registry.name_of(group, kind):
-            return registry.standard_name(group, name)
+        standard = registry.standard_name(group, name)
+        if standard != name and registry.name_of(group, kind):
+            return standard
     return name
 
 

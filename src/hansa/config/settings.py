@@ -159,6 +159,8 @@ def _coerce(hint: Any, value: Any) -> Any:
     Raises:
         _TypeMismatch: the value has an incompatible type.
     """
+    if type(value) is hint:
+        return value
     if hint in _SCALARS:
         return _coerce_scalar(hint, value)
     if hint in (PartyCount, Quorum):
@@ -219,6 +221,9 @@ def _coerce_mapping(value_hint: Any, value: Any) -> Any:
 
 def _coerce_union(choices: tuple[Any, ...], value: Any) -> Any:
     """Coerce ``value`` to the first of the types ``choices`` that accepts it."""
+    if value is None and types.NoneType in choices:
+        return None
+
     # A component that accepts one of several dataclasses checks the value itself, and gives a better error.
     dataclass_choices = [choice for choice in choices if dataclasses.is_dataclass(choice)]
     if len(dataclass_choices) > 1:
@@ -227,8 +232,6 @@ def _coerce_union(choices: tuple[Any, ...], value: Any) -> Any:
     expected = []
     for choice in choices:
         if choice is type(None):
-            if value is None:
-                return None
             continue
         try:
             return _coerce(choice, value)
@@ -311,9 +314,13 @@ def read_settings(learner: Any, *names: str) -> dict[str, TrainingSetting]:
     settings = {}
     for name in names:
         definition = learner.__dataclass_fields__[renames.former(name)]
-        has_factory = definition.default_factory is not dataclasses.MISSING
-        default = definition.default_factory() if has_factory else definition.default
         value = getattr(learner, name)
-        settings[name] = TrainingSetting(value, value == default)
+        settings[name] = TrainingSetting(value, value == _get_default(definition))
 
     return settings
+
+
+@lru_cache(maxsize=256)
+def _get_default(field: dataclasses.Field[Any]) -> Any:
+    """Return a field's default. Cached, because a factory builds and checks a whole component, such as an optimizer."""
+    return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()

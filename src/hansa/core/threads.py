@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 
 from threadpoolctl import ThreadpoolController
 
 
+def _get_import_state() -> tuple[int, str]:
+    """Return the number of loaded modules and the newest one's name. Comparing all their names would take milliseconds."""
+    while True:
+        with suppress(RuntimeError):  # another thread has just imported a module
+            return len(sys.modules), next(reversed(sys.modules))
+
+
 @lru_cache(maxsize=1)
-def _find_libraries(modules: frozenset[str]) -> ThreadpoolController:
+def _find_libraries(import_state: tuple[int, str]) -> ThreadpoolController:
     """Find the loaded numerical libraries. Cached, since it costs as much as a small simulation and only imports change it."""
     return ThreadpoolController()
 
@@ -25,7 +32,7 @@ def limit_threads(count: int) -> Iterator[None]:
         torch.set_num_threads(count)
 
     try:
-        with _find_libraries(frozenset(sys.modules)).limit(limits=count):
+        with _find_libraries(_get_import_state()).limit(limits=count):
             yield
     finally:
         if torch is not None:

@@ -76,11 +76,11 @@ def check_learner(protocol: Protocol, learner: Learner) -> list[str]:
     if has_learner and not needs_learner:
         errors.append(f"{protocol_name} uses no learner: remove [learner]")
 
-    # Another package's protocol may know how to combine trees.
-    built_in = {registry.standard_name("protocols", entry) for entry in registry.BUILT_IN["protocols"]}
-    if needs_learner and isinstance(learner, TreeLearner) and protocol_name in built_in:
+    if needs_learner and isinstance(learner, TreeLearner):
+        # Another package's protocol may know how to combine trees.
+        built_in = (registry.standard_name("protocols", entry) for entry in registry.BUILT_IN["protocols"])
         required = learner.grown_by
-        if required != protocol_name:
+        if required != protocol_name and protocol_name in built_in:
             errors.append(f"{type(learner).__name__}: trees cannot be averaged; write protocol = '{required}'")
     return errors
 

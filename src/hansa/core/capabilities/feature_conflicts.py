@@ -11,6 +11,9 @@ from hansa.core.capabilities.records import Capabilities, Requirements
 
 def compare_features(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
     """Report the features that the learner lacks, and those that it is only assumed to have."""
+    if not required.features:
+        return
+
     available = {*offered.features, *offered.emulated}
     if Feature.STEP_RULE in list_emulated_features(required, offered):  # the engine then runs the whole loop
         available |= {Feature.EPOCHS, Feature.STEPS, Feature.BATCH_SIZE, Feature.LR_SCALE}
@@ -43,6 +46,9 @@ def compare_features(required: Requirements, offered: Capabilities) -> Iterator[
 
 def report_fallbacks(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
     """Report the features for which the learner departs from one of its settings."""
+    if not offered.fallbacks:
+        return
+
     for feature in Feature:
         if feature in required.features and feature in offered.fallbacks:
             message = f"{required.name} needs {feature.value}, for which the learner {offered.name} {offered.fallbacks[feature]}"

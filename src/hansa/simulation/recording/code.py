@@ -29,7 +29,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
-from functools import cache, cached_property, partial
+from functools import cache, cached_property, lru_cache, partial
 from operator import attrgetter
 from pathlib import Path, PurePath
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
@@ -219,7 +219,7 @@ class _Usage:
         # In `log.append(x)` and `cache[key] = x`, the container is the last variable that was loaded on that line.
         loaded: list[str] = []
         line = None
-        for instruction in dis.get_instructions(code):
+        for instruction in _disassemble(code):
             if instruction.positions is not None and instruction.positions.lineno != line:
                 line = instruction.positions.lineno
                 loaded = []
@@ -416,11 +416,16 @@ def _list_code_blocks(code: CodeType) -> Iterator[CodeType]:
             yield from _list_code_blocks(constant)
 
 
+@lru_cache(maxsize=1024)
+def _disassemble(code: CodeType) -> tuple[dis.Instruction, ...]:
+    return tuple(dis.get_instructions(code))
+
+
 @cache
 def _describe_instructions(code: CodeType) -> str:
     """Return a digest of the instructions with their arguments, which a docstring or a file name does not affect."""
     instructions: list[tuple[str, object]] = []
-    for instruction in dis.get_instructions(code):
+    for instruction in _disassemble(code):
         argument = instruction.argval
         if instruction.opname == "KW_NAMES":  # Python 3.11 does not resolve the keywords of a call
             argument = code.co_consts[instruction.arg or 0]

@@ -96,7 +96,10 @@ def digest_array(array: Any) -> str:
 
 def sample_indices(total: int, limit: int) -> list[int]:
     """Return all indices below ``total``, or ``limit`` evenly spaced ones if there are more."""
-    indices: list[int] = np.linspace(0, total - 1, min(total, limit), dtype=np.int64).tolist()
+    if total <= limit:
+        return list(range(total))
+
+    indices: list[int] = np.linspace(0, total - 1, limit, dtype=np.int64).tolist()
     return indices
 
 
