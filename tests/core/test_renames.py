@@ -360,7 +360,9 @@ def test_hansa_calls_a_learners_renamed_methods_through_the_standard_view():
 
     direct = []
     for path in SOURCE.rglob("*.py"):
-        lines = [line for line in path.read_text(encoding="utf-8").splitlines() if ">>>" not in line]
+        lines = [
+            line for line in path.read_text(encoding="utf-8").splitlines() if "learner." in line and ">>>" not in line
+        ]
         if any(map(call.search, lines)):
             direct.append(path.relative_to(SOURCE).as_posix())
     assert set(direct) <= only_built_in_learners

@@ -350,6 +350,7 @@ def test_crashed_peer_takes_little_mass() -> None:
 # GoSGD
 
 
+@pytest.mark.slow
 def test_fast_peers_do_not_wait_for_stragglers() -> None:
     slow = Devices(kinds=((1.0, Device(examples_per_second=100.0)),), named={"peer-3": Device(examples_per_second=1.0)})
     synchronous, asynchronous = (
@@ -362,6 +363,7 @@ def test_fast_peers_do_not_wait_for_stragglers() -> None:
     )
 
 
+@pytest.mark.slow
 def test_gosgd_reaches_mean_with_unequal_speeds() -> None:
     speeds = Devices(named={name: Device(examples_per_second=10.0 * 2**index) for index, name in enumerate(PEERS)})
     plan = Plan(GoSGD(rounds=60, quorum=1.0, deadline=DEADLINE), TrainsOnce())
@@ -369,6 +371,7 @@ def test_gosgd_reaches_mean_with_unequal_speeds() -> None:
     np.testing.assert_allclose(actual, np.tile(TRUE_MEAN, (len(PEERS), 1)), rtol=0, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_lost_push_is_retransmitted() -> None:
     faults = FaultPlan(partitions=(NetworkPartition(("peer-0",), 0.0, 1.0),))
     speed = Devices(kinds=((1.0, Device(examples_per_second=20.0)),))
@@ -380,6 +383,7 @@ def test_lost_push_is_retransmitted() -> None:
 # CHOCO
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("since", [0.0, 0.35], ids=["the first model", "changes"])
 def test_replicas_resynchronize_after_message_loss(since: float) -> None:
     faults = FaultPlan(delay=(0.1, 0.1), partitions=(NetworkPartition(("peer-0", "peer-1"), since, since + 0.1),))

@@ -60,6 +60,7 @@ def check_resume(name, behind, round, folder, monkeypatch):
     drive(scenario())  # its timeout is shorter than the methods' 600 s
 
 
+@pytest.mark.slow
 def test_first_peer_waits_for_neither_models_nor_metrics_of_passed_rounds(tmp_path, monkeypatch):
     check_resume("d_psgd", "node-0", 3, tmp_path, monkeypatch)
 
@@ -83,6 +84,7 @@ class Interrupter:
         pass
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("name", METHODS)
 def test_interrupted_simulation_can_be_extended(name, tmp_path):
     def simulate(rounds, **options):

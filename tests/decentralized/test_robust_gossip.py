@@ -46,6 +46,7 @@ def test_byzantine_peer_succeeds_without_defence() -> None:
     assert error(tampered(gossip(), send_outlier)) > 1e9
 
 
+@pytest.mark.slow
 def test_inactive_clipping_radius_changes_nothing() -> None:
     run, other = (simulate(Plan(gossip(**settings), LeastSquares()), DATA) for settings in ({}, {"radius": 1e6}))
     np.testing.assert_allclose(laws.outcome(run, PEERS[0]), laws.outcome(other, PEERS[0]), atol=1e-9)

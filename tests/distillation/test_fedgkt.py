@@ -56,6 +56,7 @@ def test_training_follows_gradient_of_label_and_distillation_loss() -> None:
             )
 
 
+@pytest.mark.slow
 def test_server_trains_on_features_and_clients_on_its_logits() -> None:
     run = laws.discloses_only(
         plan(rounds=3, lessons=Distillation(epochs=10, optimizer=hs.Adam(0.02))), DATA,
@@ -67,6 +68,7 @@ def test_server_trains_on_features_and_clients_on_its_logits() -> None:
     assert {name.partition(".")[0] for name in run.personal("client-0").layout.names} == {"body", "head"}
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize(
     ("field", "value", "error_text"),
     [

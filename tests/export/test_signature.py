@@ -94,6 +94,7 @@ def test_member_signature_verifies_against_federation_ca(ran: Run, monkeypatch: 
     assert "not signed by" in ran(f"model verify m.safetensors --from {NORTH} --home s", code=2)
 
 
+@pytest.mark.slow
 def test_invalid_signer_options_are_rejected(ran: Run) -> None:
     address = json.loads(ran("model key own --json"))["address"]
     assert "mutually exclusive" in ran("export run m.md --key own --home n", code=2)

@@ -31,13 +31,13 @@ CASES = [
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:lifelines")
-@pytest.mark.parametrize(("name", "kind"), sample(CASES, fast=20, slow=50))
+@pytest.mark.parametrize(("name", "kind"), sample(CASES, fast=5, slow=65))
 def test_equals_oracle(name, kind, tmp_path):
     subject, table = SUBJECTS[name], generate(kind)
     assert_close(subject.run(table, tmp_path), subject.oracle(table), subject.tolerance)
 
 
-@pytest.mark.parametrize("name", sample([("vertical_regression.linear",), ("secureboost.squared_error",)], 1, 1))
+@pytest.mark.parametrize("name", sample([("vertical_regression.linear",), ("secureboost.squared_error",)], 0, 2))
 def test_few_integer_targets_are_numbers(name, tmp_path):
     """The source reads them as classes, whose indices differ from the values."""
     table = generate("plain")
@@ -45,6 +45,7 @@ def test_few_integer_targets_are_numbers(name, tmp_path):
     assert_close(SUBJECTS[name].run(table, tmp_path), SUBJECTS[name].oracle(table), SUBJECTS[name].tolerance)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("name", ["regression.logistic", "regression.poisson", "cox"])
 def test_separation_names_the_column(name, tmp_path):
     """No finite estimate exists if nobody with a marker has the event."""

@@ -36,7 +36,7 @@ def list_cases():
                 yield name, relation, choose_kind(name, relation)
 
 
-@pytest.mark.parametrize(("name", "relation", "kind"), sample(list_cases(), fast=16, slow=50))
+@pytest.mark.parametrize(("name", "relation", "kind"), sample(list_cases(), fast=4, slow=62))
 def test_result_is_invariant(name, relation, kind, tmp_path_factory):
     subject, tables = SUBJECTS[name], (RELATIONS | SAVING)[relation](generate(kind))
     before, after = (subject.run(table, tmp_path_factory.mktemp("table")) for table in tables)
@@ -46,7 +46,7 @@ def test_result_is_invariant(name, relation, kind, tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    "name", sample([("information_value",), ("secureboost.log_loss",), ("boosting.log_loss",)], 1, 2)
+    "name", sample([("information_value",), ("secureboost.log_loss",), ("boosting.log_loss",)], 0, 3)
 )
 def test_dominant_value_may_be_largest_or_smallest(name, tmp_path_factory):
     table = generate("special_code")

@@ -65,7 +65,7 @@ JOINT = {"joint_prediction": hs.vertical.JointPrediction, "online_prediction": h
 JOINT_CASES = [(name, route, kind) for name in VERTICAL for route in JOINT for kind in ("missing", *KINDS[1:])]
 
 
-@pytest.mark.parametrize(("name", "route", "kind"), sample(JOINT_CASES, fast=1, slow=3))
+@pytest.mark.parametrize(("name", "route", "kind"), sample(JOINT_CASES, fast=0, slow=4))
 def test_joint_prediction_of_few_rows_equals_batch(name, route, kind, tmp_path):
     table, columns = generate(kind), ["id", "x", "code"] if kind != "missing" else ["id", "x"]
     options = {"ids": "id", "missing": "keep" if name == "secureboost" else "mean"}
@@ -140,7 +140,7 @@ WARM_CASES = [
 ]
 
 
-@pytest.mark.parametrize(("name", "relation"), sample(WARM_CASES, fast=1, slow=2))
+@pytest.mark.parametrize(("name", "relation"), sample(WARM_CASES, fast=0, slow=3))
 @pytest.mark.filterwarnings("ignore:the data is encoded as for the earlier model")
 def test_warm_start_matches_columns_by_name(name, relation, tmp_path, tmp_path_factory):
     table, predictions = generate("strings+string_classes"), []
@@ -153,6 +153,7 @@ def test_warm_start_matches_columns_by_name(name, relation, tmp_path, tmp_path_f
     np.testing.assert_allclose(*predictions, atol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["softmax", pytest.param("torch", marks=pytest.mark.slow)])
 def test_weight_equals_duplicated_row(name, tmp_path_factory):
     predictions = []

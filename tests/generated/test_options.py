@@ -255,6 +255,7 @@ def test_harmless_settings_that_are_unused_warn(table):
         hs.simulate(make_plan("softmax", codebook=codebook, data=DataSpec(source)))
 
 
+@pytest.mark.rotating(3)
 @pytest.mark.parametrize(
     ("codec", "settings", "rule", "warns"),
     [

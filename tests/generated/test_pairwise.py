@@ -284,6 +284,7 @@ def check_all(generated, tables, folder, limit=None):
     assert rejected < count
 
 
+@pytest.mark.slow
 def test_sample(tables, tmp_path):
     cheap = {
         "learner": ["softmax", "mlp", "linear"],

@@ -162,7 +162,7 @@ TRAININGS = sorted(
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-@pytest.mark.parametrize(("options", "split", "learner"), sample(TRAININGS, fast=1, slow=24))
+@pytest.mark.parametrize(("options", "split", "learner"), sample(TRAININGS, fast=0, slow=25))
 def test_training(tmp_path, options, split, learner):
     folders = run_both(tmp_path, LEARNERS[learner], OPTIONS[options], SPLITS[split])
     assert folders == (tmp_path / "rehearsed", tmp_path / "fetched")
@@ -182,7 +182,7 @@ def test_training(tmp_path, options, split, learner):
 
 
 @pytest.mark.parametrize(
-    ("query", "options"), sample(itertools.product(QUERIES, ["defaults", "cohort", "ids", "person"]), fast=1, slow=8)
+    ("query", "options"), sample(itertools.product(QUERIES, ["defaults", "cohort", "ids", "person"]), fast=0, slow=9)
 )
 def test_query(tmp_path, query, options):
     protocol = {"name": "analysis", "query": QUERIES[query]}

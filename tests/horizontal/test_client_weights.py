@@ -81,6 +81,7 @@ def test_round_zero_notes_that_default_weights_are_replaced(protocol: Any) -> No
     assert "weights" not in run(protocol, CONSTANT_LABELS, learner, hs.mean("uniform")).history[0].note
 
 
+@pytest.mark.slow
 def test_every_stage_that_levels_the_weights_is_named() -> None:
     secure_sums = {name: make for name, make in pipelines.MEANS.items() if name.endswith("_sum")}
     settings = ROUNDS | pipelines.COHORT

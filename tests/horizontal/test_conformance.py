@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from itertools import cycle
 from typing import Any
 
@@ -220,6 +221,7 @@ FAULTS: Mapping[str, FaultPlan] = {
 }
 
 
+@pytest.mark.rotating(9)
 @every_protocol
 @pytest.mark.parametrize(("fault", "over"), [*zip(sorted(FAULTS), cycle([1.0, 2.0]), strict=False)])
 def test_aggregates_each_timely_update_once(name: str, fault: str, over: float, data: SmallData) -> None:
@@ -233,15 +235,20 @@ def test_aggregates_each_timely_update_once(name: str, fault: str, over: float, 
     assert sent != delivered, "no message was lost or duplicated, so nothing was tested"
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("name", sorted(SYNCHRONOUS))
 def test_tolerates_half_of_clients_dropping_out(name: str) -> None:
     data = regression(SIZES[:4])
+
+    @cache
+    def train_only(contributors: tuple[str, ...]) -> Run:
+        return run(ALL[name](rounds=1, sampling=Fixed(contributors)), data, LEARNER)
 
     def right(outcome: Run) -> None:
         contributors = tuple(
             sorted({sender for sender, message in outcome.view("server").messages if isinstance(message, Contribution)})
         )
-        expected = run(ALL[name](rounds=1, sampling=Fixed(contributors)), data, LEARNER)
+        expected = train_only(contributors)
         np.testing.assert_allclose(model(outcome), model(expected), rtol=0, atol=laws.TOLERANCE)
 
     laws.survives_dropouts(Plan(ALL[name](rounds=1, quorum=0.5), LEARNER), data, 2, right)
@@ -310,6 +317,7 @@ def test_messages_and_state_round_trip_through_codec(name: str, data: SmallData)
         assert encode(decoded) == encode(state)
 
 
+@pytest.mark.rotating(2)
 @every_protocol
 def test_interrupted_run_resumes_identically(name: str, data: SmallData) -> None:
     devices = Devices(
@@ -319,6 +327,7 @@ def test_interrupted_run_resumes_identically(name: str, data: SmallData) -> None
     laws.resumes_identically(plan, data, devices=devices)
 
 
+@pytest.mark.rotating(3)
 @every_protocol
 def test_server_restart_gives_correct_result(name: str, data: SmallData) -> None:
     faults = FaultPlan(delay=(0.1, 1.0), crashes=(Crash("server", 2.2, restart=0.7),))

@@ -135,6 +135,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.rotating(3)
 @pytest.mark.parametrize("fault", sorted(FAULTS))
 @pytest.mark.parametrize("order", ["fixed", "shuffled"])
 def test_missed_turn_keeps_model_and_run_continues(fault: str, order: str, data: SmallData) -> None:
@@ -199,6 +200,7 @@ def test_with_two_clients_each_can_derive_the_others_update() -> None:
     assert [name for name, _ in sent] == ["client-0", "client-1"] * 2
 
 
+@pytest.mark.slow
 def test_interrupted_run_resumes(data: SmallData) -> None:
     loud = Evaluation(every=2, parties=2, parties_every=3)
     plan = Plan(Cyclic(**settings(order="shuffled", evaluation=loud, rounds=4)), LeastSquares())

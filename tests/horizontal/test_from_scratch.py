@@ -27,5 +27,6 @@ def test_discloses_only_declared_messages() -> None:
     laws.discloses_only(plan, DATA, {"server": {Trained}, "client": {Train}}, single_updates={"server"})
 
 
+@pytest.mark.slow
 def test_lost_message_raises_named_error() -> None:
     laws.never_deadlocks(Plan(FederatedAveraging(2, 3), LeastSquares()), DATA, examples=15)

@@ -103,6 +103,7 @@ def test_result_is_independent_of_workers() -> None:
     assert actual[0].metrics == actual[1].metrics
 
 
+@pytest.mark.slow
 def test_local_statistics_belong_to_the_global_model() -> None:
     plain, ditto = (hs.simulate(plan(kind(rounds=2, cohort=3)), DATA, seed=1) for kind in (hs.FedAvg, hs.Ditto))
     for name in DATA.names:

@@ -61,6 +61,7 @@ def test_ditto_matches_fedavg_globally_and_local_training_at_zero_pull() -> None
         np.testing.assert_allclose(actual.flat, train_locally(MLP, first, index, number=1).flat, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_ditto_minimizes_its_personalized_objective() -> None:
     """For a quadratic loss with Hessian ``A``, ``v = (A + pull)^-1 (A b + pull w)``."""
     data = hs.testing.regression((12, 9))
@@ -85,6 +86,7 @@ def test_head_with_all_layers_is_local_training(kind: Any) -> None:
     )
 
 
+@pytest.mark.slow
 def test_fedrep_with_inert_head_is_fedavg() -> None:
     import torch
 

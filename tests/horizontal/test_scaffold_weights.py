@@ -52,6 +52,7 @@ def test_matches_algorithm_1_with_weighted_means() -> None:
     np.testing.assert_allclose(state.slots["c"].array, p @ np.array(controls), rtol=0, atol=TOLERANCE)
 
 
+@pytest.mark.slow
 def test_converges_to_pooled_optimum() -> None:
     data = regression(SIZES)
     learner = LeastSquares(SGD(0.3), batch_size=64, epochs=3)

@@ -67,6 +67,7 @@ def make_jax_learner(has_batch_norm: bool) -> Any:
     return hs.learners.Jax(model=Network, optimizer=optimizer, batch_size=11, epochs=2, training={"train": True})
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("engine", ["batched", "book"])
 @pytest.mark.parametrize("neutral", [hs.FedSAM(rho=0.0, **COMMON), hs.MOON(mu=0.0, **COMMON)])
 def test_a_neutral_algorithm_is_fedavg_with_the_learners_settings(neutral: Any, engine: Any) -> None:
@@ -155,6 +156,7 @@ def test_fedsam_passes_its_gradient_to_momentum_and_weight_decay() -> None:
     np.testing.assert_allclose(actual, w, atol=1e-12)
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("kind", [*RULED, hs.FedLC])
 def test_both_numpy_engines_agree(kind: Any) -> None:
     learner = replace(MLP, optimizer=hs.SGD(0.05, momentum=0.5), epochs=2, batch_size=7)
@@ -329,6 +331,7 @@ class UndeclaredWithGradients(Undeclared):
     representation_vjp = MLP.representation_vjp
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("settings", [{}, {"epochs": 2, "batch_size": 7}])
 @pytest.mark.parametrize(
     ("kind", "make_learner"),

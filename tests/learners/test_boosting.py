@@ -62,6 +62,7 @@ def reference_tree(codes: Array, grad_hess: Array, rows: Array, depth: int, conf
     )
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32 - 1), st.sampled_from([0.0, 1.0]), st.sampled_from([1, 5]))
 def test_tree_matches_brute_force_reference(seed: int, l2: float, min_samples_leaf: int) -> None:
     x, y = make_table(seed, 40)

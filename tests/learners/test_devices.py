@@ -110,6 +110,7 @@ def test_engines_train_on_a_device(kind, engine):
         np.testing.assert_allclose(fit(kind), expected, atol=1e-6)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("model", [dense, Recurrent])
 def test_dp_sgd_trains_on_a_device(kind, model):
@@ -122,6 +123,7 @@ def test_dp_sgd_trains_on_a_device(kind, model):
         np.testing.assert_allclose(fit(kind), expected, atol=1e-5)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("learner", LEARNERS)
 def test_training_seeds_and_restores_the_device_generator(kind, learner):

@@ -75,6 +75,7 @@ ALGORITHMS = {
 }  # fmt: skip
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.parametrize("loop", [train, pytest.param(train_manually, marks=pytest.mark.slow)])
 def test_algorithm_matches_managed_learner(name, loop):
@@ -95,6 +96,7 @@ def test_step_limit_stops_or_repeats_the_loop(steps):
     assert_same_run(registry.find("protocols", "dpsgd")(rounds=2, steps=steps), train, SGD(0.1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_scaffold_with_adam_matches_a_reference_implementation(workers):
     def make_adam(model):

@@ -106,6 +106,7 @@ def test_flax_dropout_applies_only_in_training() -> None:
     assert not np.allclose(learner.forward(start, X, KEY), expected, atol=1e-2)
 
 
+@pytest.mark.slow
 def test_invalid_models_settings_and_data_are_rejected() -> None:
     normed = linen.Sequential([linen.Dense(3), linen.BatchNorm(use_running_average=False)])
     data = Examples(X, Y)

@@ -75,6 +75,7 @@ def test_one_party_equals_plain_training(mu):
     assert_same_model(run.params, model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 2])
 def test_resumed_run_restores_the_state(tmp_path, every):
     data = hs.data.local(PARTIES, loader=loader)

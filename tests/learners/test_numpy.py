@@ -98,6 +98,7 @@ def test_batched_regression_matches_reference(activation: str, outputs: int) -> 
         )
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(0, 9), min_size=1, max_size=6),
     st.integers(1, 5),

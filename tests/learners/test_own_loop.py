@@ -76,6 +76,7 @@ def test_local_statistics_stay_with_the_parties(protocol, buffers):
     assert run.personal("north")["1.running_mean"].all()
 
 
+@pytest.mark.slow
 def test_party_that_never_trained_estimates_its_statistics():
     run = simulate(hs.FedAvg(rounds=1, cohort=1), buffers="local").raise_if_failed()
     assert not run.failures and len(run.history[-1].parties) == 3
@@ -229,6 +230,7 @@ def test_batches_move_to_the_device():
     assert moved["x"].is_meta and moved["targets"][0]["boxes"].is_meta and moved["name"] == "a"
 
 
+@pytest.mark.slow
 def test_personal_pass_has_its_own_state():
     data = hs.data.local(PARTIES, loader=programs.load_images)
     ditto, fedavg = (
@@ -247,6 +249,7 @@ def test_worker_processes_with_loader_workers_give_the_same_run():
     np.testing.assert_allclose(two.personal("north").flat, one.personal("north").flat, atol=1e-6)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize(
     ("protocol", "calls"),
     [

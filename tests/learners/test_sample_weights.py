@@ -105,6 +105,7 @@ def test_balanced_class_weights_use_inverse_frequency() -> None:
     np.testing.assert_allclose(balanced.gradient(start, data), explicit.gradient(start, data), rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_weights_load_from_arrays_and_csv(tmp_path: Path) -> None:
     file = tmp_path / "survey.csv"
     lines = [f"{i},{i / 4 + 0.5},{i % 2},{'north' if i < 10 else 'south'}" for i in range(30)]

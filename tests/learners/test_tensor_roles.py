@@ -155,6 +155,7 @@ class HeadFirst(nn.Module):
 HEAD = {"classifier.weight", "classifier.bias", "temperature"}
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("protocol", [hs.FedPer, hs.FedRep, hs.LGFedAvg, hs.FedBABU])
 def test_head_is_the_output_layer_of_the_graph(protocol):
     run = simulate(protocol(rounds=2, cohort=8), make_learner(HeadFirst))

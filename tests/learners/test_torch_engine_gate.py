@@ -155,6 +155,7 @@ def make_learner(function, **settings):
     return Torch(model=partial(Net, function), batch_size=BATCH, **settings)
 
 
+@pytest.mark.rotating(3)
 @pytest.mark.parametrize(
     "engine", ["auto", *(pytest.param(name, marks=pytest.mark.slow) for name in ("low_rank", "layerwise", "batched"))]
 )

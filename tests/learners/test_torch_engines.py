@@ -210,23 +210,27 @@ def optimizer_work_cases(optimizers: Sequence[Optimizer]) -> pytest.MarkDecorato
     return pytest.mark.parametrize(("optimizer", "work"), cases)
 
 
+@pytest.mark.rotating(2)
 @optimizer_work_cases([*SGDS, *ADAMS])
 def test_sequential_matches_reference(optimizer: Optimizer, work: LocalWork) -> None:
     check_against_reference(Torch(model=Traced, optimizer=optimizer, batch_size=10, engine="sequential"), work)
 
 
+@pytest.mark.rotating(3)
 @optimizer_work_cases(SGDS)
 @pytest.mark.parametrize("model", [logistic, wide, Traced])
 def test_layerwise_matches_reference(model: Callable[[], nn.Module], optimizer: SGD, work: LocalWork) -> None:
     check_against_reference(Torch(model=model, optimizer=optimizer, batch_size=10, engine="layerwise"), work)
 
 
+@pytest.mark.rotating(2)
 @optimizer_work_cases(SGDS)
 @pytest.mark.parametrize("model", [logistic, Conv])
 def test_batched_matches_reference(model: Callable[[], nn.Module], optimizer: SGD, work: LocalWork) -> None:
     check_against_reference(Torch(model=model, optimizer=optimizer, batch_size=10, engine="batched"), work)
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("engine", ["sequential", "batched"])
 @pytest.mark.parametrize("clip", [None, 0.05, 100.0])
 def test_linear_term_and_clipping_match_reference(engine: str, clip: float | None) -> None:
@@ -235,6 +239,7 @@ def test_linear_term_and_clipping_match_reference(engine: str, clip: float | Non
     check_against_reference(learner, work)
 
 
+@pytest.mark.slow
 def test_local_work_may_differ_by_party() -> None:
     datas, rngs = make_cohort(), make_keys(len(SIZES))
     works = [
@@ -331,6 +336,7 @@ def test_float64_models_stay_float64_in_every_engine() -> None:
         assert np.abs(update.delta.array - delta).max() < 1e-13
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("loss", ["mse", "l1", "huber", "bce_with_logits"])
 def test_engines_agree_on_elementwise_losses(loss: str) -> None:
     generator = np.random.default_rng(4)

@@ -207,6 +207,7 @@ def test_unavailable_device_is_rejected(device: str) -> None:
         fit_delta(Torch(model=linear(), device=device), make_data())
 
 
+@pytest.mark.rotating(7)
 @pytest.mark.parametrize("engine", ["sequential", "layerwise", "batched"])
 @pytest.mark.parametrize(
     ("loss", "outputs", "target", "message"),
@@ -353,6 +354,7 @@ def test_minibatch_schedule_matches_its_batches(
         assert np.array_equal(row[row >= 0], rows)
 
 
+@pytest.mark.slow
 @given(
     sizes=st.lists(st.integers(0, 25), min_size=1, max_size=5), batch=st.integers(1, 12),
     engine=st.sampled_from(["sequential", "layerwise", "batched"]), steps=st.none() | st.integers(1, 5),
@@ -417,6 +419,7 @@ def test_dropout_is_seeded_by_party_key() -> None:
         assert learner.evaluate(params, make_data()) == learner.evaluate(params, make_data())
 
 
+@pytest.mark.slow
 def test_training_is_independent_of_earlier_calls() -> None:
     learners = [
         Torch(model=model, batch_size=4)

@@ -200,6 +200,7 @@ def check_engines(make: Callable[[], nn.Module], sizes: Sequence[int], wide: boo
     return supported
 
 
+@pytest.mark.rotating(3)
 @pytest.mark.parametrize(
     ("layers", "hook", "shared", "fast"),
     [

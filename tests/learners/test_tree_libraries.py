@@ -48,6 +48,7 @@ def make_float32_table(classes: int) -> tuple[Array, Array]:
     return x, y if classes else (y - 1e6).astype(np.float32)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("classes", [2, 3, 0])
 def test_single_party_bagging_matches_library(classes: int) -> None:
     x, y = make_float32_table(classes)
@@ -142,6 +143,7 @@ def test_invalid_parameters_are_rejected(learner: Any, params: Any, message: str
         learner(params)
 
 
+@pytest.mark.slow
 def test_monotone_and_interaction_constraints_hold_globally() -> None:
     rng = np.random.Generator(np.random.Philox(5))
     x = rng.normal(size=(300, 3)).astype(np.float32)

@@ -100,6 +100,7 @@ def test_attacker_that_never_takes_part_is_reported() -> None:
         simulate(SignFlip(parties=(absent,)), protocol=protocol, attack_controls=False)
 
 
+@pytest.mark.slow
 def test_defended_run_is_judged_by_the_attack_on_the_plain_mean() -> None:
     strong = simulate(SignFlip(scale=20.0), aggregation=hs.median())
     assert strong.metrics["test_accuracy"] > 0.9

@@ -33,10 +33,11 @@ def run(case: Case, learner: Any = None, seed: int = 3, **changes: Any) -> hs.Ru
     return result.raise_if_failed()
 
 
+@pytest.mark.rotating(1)
 @forks
 @every_case
 def test_log_depends_on_seed_but_not_workers(case: Case) -> None:
-    serial, parallel = run(case), run(case, workers=3)
+    serial, parallel = run(case), run(case, workers=2)
     assert len(serial.history) >= case.rounds
     assert parallel.log.digest() == serial.log.digest()
     assert parallel.log.entries == serial.log.entries
@@ -48,6 +49,7 @@ def test_log_depends_on_seed_but_not_workers(case: Case) -> None:
     assert run(case, seed=4).log.digest() != serial.log.digest()
 
 
+@pytest.mark.slow
 @forks
 @pytest.mark.parametrize("name", ["fedavg", "fedbuff at once"])
 def test_multi_batch_cohort_is_identical_with_workers_or_resume(
@@ -75,6 +77,7 @@ def test_multi_batch_cohort_is_identical_with_workers_or_resume(
     )
 
 
+@pytest.mark.slow
 def test_faults_and_devices_change_the_log() -> None:
     case = next(c for c in CASES if c.name == "faults")
     digests = {

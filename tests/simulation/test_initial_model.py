@@ -43,6 +43,7 @@ def build_model(folder: Path, plan_text: str) -> Path:
     return file
 
 
+@pytest.mark.slow
 def test_script_that_lacks_data_at_the_submitter_fails_with_a_remedy_that_works(tmp_path: Path) -> None:
     with pytest.raises(ProgramFailed, match=r"KeyError: 'HANSA_DATA'.*started on this machine.*give it sample data"):
         build_model(tmp_path, PLAN)
@@ -52,6 +53,7 @@ def test_script_that_lacks_data_at_the_submitter_fails_with_a_remedy_that_works(
     assert model_file.load_initial_model(file).params.flat.tolist() == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_script_that_fails_on_its_sample_is_not_asked_for_one(tmp_path: Path) -> None:
     (tmp_path / "sample.txt").write_text("no numbers")
     with pytest.raises(ProgramFailed, match=r"ValueError.*try the plan with hansa simulate"):

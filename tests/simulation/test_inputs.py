@@ -56,6 +56,7 @@ def test_each_peer_starts_from_its_own_model() -> None:
         np.testing.assert_array_equal(model, first.results[name].flat)
 
 
+@pytest.mark.slow
 def test_input_name_resolves_to_newest_run_folder(tmp_path: Path) -> None:
     *_, newest = [train(tmp_path / f"first-{number}", seed=number) for number in (1, 2, 10)]
     plan = Plan(FedAvg(rounds=1, cohort=4, evaluation=NO_PARTY_EVALUATION), LEARNER, inputs={"model": "run:first"})
@@ -66,6 +67,7 @@ def test_input_name_resolves_to_newest_run_folder(tmp_path: Path) -> None:
     np.testing.assert_array_equal(by_name.params.flat, by_value.params.flat)
 
 
+@pytest.mark.slow
 def test_failed_run_is_not_used_as_input(tmp_path: Path) -> None:
     completed = train(tmp_path / "first-1")
     broken = Plan(FedAvg(rounds=2, cohort=4), Softmax(batch_size=8, optimizer=SGD(1e300)), name="first")

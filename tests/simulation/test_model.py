@@ -52,6 +52,7 @@ def test_model_is_torch_module() -> None:
     assert accuracy(output.argmax(dim=1).numpy()) == pytest.approx(result.metrics["test_accuracy"])
 
 
+@pytest.mark.slow
 def test_model_file_loads_into_module(tmp_path: Path) -> None:
     result = run(hs.learners.Torch(model=MixedTensors, batch_size=8, optimizer=hs.SGD(0.1)), folder=tmp_path / "run")
     fresh, state_dict = MixedTensors(), load_file(tmp_path / "run" / "model.safetensors")
@@ -77,6 +78,7 @@ def test_saved_run_restores_model_and_metrics(tmp_path: Path) -> None:
     assert saved.params.layout == result.params.layout
 
 
+@pytest.mark.slow
 def test_unnamed_model_needs_explicit_learner(tmp_path: Path) -> None:
     for index, learner in enumerate((hs.learners.Torch(model=lambda: nn.Linear(4, 3)), hs.learners.Torch(model=net()))):
         run(learner, folder=tmp_path / str(index))

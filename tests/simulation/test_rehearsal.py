@@ -102,6 +102,7 @@ def test_study_names_what_is_withheld_and_merged(tmp_path):
         assert find_line(run, "withheld: model") and find_line(run, "changed: cox", "grid")
 
 
+@pytest.mark.slow
 def test_output_per_site_is_an_obstacle_or_costs_one_analysis():
     ages = Statistics(("age",))
     alone = ask(PerSite(ages), defaults="0.5").raise_if_failed()

@@ -69,6 +69,7 @@ def test_adding_rounds_to_a_private_run_is_rejected_because_of_its_budget(unit: 
         hs.simulate(make_plan(2), data, folder=tmp_path / "first", resume=True)
 
 
+@pytest.mark.slow
 def test_resume_with_sparse_or_disabled_checkpoints(tmp_path: Path) -> None:
     case = CASES[1]
     run_until_interrupted(case, tmp_path / "a", 5, checkpoint_every=2)
@@ -112,6 +113,7 @@ def test_completed_run_can_be_extended(tmp_path: Path) -> None:
         rounds(5, tmp_path / "peers", hs.decentralized.DecentralizedSGD, resume=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["faults", "scaffold"])
 def test_checkpoint_holds_model_larger_than_frame_body_limit(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -136,6 +138,7 @@ def test_checkpoint_holds_model_larger_than_frame_body_limit(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [CASES[0], CASES[3]], ids=lambda case: case.name)
 def test_checkpoint_of_different_run_is_rejected(case: Case, tmp_path: Path) -> None:
     folder = tmp_path / "run"
@@ -153,6 +156,7 @@ def test_checkpoint_of_different_run_is_rejected(case: Case, tmp_path: Path) -> 
     assert run(case, folder, resume=True).status == "completed"
 
 
+@pytest.mark.slow
 def test_corrupt_checkpoint_is_rejected(tmp_path: Path) -> None:
     case = CASES[3]
     folder = tmp_path / "run"

@@ -95,6 +95,7 @@ def query_batches(dies: Callable[[int], bool]) -> list[bytes]:
 EXPECTED = query_batches(lambda request: False)
 
 
+@pytest.mark.slow
 @given(st.sets(st.integers(1, 16), max_size=2))
 def test_results_are_identical_after_worker_loss(deaths: set[int]) -> None:
     assert query_batches(deaths.__contains__) == EXPECTED

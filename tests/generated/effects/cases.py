@@ -7,8 +7,9 @@ a new one joins by itself.
 
 import dataclasses
 import functools
+import re
 import typing
-from fnmatch import fnmatchcase
+from fnmatch import translate
 
 import hansa as hs
 from hansa.config import registry
@@ -87,8 +88,13 @@ def find_entry(table, case):
 
 
 def matches(pattern, case):
-    parts = zip(case, pattern.split(":"), strict=True)
-    return all(any(fnmatchcase(name, choice) for choice in choices.split("|")) for name, choices in parts)
+    group, component, setting = _compile_pattern(pattern)
+    return bool(group.match(case[0]) and component.match(case[1]) and setting.match(case[2]))
+
+
+@functools.cache
+def _compile_pattern(pattern):
+    return [re.compile("|".join(map(translate, choices.split("|")))) for choices in pattern.split(":")]
 
 
 @functools.cache

@@ -90,7 +90,7 @@ def select(cost):
 @pytest.mark.parametrize(
     ("group", "component", "setting"),
     [
-        *sample(select("low"), fast=30, slow=60),
+        *sample(select("low"), fast=10, slow=80),
         *sample(select("medium"), fast=0, slow=30),
         *sample(select("high"), fast=0, slow=2),
     ],

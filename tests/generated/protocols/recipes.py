@@ -5,6 +5,7 @@ A new protocol joins through the registry. ``get_recipe`` fails for it until its
 
 import dataclasses
 from dataclasses import dataclass, field
+from functools import cache
 
 import numpy as np
 
@@ -249,6 +250,7 @@ def simulate_inputs(folder, name):
     return {recipe.input: simulate_recipe(folder, recipe.model)} if recipe.model else {}
 
 
+@cache
 def simulate_recipe(folder, name):
     plan, data = load_plan(folder, name, get_recipe(name).model)
     return hs.simulate(plan, data, inputs=simulate_inputs(folder, name), progress=False)

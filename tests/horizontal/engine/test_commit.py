@@ -61,6 +61,7 @@ def test_every_registered_stage_has_a_pipeline() -> None:
     }
 
 
+@pytest.mark.rotating(5)
 @ALGORITHMS
 @pytest.mark.parametrize(
     "stage",

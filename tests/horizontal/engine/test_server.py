@@ -137,6 +137,7 @@ class ByzantineLearner:
         return self.honest.fit(params, data, work, rng)
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize(
     ("delta", "weight", "word"),
     [
@@ -272,6 +273,7 @@ def test_evaluator_dropout_costs_one_timeout(data: SmallData) -> None:
     assert outcome.time == pytest.approx(0.8 + 10.0)
 
 
+@pytest.mark.slow
 def test_early_stop_triggers_federated_evaluation(data: SmallData) -> None:
     full_run = run(fedavg(rounds=20, cohort=8, evaluation=Evaluation()), data)
     losses = values(full_run, "test_loss")

@@ -49,6 +49,7 @@ def is_watermarked(params: Any) -> bool:
     return unlikely(TRIGGERS.right(LEARNER.predict(params, TRIGGERS.questions).argmax(1)), 4) <= P_VALUE_THRESHOLD
 
 
+@pytest.mark.slow
 def test_every_model_after_round_one_carries_the_watermark(data: Any, questions: str) -> None:
     for retrain in (True, False):
         outcome = run(data, server=questions, retrain=retrain, init_seed=3).raise_if_failed()

@@ -138,6 +138,7 @@ def test_run_separates_values_that_float32_merges(settings, aggregation):
     assert run.metrics["test_accuracy"] == 1
 
 
+@pytest.mark.slow
 def test_vertical_protocols_separate_values_that_float32_merges():
     ids, week = np.arange(200), WEEK[:200]
     data = {

@@ -59,6 +59,7 @@ def train_gbdt(
     return hs.simulate(hs.Plan(protocol, learner or BoostedTrees(**SMALL), aggregation), data, faults=faults)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize(("classes", "more"), [(2, {"leaves": 3}), (3, {}), (0, {"loss": "squared_error"})])
 def test_trees_match_pooled_training(classes: int, more: Any) -> None:
     x, y = table(classes)
@@ -145,6 +146,7 @@ def test_discloses_only_histograms_and_trees() -> None:
     laws.discloses_only(bags, regression((30, 40, 35)), declared, single_updates={"server"})
 
 
+@pytest.mark.slow
 def test_resumes_from_checkpoint() -> None:
     plan = hs.Plan(FederatedGBDT(rounds=2, shown=True), BoostedTrees(loss="squared_error", **SMALL))
     laws.resumes_identically(plan, regression((30, 40)))
@@ -223,6 +225,7 @@ def test_bagging_with_one_or_identical_clients_matches_boosting(classes: int, mo
     np.testing.assert_allclose(both.scores(x), apart.scores(x), atol=1e-5 * np.ptp(y), rtol=0)
 
 
+@pytest.mark.slow
 def test_bagging_excludes_dropout_or_misses_quorum() -> None:
     data = pooled_data(2).partition(hs.data.IID(), parties=4, test=0.0)
     faults = FaultPlan(crashes=(Crash("client-3", at=1.2),), delay=(0.1, 0.1))

@@ -125,6 +125,7 @@ def two_site_devices() -> Devices:
     return Devices(named=named, apart=0.5)
 
 
+@pytest.mark.slow
 def test_latency_grouping_assigns_nearby_clients() -> None:
     measured = plan(edges=(1, 2), cohort=3, grouping="links")
     run = hs.simulate(measured, DATA, devices=two_site_devices(), amnesia=True).raise_if_failed()

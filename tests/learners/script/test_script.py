@@ -63,6 +63,7 @@ def wait_until(condition):
         time.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_first_partys_script_supplies_the_model_and_updates_are_weighted(tmp_path):
     run = simulate(tmp_path, learner=Script(program="p"))
     assert run.params["w"] == pytest.approx([2.5 * 0.75] * 2)

@@ -107,6 +107,7 @@ def test_closed_form_solvers_match_fit(kind: Any) -> None:
     np.testing.assert_array_equal(update.delta.array, [*plain.coef_, plain.intercept_])
 
 
+@pytest.mark.slow
 def test_logistic_regression_warm_starts() -> None:
     data = make_examples(3)
     learner = Sklearn(LogisticRegression(max_iter=3))

@@ -96,6 +96,7 @@ def make_distinct_parties(count=4):
 KINDS = ["batched", "book", "torch", "pretrained", pytest.param("jax", marks=pytest.mark.slow)]
 
 
+@pytest.mark.rotating(4)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=["momentum", "nesterov", "adam", "adamw"])
 def test_rounds_equal_one_training_in_which_frozen_tensors_keep_their_state(kind, optimizer, data):
@@ -159,6 +160,7 @@ def test_a_repeated_round_a_diverged_one_and_fine_tuning_leave_no_trace(data):
     assert_equal_weights(params + update.delta.array, train_centrally(ADAM, 3))
 
 
+@pytest.mark.rotating(3)
 @pytest.mark.parametrize("kind", ["batched", pytest.param("torch", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "protocol",

@@ -168,6 +168,7 @@ PLANS = {
 }
 
 
+@pytest.mark.rotating(7)
 @pytest.mark.parametrize("capacity", [1, 3, 8, 100])
 @pytest.mark.parametrize("name", PLANS)
 def test_vectorized_rounds_equal_coroutines(name, capacity):
@@ -175,6 +176,7 @@ def test_vectorized_rounds_equal_coroutines(name, capacity):
     assert compare(hs.Plan(protocol, Batched(capacity), aggregation), digest=True) == 3
 
 
+@pytest.mark.rotating(6)
 @pytest.mark.parametrize("capacity", [3, 100])
 @pytest.mark.parametrize("name", ["mean", "clip", "central DP"])
 @pytest.mark.parametrize("defect", DEFECTS)
@@ -184,6 +186,7 @@ def test_failures_and_invalid_updates_equal_coroutines(defect, name, capacity):
     assert compare(plan, checks_shortcuts=name == "mean", digest=True) == 3
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("name", ["mean", "clip"])
 @pytest.mark.parametrize("dtype", ["float32", "float16", "bfloat16"])
 def test_every_dtype_equals_coroutines(dtype, name):
@@ -201,6 +204,7 @@ def test_a_missed_quorum_equals_coroutines(missed_quorum):
     assert compare(hs.Plan(replace(FEDAVG, quorum=1.0, missed_quorum=missed_quorum), Batched(defect="nan delta")))
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("faults", [FaultPlan(), FaultPlan(drop=0.1, duplicate=0.1)], ids=["ideal", "lossy"])
 @pytest.mark.parametrize("aggregation", [hs.mean(), hs.top_k(0.5) | hs.mean()], ids=["mean", "top-k"])
 def test_the_shortcuts_of_coroutines_change_nothing(aggregation, faults):
@@ -226,6 +230,7 @@ NETWORKS = {
 }
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("network", NETWORKS)
 @pytest.mark.parametrize(
     ("name", "capacity", "defect"),
@@ -245,11 +250,13 @@ def test_rounds_over_a_faulty_network_equal_coroutines(network, name, capacity, 
         assert n_vectorized == 3
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("defect", ["nan delta", "nan weight", "exception"])
 def test_invalid_compressed_updates_are_rejected_in_bulk_as_singly(defect):
     compare(hs.Plan(FEDAVG, Batched(100, defect), quantize(4) | hs.mean()), checks_shortcuts=True, digest=True)
 
 
+@pytest.mark.slow
 def test_a_privacy_budget_equals_coroutines():
     assert compare(
         hs.Plan(FEDAVG, Batched(), hs.clip(1.0) | hs.mean("uniform"), privacy=PrivacyBudget(8.0)), digest=True
@@ -279,6 +286,7 @@ def test_other_rounds_run_as_coroutines(protocol, aggregation, settings):
     assert observe(hs.Plan(protocol, learner, aggregation), DATA, True, **settings)[1] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["mean", "central DP"])
 def test_a_resumed_run_equals_coroutines(name, tmp_path):
     protocol, aggregation = PLANS[name]

@@ -30,6 +30,7 @@ def test_only_slow_batches_with_company_are_offloaded():
     assert SHOULD_OFFLOAD(placement, "fit", 100, is_alone=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"record": ["server"]}], ids=["vectorized", "coroutines"])
 def test_a_cohort_of_one_batch_stays_in_the_process(monkeypatch, settings):
     submitted = []
@@ -39,6 +40,7 @@ def test_a_cohort_of_one_batch_stays_in_the_process(monkeypatch, settings):
     assert not submitted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", [(True, False), (True, True, True, False, False)])
 def test_any_mix_of_local_and_offloaded_batches_gives_the_same_bits(monkeypatch, pattern):
     choices, recorded = cycle(pattern), []

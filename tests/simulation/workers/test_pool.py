@@ -150,6 +150,7 @@ def test_remote_rows_match_dense_rows(bench: PoolHarness) -> None:
     assert updates[0].scalars.keys() == {"loss", "steps"}
 
 
+@pytest.mark.slow
 def test_weighted_sum_returns_a_copy(bench: PoolHarness) -> None:
     rows = bench.results(bench.submit(range(3)))[0].delta.rows
     first = rows.weighted_sum(np.ones(3))
@@ -158,6 +159,7 @@ def test_weighted_sum_returns_a_copy(bench: PoolHarness) -> None:
     np.testing.assert_array_equal(first, snapshot)
 
 
+@pytest.mark.slow
 def test_more_models_in_flight_than_slots(bench: PoolHarness) -> None:
     rng = np.random.default_rng(0)
     models = [bench.params.replaced(rng.normal(size=bench.params.size)) for _ in range(9)]
@@ -169,6 +171,7 @@ def test_more_models_in_flight_than_slots(bench: PoolHarness) -> None:
             np.testing.assert_allclose(update.delta.array, oracle.matrix[index], rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("short_seconds", "depth"), [(0.0, 2), (np.inf, 4)])
 def test_short_batches_are_queued_deeper(bench, monkeypatch, short_seconds, depth):
     monkeypatch.setattr("hansa.simulation.workers.pool._SHORT_SECONDS", short_seconds)
@@ -203,6 +206,7 @@ def test_only_calls_on_one_model_are_batched() -> None:
         assert batching.result(tests[n]) == pytest.approx(dict(expected_metrics), rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bench", [FaultyLearner("raise")], indirect=True)
 def test_worker_exception_keeps_traceback_and_spares_other_parties(bench: PoolHarness) -> None:
     actual = bench.results(bench.submit(range(9)))
@@ -216,6 +220,7 @@ def test_worker_exception_keeps_traceback_and_spares_other_parties(bench: PoolHa
         np.testing.assert_allclose(actual[index].delta.array, oracle.matrix[index], rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_worker_exit_fails_run() -> None:
     plan = hs.Plan(protocol=hs.FedAvg(rounds=3, cohort=PARTIES), learner=FaultyLearner("exit"))
     run = hs.simulate(plan, DATA, workers=2)
@@ -224,6 +229,7 @@ def test_worker_exit_fails_run() -> None:
     assert not multiprocessing.active_children()
 
 
+@pytest.mark.slow
 def test_worker_killed_between_rounds_fails_run() -> None:
     def kill(record: Any) -> None:
         if record.round == 1:
@@ -239,6 +245,7 @@ def test_worker_killed_between_rounds_fails_run() -> None:
     assert not multiprocessing.active_children()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_party_failure_is_reported_with_any_worker_count(workers: int) -> None:
     protocol = hs.FedAvg(rounds=2, cohort=PARTIES)
@@ -253,6 +260,7 @@ def test_party_failure_is_reported_with_any_worker_count(workers: int) -> None:
     assert DATA.names[5] in stopped.cause
 
 
+@pytest.mark.slow
 def test_no_process_outlives_run() -> None:
     def interrupt(record: Any) -> None:
         raise KeyboardInterrupt
@@ -274,6 +282,7 @@ def test_no_process_outlives_run() -> None:
     assert not multiprocessing.active_children()
 
 
+@pytest.mark.slow
 def test_worker_does_not_finalize_parent_garbage() -> None:
     """Finalizing a threaded library's connection, such as Ray's, would block on threads that a forked process lacks."""
     destroyed, parent = mmap.mmap(-1, 1), os.getpid()

@@ -140,6 +140,7 @@ def test_calls_are_offloaded_and_keep_order(calls: Batching) -> None:
     assert os.getpid() not in processes[1:] and len(set(processes[1:])) == 2
 
 
+@pytest.mark.slow
 @forks
 def test_large_requests_and_responses_do_not_deadlock(calls: Batching) -> None:
     learner = calls.learner
@@ -157,6 +158,7 @@ def test_large_requests_and_responses_do_not_deadlock(calls: Batching) -> None:
     assert all(np.isfinite(update.delta.array).all() for update in results[::2])
 
 
+@pytest.mark.slow
 @forks
 def test_offloaded_call_raises_original_error(calls: Batching) -> None:
     jobs = [calls.submit(raise_lookup_error, (number,)) for number in range(3)]
@@ -165,6 +167,7 @@ def test_offloaded_call_raises_original_error(calls: Batching) -> None:
             calls.result(job)
 
 
+@pytest.mark.slow
 @forks
 def test_unserializable_call_runs_locally(calls: Batching) -> None:
     assert calls.result(calls.submit(pid_and_increment, (np.zeros(1),)))[0] == os.getpid()
@@ -175,6 +178,7 @@ def test_unserializable_call_runs_locally(calls: Batching) -> None:
     assert calls.result(calls.submit(lambda: (number, os.getpid()), ())) == (3, os.getpid())
 
 
+@pytest.mark.slow
 @forks
 def test_fast_function_runs_locally(calls: Batching, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batching, "MIN_OFFLOAD_SECONDS", 1e9)
