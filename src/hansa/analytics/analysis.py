@@ -433,7 +433,9 @@ class Analysis(Protocol):
             result: server.NextRound | Answer
             if len(contributors) < len(checkpoint.parties):
                 note = f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} parties"
-                first_state = setup.make_first_state(is_extended=state.spelling_rules is not None)
+                first_state = setup.make_first_state(
+                    is_extended=state.are_peers_current, peers_have_0_5=state.peers_have_0_5
+                )
                 result = server.NextRound(first_state, note=note)
             else:
                 total = unflatten(exchange.total, setup.list_shapes(state, len(contributors)))
@@ -481,7 +483,9 @@ class Analysis(Protocol):
         has_study = bool(setup.study.criteria or setup.study.compared_labels)
         excludes_older_peers = setup.checks_outputs or has_study
         are_peers_current = excludes_older_peers or not me.may_have_older_peers or isinstance(setup.query, Attrition)
-        return setup.make_first_state(is_extended=are_peers_current and not setup.has_noise)
+        return setup.make_first_state(
+            is_extended=are_peers_current and not setup.has_noise, peers_have_0_5=not me.may_have_peers_before_0_5
+        )
 
     async def _run_round(
         self, aggregation: Aggregation[Any, Any], me: Party, setup: QuerySetup, checkpoint: Inquiry, quorum: int

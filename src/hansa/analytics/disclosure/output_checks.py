@@ -19,6 +19,7 @@ from hansa.analytics.query import (
     CHECKS_INFERENCE,
     HIDES_EMPTY_CELLS,
     MIN_ROWS,
+    PARTIES_HAVE_0_5,
     SUPPRESSED,
     Query,
     State,
@@ -63,6 +64,7 @@ class PublicState:
         spelling_rules: the rule for each of the query's hashed columns. It is None if the parties compare exact spellings
             and count no rows, as they do under noise, and as those of 0.3.0 always do.
         counts_rows: whether the sums of the answer's accounting accompany the query's in this round.
+        peers_have_0_5: whether no machine has a release before 0.5.0. Otherwise all sums keep the layout of 0.4.0.
     """
 
     query: State
@@ -71,6 +73,7 @@ class PublicState:
     partial_parties: int = 0
     spelling_rules: tuple[SpellingRule, ...] | None = None
     counts_rows: bool = False
+    peers_have_0_5: bool = False
 
     @property
     def are_peers_current(self) -> bool:
@@ -81,6 +84,10 @@ class PublicState:
     def asks_for_spellings(self) -> bool:
         """Whether the parties have yet to agree on which spellings are one category."""
         return SpellingRule.UNDECIDED in (self.spelling_rules or ())
+
+    def with_query(self, query: State) -> PublicState:
+        """Return a state for another exchange, which keeps only what holds throughout a run."""
+        return PublicState(query, spelling_rules=self.spelling_rules, peers_have_0_5=self.peers_have_0_5)
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the state as a message holds it."""
@@ -93,6 +100,8 @@ class PublicState:
             arrays[_SPELLING_RULES] = np.array(self.spelling_rules, np.int64)
         if self.counts_rows:
             arrays[_COUNTS_ROWS] = np.array(True)
+        if self.peers_have_0_5:
+            arrays[PARTIES_HAVE_0_5] = np.array(True)
         return {name: Tensor(np.asarray(value)) for name, value in arrays.items()}
 
     @staticmethod
@@ -112,7 +121,7 @@ class PublicState:
                 partial_parties = int(tensor.array)
             elif name == _SPELLING_RULES:
                 spelling_rules = tuple(map(SpellingRule, tensor.array.tolist()))
-            elif name not in (_COUNTS_ROWS, POSITION):
+            elif name not in (_COUNTS_ROWS, PARTIES_HAVE_0_5, POSITION):
                 query[name] = tensor.array
 
         return PublicState(
@@ -122,6 +131,7 @@ class PublicState:
             partial_parties,
             spelling_rules=spelling_rules,
             counts_rows=_COUNTS_ROWS in tensors,
+            peers_have_0_5=PARTIES_HAVE_0_5 in tensors,
         )
 
 

@@ -18,7 +18,16 @@ from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.factors.level_guesses import encode_labels
 from hansa.analytics.noise import Noise, describe_noise
-from hansa.analytics.query import CURRENT_PARTIES, MERGES_SPELLINGS, NOISY, PUBLIC_LABELS, Answer, State, Sums
+from hansa.analytics.query import (
+    CURRENT_PARTIES,
+    MERGES_SPELLINGS,
+    NOISY,
+    PARTIES_HAVE_0_5,
+    PUBLIC_LABELS,
+    Answer,
+    State,
+    Sums,
+)
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup
 from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.vectors import snap_to_integers
@@ -61,7 +70,7 @@ def request_tallies(setup: QuerySetup, state: PublicState) -> PublicState | None
     requested = tuple(support.name for support in unknown if 0 not in support.tally_shape)
     if not requested:
         return None
-    return PublicState(state.query, requested=requested, spelling_rules=state.spelling_rules)
+    return dataclasses.replace(state.with_query(state.query), requested=requested)
 
 
 def add_findings(setup: QuerySetup, state: PublicState, tallies: Sums) -> PublicState:
@@ -108,7 +117,8 @@ def finish_round(
     rules, has_followed_rules = _settle_spelling_rules(state, total)
     if not has_followed_rules:
         note = "the query restarts, because the parties spell categories differently"
-        return NextRound(PublicState(setup.query.first(), spelling_rules=rules), note=note)
+        first_state = state.with_query(setup.query.first())
+        return NextRound(dataclasses.replace(first_state, spelling_rules=rules), note=note)
 
     state = _count_partial_parties(setup, state, total, len(sites), quorum)
     accounting = accounting or _build_accounting(setup, state, total, len(sites))
@@ -202,6 +212,8 @@ def _prepare_totals(
         sums[PUBLIC_LABELS] = encode_labels([*sites, *categories, *setup.study.strings])
     if state.spelling_rules is not None:
         sums[CURRENT_PARTIES] = np.ones(())
+    if state.peers_have_0_5:
+        sums[PARTIES_HAVE_0_5] = np.ones(())
 
     query_sums = {*query.shapes(state.query), *optional}
     for name, part in total.items():
@@ -221,7 +233,9 @@ def _carry_over(setup: QuerySetup, state: PublicState, next_query_state: State) 
         for support in setup.list_supports(state):
             if support.is_fixed:
                 findings[support.name] = state.findings[support.name]
-    return PublicState(next_query_state, findings, partial_parties=state.partial_parties)
+
+    next_state = state.with_query(next_query_state)
+    return dataclasses.replace(next_state, findings=findings, partial_parties=state.partial_parties)
 
 
 def _add_accounting(

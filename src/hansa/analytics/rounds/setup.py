@@ -83,14 +83,18 @@ class QuerySetup:
     def _labels(self) -> list[PlanLabel]:
         return list_plan_labels(self.query, self.study)
 
-    def make_first_state(self, is_extended: bool) -> PublicState:
+    def make_first_state(self, is_extended: bool, *, peers_have_0_5: bool) -> PublicState:
         """Return the state of the query's first round; ``is_extended`` says whether further sums may accompany its own."""
         undecided = (SpellingRule.UNDECIDED,) * len(self.query.list_hashed_columns())
-        return PublicState(self.query.first(), spelling_rules=undecided if is_extended else None)
+        rules = undecided if is_extended else None
+        return PublicState(self.query.first(), spelling_rules=rules, peers_have_0_5=is_extended and peers_have_0_5)
 
     def list_supports(self, state: PublicState) -> list[Support[Table]]:
         """Return the sets of rows behind a round's sums."""
-        return output_checks.list_supports(self.query, self.study, state.query, self._indicators)
+        supports = output_checks.list_supports(self.query, self.study, state.query, self._indicators)
+        if state.peers_have_0_5 or not self.is_secure:
+            return supports
+        return [support for support in supports if not support.is_pooled_since_0_5]
 
     def list_requested(self, state: PublicState) -> list[Support[Table]]:
         """Return the supports whose tallies a question asks for."""

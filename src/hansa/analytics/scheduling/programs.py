@@ -79,7 +79,7 @@ async def run_server(
         note = ""
         if len(exchange.contributors) < len(parties):
             note = f"the query restarts with {len(exchange.contributors)} of {len(parties)} parties"
-            checkpoint = replace(checkpoint, run=_make_record(), parties=exchange.contributors)
+            checkpoint = replace(checkpoint, run=_make_record(me), parties=exchange.contributors)
         else:
             totals = batch.split_total(requests, exchange.total, len(parties))
             for (run, request), total in zip(running, totals, strict=True):
@@ -112,7 +112,7 @@ async def _start_or_resume(me: Party) -> CompoundCheckpoint:
     """Return the checkpoint from which the server continues, and save it if this attempt is new."""
     checkpoint = me.saved
     if not isinstance(checkpoint, CompoundCheckpoint):
-        checkpoint = CompoundCheckpoint(0, _make_record(), list(me.roster["client"]), {}, me.agreement)
+        checkpoint = CompoundCheckpoint(0, _make_record(me), list(me.roster["client"]), {}, me.agreement)
         await me.save(checkpoint)
     elif checkpoint.agreement != me.agreement:
         # A party answers each number once, and the interrupted attempt may have used the next.
@@ -121,5 +121,5 @@ async def _start_or_resume(me: Party) -> CompoundCheckpoint:
     return checkpoint
 
 
-def _make_record() -> PartRun:
-    return PartRun(PartName("", b""))
+def _make_record(me: Party) -> PartRun:
+    return PartRun(PartName("", b""), peers_have_0_5=not me.may_have_peers_before_0_5)

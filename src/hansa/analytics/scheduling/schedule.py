@@ -55,6 +55,7 @@ class PartRun(msgspec.Struct, omit_defaults=True):
         parts: for a compound query, those that have started.
         phase, state, accounting: for a plain query, its next exchange, and what it carries from round to round.
         answer, failure: its outcome, once it has finished.
+        peers_have_0_5: for the whole query, as in :class:`~hansa.analytics.disclosure.output_checks.PublicState`.
     """
 
     step: PartName
@@ -64,6 +65,7 @@ class PartRun(msgspec.Struct, omit_defaults=True):
     accounting: Accounting | UnsetType = UNSET
     answer: Answer | None = None
     failure: Failure | None = None
+    peers_have_0_5: bool = False
 
     @property
     def is_finished(self) -> bool:
@@ -171,7 +173,7 @@ class Schedule:
             part = PartRun(step)
             part_setup = resolve_part(setup, step).setup
             if not isinstance(part_setup.query, CompoundQuery):
-                first_state = part_setup.make_first_state(is_extended=True)
+                first_state = part_setup.make_first_state(is_extended=True, peers_have_0_5=self.run.peers_have_0_5)
                 part.state = server.begin_round(part_setup, first_state, UNSET).to_tensors()
             run.parts.append(part)
 

@@ -79,6 +79,7 @@ class Support(Generic[Source]):
             server can split into the sites' terms.
         tally_key: equals that of an earlier support of this name only if both have the same tally on the same rows, so
             that a site may reuse it; None if it may not.
+        is_pooled_since_0_5: whether a machine of 0.4.0 lacks it, so that a secure sum with such a machine omits it.
     """
 
     name: str
@@ -88,6 +89,7 @@ class Support(Generic[Source]):
     guards_inference: bool = False
     is_local: bool = False
     tally_key: object = None
+    is_pooled_since_0_5: bool = False
 
     @property
     def tally_shape(self) -> tuple[int, ...]:

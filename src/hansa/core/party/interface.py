@@ -100,6 +100,11 @@ class Party(ABC):
         return False
 
     @property
+    def may_have_peers_before_0_5(self) -> bool:
+        """Whether another machine of the run may run Hansa 0.4.0 or earlier."""
+        return self.may_have_older_peers
+
+    @property
     def device_intake(self) -> DeviceIntake | None:
         """A deployed gateway's access to its devices; None for any other party, and in a simulation."""
         return None

@@ -49,6 +49,7 @@ from hansa.deployment.guard.egress import NodeEgress
 from hansa.deployment.guard.examination import Examiner
 from hansa.deployment.guard.offer_checks import find_data_owner, require_new, select_policy
 from hansa.deployment.guard.policy import Policy
+from hansa.deployment.guard.policy.profiles import has_open_sums
 from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.guard.release.checks import needs_hold
 from hansa.deployment.guard.run_facts import RunFacts, collect_facts
@@ -490,11 +491,12 @@ class Offers:
 
         policy = self._policy_for(offer)
         has_new_definitions = self._uses_data(offer.run) and self._definitions.needs_owner(offer, policy)
-        asks_owner = policy.approval == "manual" or has_new_definitions
+        described = self._runs.described(offer.run)
+        sends_open_sums = described is not None and self._uses_data(offer.run) and has_open_sums(described)
+        asks_owner = policy.approval == "manual" or has_new_definitions or (sends_open_sums and policy.holds_risky_runs)
         # The approval of the previous attempt carries over only if the policy names no approvers.
         is_manual = asks_owner and (bool(policy.approvers) or not self._runs.is_preapproved(offer))
 
-        described = self._runs.described(offer.run)
         if described is None or not described.bundle:
             return is_manual
 

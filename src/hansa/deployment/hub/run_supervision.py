@@ -238,6 +238,7 @@ class Running:
             secret=plan.summary.secret,
             outdated=tuple(sorted(outdated)),
             peers_are_current=all(peer is not None and not peer.predates_0_4 for peer in peers),
+            peers_have_0_5=all(peer is not None and not peer.predates_0_5 for peer in peers),
         )
 
     def _make_data_checks(self, record: Record, seats: Mapping[str, Seat]) -> dict[str, Any]:

@@ -56,11 +56,14 @@ def list_weaker_settings(policy: Policy) -> list[WeakerSetting]:
     >>> print(list_weaker_settings(Policy())[0])
     trust_hub = true (safe default: false): max_epsilon counts noise that the hub could remove or omit
     """
+    # An owner who has chosen the profile "trusted" needs no warning for each rule that it lifts.
+    defaults = replace(SAFE_POLICY, profile="trusted") if policy.profile == "trusted" else SAFE_POLICY
+
     weaker = []
     for name in dict.fromkeys((*_LISTED_FIRST, *_SETTINGS)):
         declared = _SETTINGS[name]
         value = attrgetter(name)(policy)
-        safe_value = attrgetter(name)(SAFE_POLICY)
+        safe_value = attrgetter(name)(defaults)
         if declared.risk and declared.is_weaker(safe_value, value):
             weaker.append(WeakerSetting(name, inline(value), inline(safe_value), declared.risk))
     return weaker

@@ -46,7 +46,7 @@ from hansa.core.privacy.construction import KEY_LEVELS, KeyLevel
 from hansa.core.privacy.relation import Relation
 from hansa.crypto.primitives.ssh_signature import read_key
 from hansa.deployment.audit_log.witness_quorum import RequiredWitnesses
-from hansa.deployment.guard.policy import floors
+from hansa.deployment.guard.policy import floors, profiles
 from hansa.deployment.guard.policy.attestation import RequiredEvidence
 from hansa.deployment.identity.coordinator_names import POLICY_PREFIX
 from hansa.errors import ConfigError, TrustError
@@ -132,6 +132,8 @@ class Policy:
             In a fleet it counts the devices' reports.
         min_rows: for analytics queries, the minimum number of rows behind each value in an answer. Noise with an
             epsilon of at most 10 for one row, and a delta of at most ``max_delta``, also satisfies it.
+        profile: the profile that the owner has chosen; see :mod:`.profiles`. ``"trusted"`` checks only for small counts,
+            and ``"private"`` needs a ``max_epsilon`` for every dataset. Without one, see :attr:`holds_risky_runs`.
         disclosure: the output checker's further rules.
         min_intersection: the minimum size of the PSI intersection that the parties train on, or whose size they learn.
         max_rounds: the maximum number of rounds in a run; 0 for no limit.
@@ -303,6 +305,13 @@ class Policy:
     lines: Lines = field(default=Lines("policy"), compare=False, repr=False, metadata={schema.ASIDE: True})
 
     _: KW_ONLY
+    profile: Literal["", "trusted", "checked", "private"] = setting(
+        "",
+        comes_later_in("private", "checked", "", "trusted"),
+        '"trusted", "checked" or "private"; empty is "checked", except that automatic approval accepts open sums',
+        topic=Topic.APPROVAL,
+        is_node_wide=True,
+    )
     release: Literal["automatic", "manual"] = setting(
         "automatic",
         comes_later_in("manual", "automatic"),
@@ -401,6 +410,8 @@ class Policy:
     edition: str = field(default="", compare=False, repr=False, metadata={schema.ASIDE: True})
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "disclosure", profiles.apply_profile(self.profile, self.disclosure))
+
         errors = [
             *self._validate_names(),
             *_validate_code(self.allowed_imports),
@@ -446,6 +457,11 @@ class Policy:
             for name, max_count in limits.items():
                 if max_count < 0:
                     yield f"{key} of {name!r} must be 0 or more, not {max_count}"
+
+        if self.profile not in ("", "trusted", "checked", "private"):
+            yield f'profile must be "trusted", "checked" or "private", not {self.profile!r}'
+        if self.profile == "private" and (not self.max_epsilon or None in map(self.limit_of, self.data)):
+            yield 'profile = "private" needs a budget for every dataset, such as max_epsilon = { "*" = 8.0 }'
 
         if not 0 < self.max_delta < 1:
             yield f"max_delta must be between 0 and 1, not {self.max_delta:g}"
@@ -547,10 +563,23 @@ class Policy:
         return self.approval == "manual" or self.edition != "0.3"
 
     @property
+    def holds_risky_runs(self) -> bool:
+        """Whether the owner is asked, even under automatic approval, about risks that release 0.4.0 accepted.
+
+        Those are open sums, and queries whose rows differ from an earlier one's only by a few missing values. Unattended
+        nodes that were set up for 0.4.0 must keep running, so this holds only once the owner has named a profile.
+        """
+        return self.profile in ("checked", "private")
+
+    @property
     def output_checker(self) -> OutputChecker:
         """The checker that applies ``min_rows`` and ``disclosure`` to what a run sends."""
         return OutputChecker(
-            self.min_rows, self.disclosure, min_parties=self.min_parties, allows_per_site_output=self.per_site_output
+            self.min_rows,
+            self.disclosure,
+            check_inference=self.profile != "trusted",
+            min_parties=self.min_parties,
+            allows_per_site_output=self.per_site_output,
         )
 
     def limit_of(self, data: str) -> float | None:

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from hansa.config import registry
 from hansa.deployment.guard.policy import ANY, Policy, describe_unbound, find_empty_allowlists
 from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
-from hansa.deployment.guard.policy.table import STABLE
+from hansa.deployment.guard.policy.profiles import describe_promise
+from hansa.deployment.guard.policy.table import STABLE, is_listed
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.operations.doctor.diagnostic import Diagnostic
 from hansa.errors import MissingExtra
@@ -28,6 +29,10 @@ def check_policy(settings: NodeSettings) -> Iterator[Diagnostic]:
         datasets = f" {', '.join(variant.protocols)} on {', '.join(variant.data)}" if policy.rules else ""
         text = f"{', '.join(variant.submitters)} may submit{datasets}; {_describe_approval(variant)}"
         yield Diagnostic("ok", "policy", text)
+
+        for data in settings.data:
+            if is_listed(data, variant.data):
+                yield Diagnostic("ok", "profile", f"{data}: {describe_promise(variant, data)}")
 
     yield from _check_learners_installed(policy)
 

@@ -1,0 +1,79 @@
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from hansa.analytics import Statistics
+from hansa.core.disclosure import DisclosureRules
+from hansa.deployment.guard.policy import Policy, PolicyRule
+from hansa.deployment.guard.policy.comparison import list_relaxed_settings, list_weaker_settings
+from hansa.deployment.guard.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy.profiles import describe_promise
+from hansa.deployment.machine.settings import NodeSettings, parse, template_node
+from hansa.errors import ConfigError
+from tests.deployment.federation import drive
+from tests.generated.disclosure.hospitals import POLICY, make_plan, make_tables
+from tests.generated.disclosure.test_real_nodes import read_answer, start_hospitals
+
+
+def test_one_word_in_a_new_file_selects_the_trusted_profile():
+    text = template_node().replace('profile = ""', 'profile = "trusted"').replace("max_levels = 40", "max_levels = 9")
+    policy = parse(NodeSettings, text, Path("node.toml")).policy
+
+    checker = policy.output_checker
+    assert (checker.min_rows, checker.check_inference, checker.allows_per_site_output) == (5, False, False)
+    assert (checker.rules.max_parameters_per_row, checker.rules.max_levels, checker.checks_training) == (0, 9, True)
+    assert list_weaker_settings(policy) == []
+    assert "profile" in list_relaxed_settings(SAFE_POLICY, policy)
+
+
+def test_checked_profile_gives_an_older_home_all_rules():
+    assert Policy(profile="checked").disclosure == DisclosureRules() != Policy().disclosure
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"data": ("*",), "max_epsilon": {"hearts": 2.0}},
+        {"max_epsilon": {"hearts": 2.0}, "rules": (PolicyRule(submitters=("ada",), data=("lungs",)),)},
+    ],
+)
+def test_private_profile_leaves_no_dataset_without_a_budget(settings):
+    with pytest.raises(ConfigError, match="max_epsilon"):
+        Policy(profile="private", **settings)
+
+
+@pytest.mark.parametrize(
+    ("policy", "name"),
+    [
+        (SAFE_POLICY, "Checked"),
+        (Policy(), "Trusted"),
+        (Policy(profile="checked", disclosure=DisclosureRules(check_training=False)), "Trusted"),
+        (Policy(profile="checked", min_rows=1), "Unchecked"),
+        (Policy(profile="private", max_epsilon={"*": 2.0}), "Private"),
+    ],
+)
+def test_promise_follows_the_settings(policy, name):
+    assert describe_promise(policy, "hearts").startswith(name)
+
+
+@pytest.mark.parametrize(
+    ("profile", "is_secure", "is_held"),
+    [("checked", False, True), ("checked", True, False), ("", False, False), ("trusted", False, False)],
+)
+def test_open_sums_wait_for_the_owner_of_a_checked_node(tmp_path, profile, is_secure, is_held):
+    policy = replace(POLICY, approval="automatic", profile=profile)
+    plan = make_plan(Statistics(("age",)), is_secure)
+
+    async def scenario():
+        async with start_hospitals(tmp_path, make_tables(0, None, "plain"), policy) as fed:
+            run = await fed.submit(plan.to_toml())
+            if is_held:
+                await fed.until(lambda: all(node.runs.review(run) for node in fed.nodes.values()))
+                for node in fed.nodes.values():
+                    assert node.runs.state(run) == "pending"
+                    node.offers.approve(run)
+            return await read_answer(fed, run)
+
+    assert drive(scenario(), patience=120.0)["count"]["age"] == 360

@@ -1,0 +1,169 @@
+"""No combination of the numbers behind one approval gives a planted patient's exact value.
+
+The oracle knows nothing of the checker's rules. Near a given table, each released number is a sum with one term per
+patient, namely its derivative by that patient's CD4 count. Those are measured by repeating the run with slightly changed
+counts, so a number that is rounded or withheld has none. The value follows from the numbers if the patient's leverage in
+that matrix is 1. An independent implementation beside the real data sets computes the leverage, and the tests skip without it.
+"""
+
+import runpy
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import hansa as hs
+from hansa.analytics import Correlation, GroupComparison, Regression, Statistics, Study, TableOne
+from tests.conftest import DATA
+from tests.generated.disclosure.hospitals import POLICY, SITES, make_plan, simulate_at_nodes
+from tests.generated.sampling import sample
+
+PATIENTS = 240
+DIRECTIONS = 16
+"""The other patients change together, in this many random ways. Too few could show a leak where there is none."""
+VARIABLES = {"copy": "CASE WHEN age = 97 THEN 0 ELSE cd4 END", "younger": "CASE WHEN age < 97 THEN cd4 END"}
+
+WITH_HER = {
+    "mean": Statistics(("cd4",)),
+    "table": TableOne(("cd4",), by="sex"),
+    "model": Regression(formula="cd4 ~ sex"),
+    "groups": Statistics(("cd4",), by="sex"),
+}
+WITHOUT_HER = {
+    "missing covariate": Regression(formula="cd4 ~ bmi"),
+    "missing group": Statistics(("cd4",), by="arm"),
+    "missing arm": TableOne(("cd4",), by="arm"),
+    "comparison": GroupComparison("cd4", by="arm"),
+    "rare group": Statistics(("cd4",), by="ward"),
+    "rare level": Regression(formula="cd4 ~ ward"),
+    "rare flag": Regression(formula="cd4 ~ transplant"),
+    "logarithm": Regression(formula="cd4 ~ log(97 - age)"),
+    "weights": Statistics(("cd4",), weights="visits"),
+    "similar covariates": Regression(formula="cd4 ~ planned + given"),
+    "similar correlates": Correlation(("cd4", "planned", "given")),
+    "changed group": Statistics(("cd4",), by="recorded_sex"),
+    "changed factor": Regression(formula="cd4 ~ recorded_sex"),
+    "changed variable": Statistics(("copy",)),
+    "missing variable": Statistics(("younger",)),
+    "both variables": Statistics(("cd4", "copy")),
+}
+CASES = [
+    (first, second, aggregation)
+    for first in ("alone", *WITH_HER)
+    for second in WITHOUT_HER
+    for aggregation in ("secure", "open")
+]
+
+
+@pytest.fixture(scope="module")
+def ledger_class():
+    path = DATA.parent / "prototypes" / "disclosure" / "ledger.py"
+    if not path.is_file():
+        pytest.skip("the reference implementation of leverage is not available")
+    return runpy.run_path(str(path))["Ledger"]
+
+
+def make_patients():
+    """Return the table, whose first row is the planted patient's."""
+    rng = np.random.default_rng(0)
+    is_her = np.arange(PATIENTS) == 0
+    sex = np.where(is_her, "f", rng.choice(["f", "m"], PATIENTS))
+    planned = rng.normal(50, 10, PATIENTS).round()
+    return pd.DataFrame(
+        {
+            "cd4": rng.normal(700, 250, PATIENTS),
+            "age": np.where(is_her, 97, rng.integers(30, 80, PATIENTS)),
+            "sex": sex,
+            "recorded_sex": np.where(is_her, "m", sex),
+            "bmi": np.where(is_her, np.nan, rng.normal(26, 4, PATIENTS)),
+            "arm": np.where(is_her, None, rng.choice(["drug", "placebo"], PATIENTS)),
+            "ward": np.where(is_her, "c", rng.choice(["a", "b"], PATIENTS)),
+            "transplant": 1 * is_her,
+            "visits": 1.0 + is_her,
+            "planned": planned,
+            "given": planned - 20 * is_her,
+        }
+    )
+
+
+def divide_among_sites(patients):
+    return {site: patients[index :: len(SITES)] for index, site in enumerate(SITES)}
+
+
+def list_numbers(answer):
+    numbers = [*np.ravel(answer.values), *answer.notes.values()]
+    if answer.fit:
+        numbers += answer.fit.coefficients
+    for table in answer.tables.values():
+        numbers += list_numbers(table)
+    return numbers
+
+
+def measure_leverage(ledger_class, release, step, tolerance):
+    """Return her leverage in the numbers that ``release`` gives for a table; ``tolerance`` is the derivatives' relative error."""
+    patients = make_patients()
+    changes = np.random.default_rng(1).normal(size=(1 + DIRECTIONS, PATIENTS))
+    changes[:, 0] = 0
+    changes[0] = np.arange(PATIENTS) == 0
+
+    numbers = np.nan_to_num(release(patients))
+    changed = [np.nan_to_num(release(patients.assign(cd4=patients.cd4 + step * change))) for change in changes]
+
+    ledger = ledger_class(len(changes), limit=np.inf)
+    for number, terms in zip(numbers, (np.array(changed) - numbers).T, strict=True):
+        size = np.linalg.norm(terms)
+        if size > 1e-11 * abs(number):  # anything less is the error of floating-point arithmetic
+            ledger.release([(terms / size, tolerance)])
+    return ledger.shares[0]
+
+
+def measure_query(ledger_class, first, second, aggregation, policy):
+    query = WITHOUT_HER[second]
+    if first != "alone":
+        query = Study({"first": WITH_HER[first], "second": query})
+    plan = make_plan(query, aggregation == "secure", variables=VARIABLES if "variable" in second else {})
+
+    def release(patients):
+        run = simulate_at_nodes(plan, hs.data.load(divide_among_sites(patients)), policy)
+
+        # A checker that refused everything would reveal nothing either. Open sums may need a secure one instead.
+        if run.status != "completed":
+            assert first == "alone" or "secure_sum" in run.cause, run.cause
+            return []
+        return list_numbers(run.results["server"])
+
+    return measure_leverage(ledger_class, release, step=1e-3, tolerance=1e-4)
+
+
+@pytest.mark.parametrize(("first", "second", "aggregation"), sample(CASES, fast=1, slow=40))
+def test_one_approval_gives_no_exact_value(ledger_class, first, second, aggregation):
+    assert measure_query(ledger_class, first, second, aggregation, POLICY) < 0.9
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), sample([("mean", "missing covariate"), ("alone", "similar covariates")], fast=0, slow=2)
+)
+def test_oracle_finds_her_value_under_the_trusted_profile(ledger_class, first, second):
+    assert measure_query(ledger_class, first, second, "secure", replace(POLICY, profile="trusted")) > 0.99
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("profile", ["checked", "trusted"])
+@pytest.mark.parametrize(
+    "columns", [("transplant", "sex"), ("planned", "given"), ("sex", "recorded_sex")], ids="+".join
+)
+def test_training_gives_her_value_only_under_the_trusted_profile(ledger_class, columns, profile):
+    learner = hs.learners.Linear(optimizer=hs.SGD(1e-4), batch_size=PATIENTS)
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=len(SITES)), learner)
+    policy = replace(POLICY, profile=profile, learners=("linear",))
+
+    def release(patients):
+        data = hs.data.load(divide_among_sites(patients[["cd4", *columns]]), target="cd4")
+        data = data.partition(hs.data.ByColumn("file"), test=0.0)
+        run = simulate_at_nodes(plan, data, policy).raise_if_failed()
+        return run.params.flat.astype(np.float64)
+
+    leverage = measure_leverage(ledger_class, release, step=100.0, tolerance=1e-4)
+    assert leverage > 0
+    assert (leverage > 0.9) == (profile == "trusted")
