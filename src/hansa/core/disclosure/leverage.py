@@ -1,0 +1,128 @@
+"""Leverage: no linear combination of a design's columns may rest on one person.
+
+For a design X with an intercept and weights W, row i has the hat value h_i = w_i x_i^T (X^T W X)^+ x_i. That is the share
+of its own outcome in its fitted value, so a model with h_i = 1 reproduces that outcome. A flag that one person has, two
+columns that differ for one person, and a value that dwarfs all others each give about 1. The leverage of a person with
+several rows is the largest eigenvalue of their block of the hat matrix.
+
+The sites add up :func:`compute_gram`, and each then calls :func:`find_blamed_columns` on its own rows. Removing a column
+never raises a leverage, so the design is safe without the columns that any site blames, and needs no second check.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import numpy as np
+
+from hansa.core.tensor import Array
+
+MAX_LEVERAGE: Final = 0.9
+_ROUNDING_MARGIN: Final = 100.0
+"""A row's residual is taken for real if it exceeds its expected rounding error by this factor."""
+
+
+def compute_gram(rows: Array, weights: Array | None = None) -> Array:
+    """Return X^T W X, where X is the finite ``rows`` after a column of ones; shape (columns + 1, columns + 1)."""
+    design = _build_design(rows, weights)
+    gram: Array = design.T @ design
+    return gram
+
+
+def find_blamed_columns(
+    gram: Array,
+    rows: Array,
+    persons: Array | None = None,
+    weights: Array | None = None,
+    *,
+    limit: float = MAX_LEVERAGE,
+    precision: float = 1e-13,
+) -> Array:
+    """Return the mask of the columns without which none of a site's people has a leverage above ``limit``.
+
+    A person's leverage is blamed on the column that adds most to it, given the columns before it. Of two columns that
+    differ for one person, that is the later one.
+
+    Args:
+        gram: the sum of all sites' :func:`compute_gram`. It may be singular, and its columns may have any scale. A column
+            whose diagonal entry is zero is ignored.
+        rows: this site's rows, shape (rows, columns), without an intercept.
+        persons: each row's person, as a non-negative integer; None if each row is one.
+        weights: each row's weight; None if there are none.
+        limit: the largest leverage that passes.
+        precision: a bound on the relative error of ``gram``.
+
+    >>> planned = np.arange(20.0)
+    >>> rows = np.column_stack([planned, planned - (planned == 7), planned % 2])
+    >>> find_blamed_columns(compute_gram(rows), rows).tolist()
+    [False, True, False]
+    """
+    design = _build_design(rows, weights)
+    is_blamed = np.zeros(len(gram), bool)
+
+    while True:
+        kept = np.flatnonzero(~is_blamed & (np.diag(gram) > 0))
+        if len(kept) < 2:
+            return is_blamed[1:]
+
+        whitened = _whiten(gram[np.ix_(kept, kept)], design[:, kept], precision)
+        directions = list(_find_isolating_directions(whitened, persons, limit))
+        if not directions:
+            return is_blamed[1:]
+
+        without_intercept = np.abs(directions)[:, 1:]
+        is_blamed[kept[1 + without_intercept.argmax(axis=1)]] = True
+
+
+def _build_design(rows: Array, weights: Array | None) -> Array:
+    """Return W^(1/2) X."""
+    design = np.ones((len(rows), 1 + rows.shape[1]), order="F")
+    design[:, 1:] = rows
+    if weights is not None:
+        design *= np.sqrt(weights)[:, None]
+    return design
+
+
+def _whiten(gram: Array, design: Array, precision: float) -> Array:
+    """Return a site's rows of the orthonormal basis that the Gram-Schmidt process makes of the pooled design."""
+    norms = np.sqrt(np.diag(gram))
+    cosines = gram / np.outer(norms, norms)
+
+    # Row j of `coefficients` gives the residual of column j on the earlier ones, and `squares` its pooled sum of squares.
+    coefficients = np.eye(len(gram))
+    squares = np.full(len(gram), np.inf)
+    for column, residual in enumerate(coefficients):
+        earlier = coefficients[:column]
+        for _ in range(2):  # the second pass removes the rounding error of the first
+            residual[:] -= (earlier @ (cosines @ residual) / squares[:column]) @ earlier
+
+        remainder = residual @ cosines @ residual
+        if remainder > precision * (residual @ residual):
+            squares[column] = remainder
+
+    residuals = design @ (coefficients / norms).T
+
+    # Squaring loses half of the digits, so a column that looks redundant may still differ from the others in one row.
+    # The site's own sum of squares then stands for the pooled one, which can only overstate a leverage.
+    is_unresolved = np.isinf(squares)
+    rounding_error = _ROUNDING_MARGIN * precision * np.abs(coefficients[is_unresolved]).sum(axis=1)
+    own_squares = (residuals[:, is_unresolved] ** 2).sum(axis=0)
+    squares[is_unresolved] = np.where(own_squares > rounding_error**2, own_squares, np.inf)
+
+    whitened: Array = residuals / np.sqrt(squares)
+    return whitened
+
+
+def _find_isolating_directions(whitened: Array, persons: Array | None, limit: float) -> Iterator[Array]:
+    """Yield, for each person with a leverage above the limit, the combination of whitened columns that attains it."""
+    hat_values = np.einsum("ij,ij->i", whitened, whitened)
+    if persons is None:
+        yield from whitened[hat_values > limit]
+        return
+
+    # The trace of a block bounds its eigenvalues, so few people need a decomposition.
+    for person in np.flatnonzero(np.bincount(persons, hat_values) > limit):
+        _, singular_values, directions = np.linalg.svd(whitened[persons == person], full_matrices=False)
+        if singular_values[0] ** 2 > limit:
+            yield directions[0]
