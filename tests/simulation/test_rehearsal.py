@@ -127,10 +127,10 @@ def test_small_site_is_named():
     assert "north" not in find_line(run, "west", "min_site_rows")
 
 
-def test_cohort_that_sets_one_person_apart_is_named():
+def test_cohort_that_leaves_out_one_person_raises_no_warning():
     run = ask(Statistics(("days",)), defaults="0.5", cohort={"younger": "age < 99"})
 
-    assert find_line(run, "at north", "younger")
+    assert run.rehearsal and not any("warned" in line for line in run.rehearsal)
 
 
 @pytest.mark.slow

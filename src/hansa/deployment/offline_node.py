@@ -22,23 +22,20 @@ from hansa.deployment.guard.data_floors import require_floors
 from hansa.deployment.guard.driver_runs import select_local_code
 from hansa.deployment.guard.offer_checks import list_offer_obstacles
 from hansa.deployment.guard.policy import ANY
-from hansa.deployment.guard.policy.definition_checks import find_threshold
 from hansa.deployment.guard.policy.refusal import collect_into
 from hansa.deployment.guard.release.checks import needs_hold, require_holdable
 from hansa.deployment.hub.published_variants import Variant, find_published_variant, find_quorum_variant
 from hansa.deployment.identity.coordinator_names import make_coordinator_name
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.settings import NodeSettings, parse, template_node
-from hansa.deployment.wire.definitions import Comparison
 from hansa.deployment.wire.packets import Offer, OfferWithBundle
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE, summary_of
 from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle, format_obstacles
 from hansa.deployment.wire.releases import RELEASE_PROTOCOL
 from hansa.deployment.wire.worker_messages import Described, Unusable
-from hansa.deployment.worker.review.definition_review import get_subject, review_definitions
 from hansa.deployment.worker.review.measuring import count_rows
 from hansa.deployment.worker.setup import describe
-from hansa.errors import ConfigError, join_names
+from hansa.errors import ConfigError
 from hansa.plan import Plan
 
 
@@ -86,21 +83,12 @@ class OfflineNode:
 
         offer = self._make_offer(plan, described, role_data)
         obstacles: dict[str, list[Obstacle]] = {}
-        concerns: dict[str, list[str]] = {}
         for role, data in role_data.items():
             for index, site in enumerate(offer.roles[role]):
                 obstacles[site] = self._examine(offer, described, site)
                 if reads_rows:
                     with collect_into(obstacles[site]):
                         require_floors(self._policy, self._data, described, count_rows(data.shard(index)))
-                    concerns[site] = self._list_concerns(plan, described, data, index)
-
-        subjects = sorted({subject for subjects in concerns.values() for subject in subjects})
-        if subjects:
-            sites = join_names(site for site in concerns if concerns[site])
-            notes.append(
-                f"owners are warned: at {sites}, a few people are set apart by {', '.join(subjects)}; they may still approve"
-            )
 
         return format_obstacles(obstacles, all_sites=obstacles), notes
 
@@ -165,17 +153,6 @@ class OfflineNode:
                 require_holdable(self._policy, offer, described, RELEASE_PROTOCOL)
 
         return [obstacle for obstacle in obstacles if not isinstance(obstacle, DatasetNotBound)]
-
-    def _list_concerns(self, plan: Plan, described: Described, data: FederatedData, index: int) -> list[str]:
-        """Return the names of the plan's definitions that set a few of one site's people apart."""
-        if described.summary.definitions is None or data.origin.tables is None:
-            return []
-
-        threshold = find_threshold(
-            self._policy, described.summary, described.statement.dp if described.statement else ()
-        )
-        findings = review_definitions(plan.study, data.origin.tables(index).hide_auxiliary(), Comparison(threshold))
-        return [get_subject(concern) for concern in findings.concerns]
 
 
 async def _describe(text: str) -> Described:

@@ -10,7 +10,6 @@ from functools import cache
 from itertools import cycle
 
 import numpy as np
-import pandas as pd
 import pytest
 
 import hansa as hs
@@ -92,11 +91,6 @@ def test_approved_definitions_do_not_single_out_the_patient(name, layout, aggreg
 
     outcome = outcomes[0][0]
     assert isinstance(outcome, Answer) or re.search(REFUSALS + "|min_parties|0 complete rows", outcome), outcome
-
-
-@pytest.mark.parametrize("name", sample([(name,) for name in SINGLES], fast=2, slow=24))
-def test_review_has_a_concern_whatever_the_secret_is(name):
-    assert all(has_concern(SINGLES[name], [], 0, secrets, "visits") for secrets in (0, 1))
 
 
 @pytest.mark.parametrize(("name", "layout"), sample(PAIR_CASES, fast=2, slow=24))
@@ -191,12 +185,3 @@ def test_ordinary_definitions_are_answered_without_a_concern(ordinary):
 
     answer = ask_approved(ordinary)
     assert isinstance(answer, Answer) and not np.isnan(answer.columns["mean"]).any(), answer
-
-
-def test_concern_does_not_say_that_a_variable_differs_from_itself():
-    frame = pd.DataFrame({"months": 200 + 7 * np.arange(100), "died": np.arange(100) % 2})
-    table = hs.data.load(frame, target="died").raw.get_table()
-    plan = make_plan(Statistics(("age",)), cohort={"adults": "age >= 18"}, variables={"age": "months / 12"})
-
-    texts = [concern.text for concern in review_definitions(plan.study, table, Comparison(MIN_ROWS, ())).concerns]
-    assert any("`months / 12` differs between the cohort and the whole table" in text for text in texts)

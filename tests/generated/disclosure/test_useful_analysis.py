@@ -171,7 +171,7 @@ def test_study_with_a_cohort_and_variables_needs_one_approval_at_each_hospital(r
 
     statistics, fitted, findings = drive(scenario(), patience=120.0)
     assert (findings.rows_read, *findings.rows[:3]) == (294, 278, 277, 277)
-    assert any("resting pressure" in concern.text for concern in findings.concerns)
+    assert not findings.concerns
 
     rows = pd.concat(files.values()).query("35 <= age <= 75 and trestbps > 0")
     rows = rows.dropna(subset=["thalach", "exang", "oldpeak"]).assign(

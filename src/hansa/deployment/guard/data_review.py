@@ -150,6 +150,8 @@ class DataReviewer:
             return Comparison()
 
         history = self._query_history.list_definitions(offer.data)
+        if not history and not self._query_history.has_answered(offer.data):
+            return Comparison()  # the output checker covers a single approval
         return Comparison(threshold, tuple(each for each in history if each.digest != definitions.digest))
 
     def _is_covered(self, offer: Offer, earlier: DataReview | None, *, has_same_shape: bool) -> bool:

@@ -124,6 +124,10 @@ class QueryHistory:
         definitions = (query.definitions for query in queries if query.definitions and is_exact(policy, query))
         return list(dict.fromkeys(definitions))
 
+    def has_answered(self, data: str) -> bool:
+        """Return whether the node has answered any query on a dataset."""
+        return bool(self._list_answered(data))
+
     def resolve_earlier_queries(self) -> None:
         """Add the columns that they read to the queries that an earlier release recorded only as the plan spelled them."""
         queries = self._ledger.queries

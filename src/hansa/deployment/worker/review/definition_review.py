@@ -43,11 +43,6 @@ def review_definitions(study: Study, table: Table, comparison: Comparison) -> De
     return DefinitionFindings(rows_read, tuple(rows), tuple(concerns), tuple(find_study_problems(study, table)))
 
 
-def get_subject(concern: Concern) -> str:
-    """Return the definition that a concern about a single study names, such as ``the cohort``."""
-    return concern.key.removesuffix(_INDIRECT).partition("/")[2]
-
-
 def _list_concerns(columns: StudyColumns, comparison: Comparison) -> list[Concern]:
     """Return the first concern about each definition, and about each earlier study."""
     sketcher = Sketcher(len(columns.table), columns.table.persons)
