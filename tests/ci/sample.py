@@ -29,6 +29,7 @@ GUARD = (
     "tests/core/test_message.py",
     "tests/deployment/audit_log/test_writer.py",
     "tests/deployment/bundles/test_runs.py",
+    "tests/deployment/bundles/test_sandbox.py",
     "tests/deployment/guard/",
     "tests/deployment/hub/test_result_holds.py",
     "tests/deployment/identity/",

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final, Literal, final
 
 from hansa.config import schema
+from hansa.config.sandbox import Sandbox
 from hansa.config.units import in_bytes, in_seconds
 from hansa.errors import ConfigError
 
@@ -49,6 +50,8 @@ class Program:
         finish_timeout: seconds for the code after the script's loop, such as a final test; 0 for no limit.
         nvflare: whether ``import nvflare`` resolves to Hansa's implementation of NVFlare's Client API, even where NVFlare
             is installed.
+        sandbox: confines the command with bubblewrap, without which it then does not start. With None, it has all the rights
+            of the user who runs Hansa.
     """
 
     command: tuple[str, ...]
@@ -63,6 +66,7 @@ class Program:
     max_size: Annotated[int, schema.Text(in_bytes)] = field(default=0, kw_only=True)
     finish_timeout: Seconds = field(default=300.0, kw_only=True)
     nvflare: bool = field(default=False, kw_only=True)
+    sandbox: Sandbox | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if not self.command or isinstance(self.command, str):
@@ -76,7 +80,12 @@ class Program:
         """Return the program with its folders resolved against ``base``."""
         base = base.resolve()
         exchange = str(base / self.exchange) if self.exchange else ""
-        return replace(self, folder=str(base / self.folder), exchange=exchange)
+
+        sandbox = self.sandbox
+        if sandbox is not None:
+            sandbox = replace(sandbox, read=tuple(str(base / os.path.expanduser(path)) for path in sandbox.read))
+
+        return replace(self, folder=str(base / self.folder), exchange=exchange, sandbox=sandbox)
 
 
 def read_program(name: str, value: Program | Mapping[str, Any] | Sequence[Any]) -> Program:

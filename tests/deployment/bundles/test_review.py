@@ -91,7 +91,7 @@ def test_ordinary_text_is_unchanged():
 @pytest.mark.parametrize(
     ("table", "message"),
     [
-        ("enabled = true", r"line 2: \[bundles\] enabled = true needs a launcher"),
+        ('launcher = { command = ["{entry}"], sandbox = { net = true } }', "line 2: .*net"),
         ('launcher = { command = ["python", "train.py"] }', "must pass {entry}"),
         ('allow = ["abc"]', "64 hexadecimal"),
         ('max_size = "1GB"', "between 1 and"),

@@ -44,7 +44,7 @@ def require_acceptable(
     if not settings.enabled:
         raise PolicyRefused(
             "node.toml: [bundles] enabled = false does not allow code that comes with a plan; the node's owner can set"
-            " it to true and name a launcher"
+            " it to true"
         )
     if plan.bundle in settings.deny:
         raise PolicyRefused(f"node.toml: [bundles] deny lists the code bundle {plan.bundle[:19]}")
@@ -83,6 +83,10 @@ def explain_review(
     if not plan.bundle:
         return ""
 
+    # An earlier approval may have relied on the sandbox.
+    if settings.launcher is None and settings.choose_launcher().sandbox is None:
+        return "this node has no sandbox, so it asks for every run until it has one, or [bundles] names a launcher"
+
     approved = table.read_approval(offer.submitter, offer.data, plan.bundle)  # its approved references, or None
     unlisted = _list_unlisted(plan, code)
     if plan.bundle in settings.allow:  # this covers all of the bundle's code, but no initial model
@@ -116,7 +120,7 @@ def make_entries(settings: BundleSettings, offer: Offer, programs: Mapping[str, 
     """Return the entries of a worker's binding with which it launches the node's programs, and an accepted offer's bundle."""
     if not isinstance(offer, OfferWithBundle) or not settings.enabled:
         return {PROGRAMS: schema.write(programs)}
-    return {BUNDLE: offer.bundle, PROGRAMS: schema.write({**programs, LAUNCHER: settings.launcher})}
+    return {BUNDLE: offer.bundle, PROGRAMS: schema.write({**programs, LAUNCHER: settings.choose_launcher()})}
 
 
 def _list_unlisted(plan: Described, code: Collection[str]) -> list[str]:

@@ -119,7 +119,7 @@ def find_pending_bundle(
 
     allowlist = list_code(offer.data, offer.submitter, plan.summary.protocol)
     reason = explain_review(settings, runs.bundles, offer, plan, code=allowlist)
-    launcher = () if settings.launcher is None else settings.launcher.command
+    launcher = settings.choose_launcher().command
     baseline = runs.bundles.find_baseline(offer.submitter, offer.data)
     return PendingBundle(
         bundle=offer.bundle,

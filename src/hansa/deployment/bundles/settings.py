@@ -9,6 +9,7 @@ from typing import Annotated, final
 from hansa.config import schema
 from hansa.config.bundles.format import DIGEST, MAX_BYTES, MAX_FILES
 from hansa.config.programs import ENTRY, Program
+from hansa.config.sandbox import Sandbox, find_sandbox_problem
 from hansa.config.units import in_bytes
 from hansa.errors import ConfigError
 
@@ -20,7 +21,8 @@ class BundleSettings:
 
     Args:
         enabled: whether the node accepts plans with a bundle.
-        launcher: starts an approved bundle, and is its only sandbox. ``{entry}`` in its command stands for a Python file.
+        launcher: starts an approved bundle. ``{entry}`` in its command stands for a Python file. By default it is Hansa's
+            own Python, in a sandbox if this machine can make one.
         allow: the digests of bundles that count as approved, for every submitter and dataset.
         deny: the digests of bundles that are refused, even if they were approved before.
         max_size, max_files: the limits of one bundle.
@@ -43,8 +45,6 @@ class BundleSettings:
                     )
 
         example = f'launcher = {{ command = ["python", "{ENTRY}"] }}'
-        if self.enabled and self.launcher is None:
-            errors.append(f"enabled = true needs a launcher, such as {example}")
         if self.launcher is not None and not any(ENTRY in argument for argument in self.launcher.command):
             errors.append(f"launcher must pass {ENTRY} to Python, as in {example}")
 
@@ -54,6 +54,28 @@ class BundleSettings:
             errors.append(f"max_files must be between 1 and {MAX_FILES}, not {self.max_files}")
         if errors:
             raise ConfigError("\n".join(errors))
+
+    def choose_launcher(self) -> Program:
+        """Return the owner's launcher, or else the default."""
+        if self.launcher is not None:
+            return self.launcher
+        return Program(("{python}", ENTRY), sandbox=None if find_sandbox_problem() else Sandbox())
+
+    def describe_confinement(self) -> str:
+        """Tell the owner what approved code can reach."""
+        sandbox = self.choose_launcher().sandbox
+        if sandbox is None:
+            risk = "can read and change everything that the node can, including its keys and other datasets"
+            if self.launcher is None:
+                return f"The code is not confined ({find_sandbox_problem()}), so it {risk}."
+            return f"Unless your launcher confines it, the code {risk}."
+
+        if problem := find_sandbox_problem():
+            return f"The code cannot start, because its launcher needs a sandbox and {problem}."
+
+        readable = ", ".join(("its Python environment", *sandbox.read))
+        network = "It can use the network, and so send the data anywhere." if sandbox.network else "It has no network."
+        return f"The code runs in a sandbox, and can read only {readable} and the run's dataset. {network}"
 
     def resolve_paths(self, base: Path) -> BundleSettings:
         """Return the settings with the launcher's folders resolved against ``base``."""

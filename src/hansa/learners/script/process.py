@@ -289,8 +289,9 @@ class ScriptProcess:
         except (OSError, ConfigError) as error:
             raise Fault("cannot be launched", str(error)) from None
 
+        command = [substitute(argument, values) for argument in program.command]
         spec: dict[str, Any] = {
-            "command": [substitute(argument, values) for argument in program.command],
+            "command": self._confine(command),
             "cancel": [substitute(argument, values) for argument in program.cancel],
             "environment": self._build_environment(values),
             "folder": program.folder or None,
@@ -314,6 +315,22 @@ class ScriptProcess:
             self._start_guardian(spec)
         except OSError as error:
             raise Fault("cannot be launched", str(error)) from None
+
+    def _confine(self, command: list[str]) -> list[str]:
+        """Return the command line within the program's sandbox, if it has one."""
+        sandbox = self._program.sandbox
+        if sandbox is None:
+            return command
+
+        # Only the owner writes a dataset's options, so every absolute path among them belongs to that dataset.
+        data = [
+            Path(value) for value in self._options.values() if isinstance(value, str | Path) and os.path.isabs(value)
+        ]
+
+        run = self._site.run
+        writable = [folder for folder in (self._folder.path, run.driver_folder) if folder is not None]
+        home = None if run.exchange is None else run.exchange.parent
+        return sandbox.confine(command, data=data, writable=writable, home=home)
 
     def _copy_client(self) -> None:
         """Copy ``hansa.client`` into the exchange folder, so that the script's environment does not need Hansa."""

@@ -36,7 +36,7 @@ from hansa.deployment.operations.doctor.machine import (
     check_spool,
 )
 from hansa.deployment.operations.doctor.network import check_clock_via_hub, check_port, check_remote_hub
-from hansa.deployment.operations.doctor.policy import check_policy
+from hansa.deployment.operations.doctor.policy import check_launcher, check_policy
 from hansa.deployment.operations.doctor.storage import check_storage
 from hansa.deployment.operations.doctor.witness import check_cosigned_checkpoints, check_witnessed_log
 from hansa.errors import ConfigError, HansaError
@@ -102,6 +102,7 @@ def check_node(home: Path, *, codebook: Mapping[str, Any] | None = None) -> Iter
     yield from check_memory_limit(home, settings.limits.memory)
     yield check_gpus(settings.limits.gpus)
     yield from check_policy(settings)
+    yield from check_launcher(settings.bundles)
     yield from check_oidc(settings.oidc, home, settings.route)
 
     allowed = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.allowlist)
