@@ -16,6 +16,7 @@ from hansa.core.tensor import Array
 from hansa.presentation.accounting import Accounting
 from hansa.presentation.answer_view import make_view
 from hansa.presentation.plain_text import format_answer
+from hansa.presentation.rounded_numbers import read_cell
 
 if TYPE_CHECKING:
     from hansa.presentation.figure import Figure
@@ -36,8 +37,8 @@ class Answer(Message, frozen=True, omit_defaults=True):
         notes: scalar results, by name.
         remarks: sentences that qualify the answer, such as an approximation or a fit that did not converge; see
             :attr:`sentences`.
-        texts: for some columns, one text per row that replaces the number in output: a date, or an integer that
-            float64 cannot hold. An empty text keeps the number.
+        texts: for some columns, one text per row that replaces the number in output: a date, an integer that
+            float64 cannot hold, or the digits of a rounded number, such as ``~80``. An empty text keeps the number.
         accounting: the rows that were read, excluded and used, and the sites that contributed. It is unset, and so false,
             under DP noise and in a run with a machine of 0.3.0; a remark then says so.
         kind: what the table holds, such as ``"regression"``, from which a report chooses its plots; empty if unspecified.
@@ -127,8 +128,9 @@ class Answer(Message, frozen=True, omit_defaults=True):
             table[name] = np.array(values)
 
         for name, texts in (self.texts or {}).items():
-            cells = [text or value for text, value in zip(texts, columns[name], strict=True)]
-            table[name] = np.array(cells, object)
+            cells = list(map(read_cell, columns[name], texts))
+            if any(isinstance(cell, str) for cell in cells):
+                table[name] = np.array(cells, object)
         return table
 
     # Exports and plots are imported when they are used, because a node that only answers queries needs none of them.

@@ -78,7 +78,7 @@ def _render_answer(
     plot_suffices = bool(charts) and (len(answer.rows) > _MAX_OPEN_ROWS or answer.kind == "meta_analysis")
     is_folded = short_form is not None or plot_suffices
 
-    notes = "; ".join(f"{name.replace('_', ' ')}: {format_cell(value)}" for name, value in answer.notes.items())
+    notes = "; ".join(f"{name.replace('_', ' ')}: {format_cell(value)}" for name, value in answer.marked_notes.items())
     remarks = answer.remarks if short_form is None else [*answer.remarks, *short_form.remarks]
     small_print = paragraphs([notes, _describe_accounting(answer), " ".join(dict.fromkeys(remarks))], "faint")
 

@@ -10,6 +10,7 @@ import msgspec
 
 from hansa.core.renames.columns import to_standard_columns
 from hansa.presentation.accounting import Accounting
+from hansa.presentation.rounded_numbers import MARK, Rounded, read_cell, stays_exact
 
 TablePath: TypeAlias = tuple[str, ...]
 """The names that lead from an answer to one of its nested tables; empty for the answer itself."""
@@ -46,7 +47,23 @@ class AnswerView(msgspec.Struct, frozen=True):
         """Return a column, with NaN where it is suppressed; all NaN if there is no such column."""
         if name not in self.names:
             return [math.nan] * len(self.rows)
-        return self.values[self.names.index(name)]
+
+        values = self.values[self.names.index(name)]
+        if name not in self.texts:
+            return values
+
+        cells = map(read_cell, values, self.texts[name])
+        return [cell if isinstance(cell, Rounded) else value for cell, value in zip(cells, values, strict=True)]
+
+    @property
+    def marked_notes(self) -> dict[str, float]:
+        """The notes, which have no texts of their own. They are rounded whenever a cell is."""
+        notes = dict(self.notes)
+        if any(text.startswith(MARK) for column in self.texts.values() for text in column):
+            for name, value in notes.items():
+                if math.isfinite(value) and not stays_exact(name, value):
+                    notes[name] = Rounded.of(value, f"{MARK}{value:.12g}")
+        return notes
 
     def get_matrix(self, names: Sequence[str] | None = None) -> list[tuple[float, ...]]:
         """Return the values of the named columns, or of all, by row."""
@@ -58,7 +75,7 @@ class AnswerView(msgspec.Struct, frozen=True):
         columns = []
         for name, values in zip(self.names, self.values, strict=True):
             texts = self.texts.get(name, [""] * len(values))
-            columns.append([text or value for text, value in zip(texts, values, strict=True)])
+            columns.append(list(map(read_cell, values, texts)))
         return columns
 
     def is_covariance(self, name: str) -> bool:

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from hansa.config.built_in_entries import QUERIES
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.number_formats import format_interval, format_p_value
+from hansa.presentation.rounded_numbers import Rounded
 
 MODEL_KINDS: Final = tuple(name for name, query in QUERIES.items() if query.is_model)
 INTERCEPT: Final = "(intercept)"
@@ -45,12 +46,16 @@ def name_scale(answer: AnswerView) -> str:
 
 def list_effects(answer: AnswerView) -> list[Effect]:
     """Return each row's effect."""
-    is_ratio = bool(name_ratio(answer))
+    ratio = name_ratio(answer).replace(" ", "_")
+    linear = answer.get_matrix(["coefficient", "low", "high"])
+    ratios = answer.get_matrix([ratio, f"{ratio}_low", f"{ratio}_high"])
+
     effects = []
-    for label, (coefficient, low, high) in zip(
-        answer.rows, answer.get_matrix(["coefficient", "low", "high"]), strict=True
-    ):
-        shown = [_exponentiate(value) if is_ratio else value for value in (coefficient, low, high)]
+    for label, (coefficient, low, high), own_ratios in zip(answer.rows, linear, ratios, strict=True):
+        shown = [_exponentiate(value) if ratio else value for value in (coefficient, low, high)]
+        if isinstance(own_ratios[0], Rounded):  # the exponential of a rounded coefficient has wrong digits
+            shown = list(own_ratios)
+            coefficient, low, high = (math.log(value) if value else -math.inf for value in shown)
         effects.append(Effect(format_term(label), coefficient, low, high, format_interval(*shown)))
     return effects
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from hansa.presentation.rounded_numbers import Rounded
+
 DASH: Final = "–"
 """The text of a cell that has no value."""
 
@@ -25,11 +27,18 @@ def format_cell(cell: float | str, digits: int = 6) -> str:
     """
     if isinstance(cell, str):
         return cell
+    if isinstance(cell, Rounded):
+        return cell.text
     if math.isnan(cell):
         return DASH
 
     is_large = 10 ** min(digits, 5) <= abs(cell) < 1e16
     return f"{cell:,.0f}" if is_large else f"{cell:.{digits}g}"
+
+
+def format_decimals(value: float, decimals: int) -> str:
+    """Format a number with a fixed number of decimals, unless it is rounded and so has its own."""
+    return value.text if isinstance(value, Rounded) else f"{value:.{decimals}f}"
 
 
 def format_estimate(value: float) -> str:
@@ -38,6 +47,9 @@ def format_estimate(value: float) -> str:
     >>> [format_estimate(value) for value in (3.4807, 0.0631, 141.84, 3e9, math.inf)]
     ['3.48', '0.063', '141.8', '3e+09', '∞']
     """
+    if isinstance(value, Rounded):
+        return value.text
+
     magnitude = abs(value)
     if math.isnan(value):
         return DASH
@@ -67,6 +79,8 @@ def format_p_value(p_value: float) -> str:
     """
     if math.isnan(p_value):
         return DASH
+    if isinstance(p_value, Rounded) and p_value >= 0.001:
+        return p_value.text
     return "<0.001" if p_value < 0.001 else f"{p_value:.3f}"
 
 

@@ -8,6 +8,7 @@ import textwrap
 from typing import Final
 
 from hansa.presentation.answer_view import AnswerView, TablePath, format_path
+from hansa.presentation.rounded_numbers import Rounded
 
 MAX_WIDTH: Final = 120
 """The width at which a table continues below, with its row labels repeated."""
@@ -28,7 +29,7 @@ def _list_blocks(answer: AnswerView, path: TablePath, complete: bool) -> list[st
     """Return the text of an answer, followed by those of its further tables."""
     lines = [f"== {format_path(path)} =="] if path else []
     lines += _format_table(answer)
-    lines += [f"{name}: {_format_cell(value)}" for name, value in answer.notes.items()]
+    lines += [f"{name}: {_format_cell(value)}" for name, value in answer.marked_notes.items()]
     if answer.accounting:
         lines.append(str(answer.accounting))
     lines += answer.remarks
@@ -79,6 +80,8 @@ def _format_table(answer: AnswerView) -> list[str]:
 def _format_cell(cell: float | str) -> str:
     if isinstance(cell, str):
         return cell
+    if isinstance(cell, Rounded):
+        return cell.text
     if math.isnan(cell):
         return "-"
     if 1e5 <= abs(cell) < 1e16:  # six digits would print a count or a timestamp inexactly

@@ -81,7 +81,7 @@ def render_answer(run: SavedRun, at: str) -> Markup:
     if answer.kind in _STACKED_KINDS:
         return question + render_for_report(answer, query) + _render_download(run, at) + file_locations
 
-    notes = [(key.replace("_", " "), format_cell(value), "") for key, value in answer.notes.items()]
+    notes = [(key.replace("_", " "), format_cell(value), "") for key, value in answer.marked_notes.items()]
     summary = figures(notes) + _render_accounting(run) + paragraphs(answer.remarks, "faint")
     numbers = render_table(answer) + _render_download(run, at)
     main = render_macro(_TEMPLATE, "side_by_side", draw_table(answer, query), numbers)

@@ -154,10 +154,11 @@ def test_a_group_that_only_one_site_has_is_withheld():
 
 
 @pytest.mark.slow
-def test_a_group_must_not_leave_out_only_a_few_rows():
+def test_a_group_may_leave_out_only_a_few_rows():
     frame = PATIENTS.assign(flag=np.where(np.arange(len(PATIENTS)) % 200 == 0, None, "usual"))
-    with pytest.raises(HansaError, match=f"flag=usual leaves out fewer than min_rows = {POLICY.min_rows}"):
-        ask_nodes(Statistics(("age",), by="flag"), frame=frame, cohort={"older": "age >= 55"})
+    answer = ask_nodes(Statistics(("age",), by="flag"), frame=frame, cohort={"older": "age >= 55"})
+    expected = frame.age[frame.flag.notna() & (frame.age >= 55)].mean()
+    assert answer.tables["flag=usual"]["mean"]["age"] == pytest.approx(expected)
 
 
 def test_a_stored_column_hides_the_alias_site():

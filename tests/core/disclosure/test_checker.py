@@ -106,11 +106,10 @@ def test_cell_with_a_dominant_weight_is_suppressed():
     assert not pool(lenient, [WARDS], [site])["count"].any()
 
 
-def test_subset_may_not_leave_out_a_few_rows():
+def test_subset_may_leave_out_a_few_rows():
     first_ward = Subset("rows", lambda site: site.values == 0, excluded=lambda site: site.values != 0)
     assert pool(POOLED, [first_ward], [make_site(40, 5)])["rows"] == 40
-    with pytest.raises(DisclosureError, match="leave out fewer than min_rows = 5"):
-        pool(POOLED, [first_ward], [make_site(40, 4)])
+    assert pool(POOLED, [first_ward], [make_site(40, 4)])["rows"] == 40
 
 
 def test_indicators_of_all_other_wards_isolate_a_small_one():

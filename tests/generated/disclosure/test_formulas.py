@@ -20,13 +20,17 @@ pytestmark = pytest.mark.slow
         ("room + room:rare", "has the same value"),
         ("room + room:I(1 - rare)", "has the same value"),
         ("I(1 / (age - 96.999))", "nearly all of the variance"),
-        ("log(96 - age)", "leave out fewer"),
-        ("room + offset(log(96 - age))", "leave out fewer"),
         ("ns(age, knots=[50, 90], lower_bound=30, upper_bound=99)", "90 < age"),
     ],
 )
 def test_a_formula_that_sets_the_patient_apart_is_refused(terms, reason):
     assert reason in ask(Regression(formula=f"cd4 ~ {terms}", ridge=1e-6))
+
+
+@pytest.mark.parametrize("terms", ["log(96 - age)", "room + offset(log(96 - age))"])
+def test_a_formula_that_leaves_the_patient_out_does_not_depend_on_her_values(terms):
+    first, second = (ask(Regression(formula=f"cd4 ~ {terms}"), 0, secrets) for secrets in (0, 1))
+    assert first["coefficient"] == pytest.approx(second["coefficient"])
 
 
 def test_the_policy_sees_the_columns_and_the_arithmetic_of_a_formula():

@@ -10,6 +10,7 @@ from functools import cache
 from itertools import cycle
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import hansa as hs
@@ -126,15 +127,11 @@ def test_oracle_finds_the_leak_without_a_threshold(name, monkeypatch):
     assert find_leak(for_all_worlds(lambda world, secrets: ask_approved(SINGLES[name], world, secrets)))
 
 
-@pytest.mark.parametrize("layout", ["plain", "visits"])
-def test_cohort_that_leaves_out_one_person_is_refused_even_if_approved(layout):
-    assert "leaves out fewer than min_rows" in ask_approved(in_cohort("age <> 97"), layout=layout)
-
-
-def test_site_scope_withholds_the_site_whose_cohort_leaves_out_one_person():
-    answer = ask_approved(in_cohort("age <> 97"), aggregation="site")
-    assert answer["count"]["cd4"] == 240
-    assert any("1 of the parties withheld" in sentence for sentence in answer.sentences)
+@pytest.mark.parametrize("aggregation", ["secure", "site", "mean"])
+def test_approved_cohort_may_leave_out_one_person(aggregation):
+    patients = pd.concat(make_tables(0, 0, "plain").values())
+    answer = ask_approved(in_cohort("age <> 97"), aggregation=aggregation)
+    assert answer["mean"]["cd4"] == pytest.approx(patients.cd4[patients.age != 97].mean())
 
 
 def test_filter_does_not_tell_whether_a_patient_has_a_value():

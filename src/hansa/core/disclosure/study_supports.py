@@ -1,7 +1,7 @@
 """The supports that every exact query gets if its plan defines a cohort or variables.
 
 A query's own supports take its table as given. These judge what the plan's author did to that table: which rows the cohort
-keeps and leaves out, at how many sites, and whether a variable blows a few people's values up.
+keeps, at how many sites, and whether a variable blows a few people's values up.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import numpy as np
 from hansa.core.disclosure.extremes import MAGNITUDES, is_dominated, tally_magnitudes
 from hansa.core.disclosure.rules import Criteria
 from hansa.core.disclosure.supports import DisclosureError, Source, Support
-from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.tensor import Array
 
@@ -23,10 +22,10 @@ from hansa.core.tensor import Array
 @final
 @dataclass(frozen=True)
 class Cohort(Support[Source]):
-    """The rows that a plan's criteria select. Neither they nor the rest may be few, since the whole table can be queried too.
+    """The rows that a plan's criteria select. They must not be few.
 
     Args:
-        count_excluded: returns the number of people with a row that the criteria exclude.
+        count_excluded: returns the number of people with a row that the criteria exclude. Only a server of 0.4.0 judges it.
         description: the rows, as an error names them.
     """
 
@@ -42,19 +41,13 @@ class Cohort(Support[Source]):
         return np.array([included, self.count_excluded(source)], np.float64)
 
     def assess(self, tally: Array, criteria: Criteria) -> Array:
-        included, excluded = np.rint(tally)
+        included, _ = np.rint(tally)
 
         # An empty cohort must look like a small one, or a filter could test whether anyone has a value.
         if included < criteria.min_rows:
             raise DisclosureError(
                 f"too few rows: {self.description} has fewer than min_rows = {criteria.min_rows}",
                 remedy="relax a criterion",
-            )
-        if find_small_cells(excluded, criteria.min_rows):
-            raise DisclosureError(
-                f"{self.description} leaves out fewer than min_rows = {criteria.min_rows} rows, which its difference from a query"
-                " on all rows would reveal",
-                remedy="remove the criteria, or make them stricter",
             )
         return self.pass_all()
 

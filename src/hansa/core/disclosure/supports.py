@@ -147,7 +147,8 @@ class Subset(Support[Source]):
     Args:
         rows: returns the mask of the rows.
         description: the rows, as an error names them.
-        excluded: returns the mask of the complement: the rows that the plan's levels or groups leave out.
+        excluded: returns the mask of the complement: the rows that the plan's levels or groups leave out. Only a server
+            of 0.4.0 judges their number.
         parameters: the number of parameters that are fitted to the rows.
         levels: the largest number of levels of a categorical column.
         bins: the largest number of bins into which a column is divided.
@@ -174,7 +175,7 @@ class Subset(Support[Source]):
         return np.append(included, excluded)
 
     def assess(self, tally: Array, criteria: Criteria) -> Array:
-        people, weight, squares, excluded = tally
+        people, weight, squares, _ = tally
         people = np.rint(people)
         min_rows = criteria.min_rows
 
@@ -184,12 +185,6 @@ class Subset(Support[Source]):
             raise DisclosureError(
                 f"one of the {self.description} may hold more than half of their weight, and the result would reveal it",
                 remedy="if the weights count people, the nodes' owners can set check_dominance = false",
-            )
-        if criteria.check_complements and find_small_cells(np.rint(excluded), min_rows):
-            raise DisclosureError(
-                f"the query's levels or groups leave out fewer than min_rows = {min_rows} rows, which its difference from"
-                " a query on all rows would reveal",
-                remedy="list the levels or groups to use and leave out one more, or ask the owners to correct rare values",
             )
         return np.asarray(people)
 

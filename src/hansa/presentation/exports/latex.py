@@ -153,5 +153,6 @@ def _format_cell(cell: float | str) -> str:
     text = format_cell(cell, _DIGITS)
     scientific = re.fullmatch(r"(.+)e([-+]\d+)", text)
     if scientific:
-        return rf"${scientific[1]} \times 10^{{{int(scientific[2])}}}$"
+        mantissa = scientific[1].replace("~", r"{\sim}")
+        return rf"${mantissa} \times 10^{{{int(scientific[2])}}}$"
     return escape(text.replace("-", "−"))

@@ -49,7 +49,7 @@ def is_missing(cell: float | str) -> bool:
 
 def make_sheet(answer: AnswerView, path: TablePath = ()) -> Sheet:
     """Return an answer's own table, without its further ones."""
-    notes = list(answer.notes.items())
+    notes = list(answer.marked_notes.items())
     if answer.accounting is not None:
         notes += [(step, math.nan if count is None else count) for step, count in answer.accounting.list_counts()]
 

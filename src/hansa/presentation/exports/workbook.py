@@ -16,6 +16,7 @@ from typing import Any, Final
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.exports.sheets import Sheet, is_missing, list_sheets, make_unique
 from hansa.presentation.number_formats import DASH, explain_mark
+from hansa.presentation.rounded_numbers import MARK, Rounded
 
 _CREATED: Final = datetime(1980, 1, 1, tzinfo=UTC)
 """A fixed date, so that equal answers give equal files."""
@@ -73,12 +74,22 @@ def _add_worksheet(workbook: Any, sheet: Sheet, tab: str) -> None:
     for row, cells in enumerate(rows):
         text_format = heading_format if has_header and row == 0 else value_format
         for column, cell in enumerate(cells):
-            if not isinstance(cell, str) and math.isfinite(cell):
+            if isinstance(cell, Rounded):
+                worksheet.write_number(row, column, cell, workbook.add_format({"num_format": _describe_digits(cell)}))
+            elif not isinstance(cell, str) and math.isfinite(cell):
                 worksheet.write_number(row, column, _ExactNumber(cell))
             elif cell != "":
                 # Excel has no infinite numbers, so they become text too. A lone surrogate cannot be encoded.
                 text = DASH if is_missing(cell) else str(cell).encode(errors="replace").decode()
                 worksheet.write_string(row, column, text, text_format if column else label_format)
+
+
+def _describe_digits(number: Rounded) -> str:
+    """Return the number format with which Excel shows a rounded number's mark and digits."""
+    mantissa, _, exponent = number.text.partition("e")
+    _, point, decimals = mantissa.partition(".")
+    digits = "0" + point + "0" * len(decimals) + ("E+0" if exponent else "")
+    return f'"{MARK}"{digits};"{MARK}"-{digits}'
 
 
 def _set_widths(worksheet: Any, sheet: Sheet) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,6 +11,7 @@ from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.number_formats import format_cell
 from hansa.presentation.plots.basic import make_bars, make_heatmap, make_histogram, make_intervals
 from hansa.presentation.plots.chart import Chart
+from hansa.presentation.rounded_numbers import Rounded
 
 
 def plot_columns(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
@@ -47,7 +49,7 @@ def plot_statistics(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
 
 def _get_unit(answer: AnswerView, row: int) -> str:
     """Return the axis label of a row that holds dates, whose text has a hyphen that is no minus sign; else nothing."""
-    if any("-" in texts[row][1:] for texts in answer.texts.values()):
+    if any(re.search(r"\d-", texts[row]) for texts in answer.texts.values()):
         return "days since 1970"
     return ""
 
@@ -70,16 +72,17 @@ def plot_correlation(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
 
 def plot_contingency(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot the counts as a heat map."""
-    return [make_heatmap("Counts", answer.rows, answer.names, answer.get_matrix(), format_cell)]
+    return [make_heatmap("Counts", answer.rows, answer.names, answer.get_matrix(answer.names), format_cell)]
 
 
 def plot_components(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot the explained variance, which is the answer's last row, and the loadings in the rows before it."""
-    *loadings, ratios = answer.get_matrix()
+    *loadings, ratios = answer.get_matrix(answer.names)
+    ratio_format = "~{:.0%}" if any(isinstance(ratio, Rounded) for ratio in ratios) else "{:.1%}"
     names = [name.replace("component ", "PC") for name in answer.names]
 
     return [
-        make_bars("Explained variance", names, ratios, "{:.1%}".format),
+        make_bars("Explained variance", names, ratios, ratio_format.format),
         make_heatmap("Loadings", answer.rows[:-1], names, loadings, "{:.2f}".format, full=1),
     ]
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.effects import INTERCEPT, Effect, list_effects, name_ratio, name_scale
-from hansa.presentation.number_formats import format_estimate, format_p_value, state_p_value
+from hansa.presentation.number_formats import format_decimals, format_estimate, format_p_value, state_p_value
 from hansa.presentation.plots.chart import (
     BLUE,
     REFERENCE_LINE,
@@ -71,15 +71,15 @@ def plot_meta_analysis(answer: AnswerView, settings: Mapping[str, Any]) -> list[
     for effect, weight, tau2 in zip(list_effects(answer), weights, answer.get_column("tau2"), strict=True):
         if 0 <= weight < math.inf:
             marker_size = max(3.0, 13 * math.sqrt(weight / largest_weight))
-            rows.append(_Row(effect, f"{weight:.1f}%", marker_size))
+            rows.append(_Row(effect, f"{format_decimals(weight, 1)}%", marker_size))
         else:
             # A site without an estimate has no weight either.
             is_pooled = not math.isnan(effect.coefficient)
             rows.append(_Row(effect, "", is_pooled=is_pooled))
             if not math.isnan(tau2) and effect.label != "fixed":
-                variances.append(f"{format_estimate(round(tau2, 8))} ({effect.label})")
+                variances.append(f"{format_estimate(0.0 if tau2 < 5e-9 else tau2)} ({effect.label})")
 
-    footer = [_describe_heterogeneity(answer.notes)]
+    footer = [_describe_heterogeneity(answer.marked_notes)]
     if variances:
         footer.append(f"Between-site variance: τ² = {', '.join(variances)}")
 

@@ -67,7 +67,7 @@ def _draw(answer: AnswerView, times: Sequence[float], groups: Mapping[str, str],
     axes.set(ylim=(0, 1), xlabel=make_label(x_label), ylabel="Survival probability")
     axes.grid(axis="y")
 
-    p_value = answer.notes.get("p_value", math.nan)
+    p_value = answer.marked_notes.get("p_value", math.nan)
     if not math.isnan(p_value):
         axes.annotate(f"Log-rank {state_p_value(p_value)}", (8, 8), xycoords="axes points")
 
