@@ -81,7 +81,7 @@ def test_code_reaches_only_what_the_owner_grants(bubblewrap, tmp_path, launcher,
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         model = drive(scenario(server.getsockname()[1]), patience=300.0)
-    assert {name for name, value in zip(ATTEMPTS, model, strict=True) if value} == expected
+    assert {name for name, value in zip(ATTEMPTS, model.flat, strict=True) if value} == expected
 
 
 @pytest.mark.parametrize("readable", ["site", "link"])
