@@ -120,11 +120,10 @@ def test_law_of_the_network_applies_the_same_rules():
     laws.runs_over_a_network(plan, table.partition(hs.data.ByColumn(table.party)))
 
 
-def test_small_site_is_named():
-    run = ask(Statistics(("age",)), defaults="0.5", west=4)
+def test_small_site_is_mentioned():
+    run = ask(Statistics(("age",)), defaults="0.5", west=4).raise_if_failed()
 
-    assert run.status == "failed" and "fails" in run.rehearsal[0]
-    assert "north" not in find_line(run, "west", "min_site_rows")
+    assert find_line(run, "2 of 3 sites", "min_site_rows")
 
 
 def test_cohort_that_leaves_out_one_person_raises_no_warning():

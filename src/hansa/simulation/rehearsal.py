@@ -171,7 +171,7 @@ def _list_answer_losses(answer: AnswerView) -> Iterator[str]:
             missing.setdefault(" ".join(table.remarks), []).append(name)
         elif table.kind not in COLLECTIONS:  # a collection repeats the failures of its parts
             for remark in table.remarks:
-                if _MIN_ROWS in remark:
+                if _MIN_ROWS in remark or "min_site_rows" in remark:
                     changed.setdefault(remark, []).append(name)
 
     named = {name for names in (*missing.values(), *changed.values()) for name in names}

@@ -12,6 +12,7 @@ import numpy as np
 from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.analytics import spelling_rules
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
+from hansa.analytics.disclosure.small_sites import ROLL_CALL, answer_roll_call
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup, RoundSetup
 from hansa.analytics.table import SITE, Table
 from hansa.analytics.vectors import Shapes, count_elements, flatten
@@ -89,8 +90,13 @@ def compute_tallies(setup: QuerySetup, data: PartyRows, state: PublicState) -> R
     """Return a party's tallies of the requested supports, and the criteria by which it wants them judged."""
     table = open_table(setup, data, state)
     checker = get_checker(data.shard, setup.min_rows)
+    if setup.has_roll_call(state) and checker.is_small_site(table):
+        return _add_nothing(checker, setup.list_shapes(state, parties=1))
+
     tallies = checker.tally(setup.list_requested(state), table)
-    _check_columns(setup, data, table)
+    checker = _check_columns(setup, data, table)
+    if setup.has_roll_call(state):
+        tallies[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
     return ReleasedSums({FLAGS: checker.criteria.to_flags(), **tallies})
 
 
@@ -99,6 +105,10 @@ def compute_sums(round: RoundSetup, data: PartyRows) -> ReleasedSums:
     setup = round.setup
     state = round.state
     table = open_table(setup, data, state)
+    checker = get_checker(data.shard, setup.min_rows)
+    if setup.has_roll_call(state) and checker.is_small_site(table):
+        return _add_nothing(checker, setup.list_shapes(state, round.parties))
+
     sums = _compute_query_sums(round, data, table)
 
     if state.asks_for_spellings:
@@ -113,7 +123,6 @@ def compute_sums(round: RoundSetup, data: PartyRows) -> ReleasedSums:
     if sums.get(PARTIAL):
         return ReleasedSums(sums | census.make_empty_sums())
 
-    checker = get_checker(data.shard, setup.min_rows)
     rules = checker.criteria if setup.checks_outputs else Criteria(min_rows=1)
     judges_locally = not setup.is_secure or checker.rules.scope == "site"
     return ReleasedSums(sums | census.compute_sums(table, rules, judges_locally=judges_locally))
@@ -166,6 +175,12 @@ def require_allowed(setup: QuerySetup, data: PartyRows, state: PublicState) -> N
         checker.require_allowed_findings(setup.list_supports(state), state.findings)
 
 
+def _add_nothing(checker: OutputChecker, shapes: Shapes) -> ReleasedSums:
+    """Return the sums of a site that has fewer than ``min_site_rows`` people."""
+    zeros = {name: np.zeros(shape) for name, shape in shapes.items()}
+    return ReleasedSums({**zeros, ROLL_CALL: answer_roll_call(checker.min_parties, is_small=True)})
+
+
 def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dict[str, Array]:
     """Return the query's own sums as the output checker releases them, and those of the checker."""
     setup = round.setup
@@ -185,6 +200,8 @@ def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dic
 
     pooled = state.findings if setup.is_secure else None
     release = checker.release(sums, round.supports, table, pooled)
+    if setup.has_roll_call(state):
+        release.sums[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
     return {**release.sums, FLAGS: checker.criteria.to_flags(), PARTIAL: np.array(float(release.is_partial))}
 
 

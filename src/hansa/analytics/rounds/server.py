@@ -16,6 +16,7 @@ from hansa.analytics.accounting.census import withhold_counts, withhold_totals
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
+from hansa.analytics.disclosure.small_sites import describe_small_sites, require_enough_sites
 from hansa.analytics.factors.level_guesses import encode_labels
 from hansa.analytics.noise import Noise, describe_noise
 from hansa.analytics.query import (
@@ -82,6 +83,8 @@ def add_findings(setup: QuerySetup, state: PublicState, tallies: Sums) -> Public
     if not setup.pools_tallies:
         return state
 
+    require_enough_sites(tallies)
+
     unknown = [support for support in setup.list_supports(state) if support.name not in state.findings]
     findings = {support.name: support.pass_all() for support in unknown}
 
@@ -114,6 +117,8 @@ def finish_round(
     Raises:
         RunError: the query has no answer on this data.
     """
+    require_enough_sites(total)
+
     rules, has_followed_rules = _settle_spelling_rules(state, total)
     if not has_followed_rules:
         note = "the query restarts, because the parties spell categories differently"
@@ -127,6 +132,7 @@ def finish_round(
         next_state = dataclasses.replace(_carry_over(setup, state, result), spelling_rules=rules)
         return NextRound(next_state, accounting)
 
+    result = result.with_remarks(*describe_small_sites(total))
     if setup.has_noise:
         result = replace(result, remarks=[describe_noise(noise), *result.sentences])
 

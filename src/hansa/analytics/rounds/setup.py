@@ -15,6 +15,7 @@ from hansa.analytics.attrition import Attrition
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.declarations import list_indicators
 from hansa.analytics.disclosure.output_checks import CHECKER_SHAPES, PublicState
+from hansa.analytics.disclosure.small_sites import ROLL_CALL, ROLL_CALL_SIZE
 from hansa.analytics.query import Query
 from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.table import Table
@@ -125,10 +126,15 @@ class QuerySetup:
         flow = RowFlow(self.study.criteria, selection, applies_weights=not is_attrition)
         return Census(flow, self._labels, slots=parties if self.counts_by_site else 1, is_noisy=self.has_noise)
 
+    def has_roll_call(self, state: PublicState) -> bool:
+        """Return whether the exchanges count the sites that are too small to add anything."""
+        return state.peers_have_0_5 and self.checks_outputs
+
     def list_shapes(self, state: PublicState, parties: int) -> Shapes:
         """Return the shapes of the sums that are sent in an exchange."""
+        roll_call: Shapes = {ROLL_CALL: (ROLL_CALL_SIZE,)} if self.has_roll_call(state) else {}
         if state.requested:
-            return output_checks.list_tally_shapes(self.list_requested(state))
+            return {**output_checks.list_tally_shapes(self.list_requested(state)), **roll_call}
 
         shapes = dict(self.query.shapes(state.query))
         if not self.has_noise:
@@ -141,7 +147,7 @@ class QuerySetup:
         census = self.plan_census(state, parties)
         if census is not None:
             shapes.update(census.shapes)
-        return shapes
+        return {**shapes, **roll_call}
 
     def choose_range(self, state: PublicState) -> SumRange:
         """Return the range in which an exchange's sums are encoded."""

@@ -266,16 +266,18 @@ class OutputChecker:
             return None
         return findings
 
-    def _require_site_size(self, source: RowSource) -> None:
-        """Raise ``PolicyRefused`` if the site has some rows, but fewer than ``min_site_rows``."""
-        minimum = self.rules.min_site_rows
-        if not minimum:
-            return
+    def is_small_site(self, source: RowSource) -> bool:
+        """Return whether the site has some rows, but fewer than ``min_site_rows``."""
+        if not self.rules.min_site_rows:
+            return False
 
-        # A refusal because of a small cohort would tell the submitter which site has the rare rows.
+        # If a small cohort counted, the submitter could find out which site has the rare rows.
         site = source.before_criteria() if isinstance(source, FilteredSource) else source
-        people = count_people(site.persons, np.ones(len(site), bool))
-        if 0 < people < minimum:
+        return 0 < count_people(site.persons, np.ones(len(site), bool)) < self.rules.min_site_rows
+
+    def _require_site_size(self, source: RowSource) -> None:
+        if self.is_small_site(source):
+            minimum = self.rules.min_site_rows
             raise PolicyRefused(f"[policy.disclosure] min_site_rows = {minimum} allows no exact query on this dataset")
 
     def _require_enough_sites(self, supports: Sequence[Support[Any]], findings: Findings) -> None:

@@ -31,7 +31,7 @@ class DisclosureRules:
     Args:
         scope: whose rows the rules count. ``"pooled"`` counts those of all sites in a secure sum, and so trusts the server,
             which sees the small counts and reports the outcome. ``"site"`` counts only this site's, and trusts no one.
-        min_site_rows: a site with fewer rows answers no exact query; 0 for no limit.
+        min_site_rows: a site with fewer rows adds nothing to an exact query; 0 for no limit.
         max_parameters_per_row: the largest number of a model's parameters per row; 0 for no limit.
         max_levels: the largest number of levels of a categorical column; 0 for no limit.
         max_levels_per_row: the largest number of levels or bins per row; 0 for no limit.
@@ -55,7 +55,7 @@ class DisclosureRules:
     min_site_rows: int = setting(
         5,
         is_lower,
-        "with fewer rows, this site answers no exact query",
+        "with fewer rows, this site adds nothing to an exact query",
         risk="this site answers queries even if it has very few rows",
     )
     max_parameters_per_row: float = setting(
