@@ -29,10 +29,14 @@ _SYSTEM_PATHS: Final = (
     "/etc/localtime",
     "/etc/nsswitch.conf",
     "/etc/passwd",
+    "/etc/pki/ca-trust",
+    "/etc/pki/tls/certs",
+    "/etc/ssl/certs",
     "/sys/devices/system",
 )
 """What programs need of the operating system. The rest of ``/etc`` may hold credentials."""
-_NETWORK_PATHS: Final = ("/etc/resolv.conf", "/etc/ssl/certs", "/etc/pki/ca-trust", "/etc/pki/tls/certs")
+_CA_VARIABLES: Final = ("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")
+"""HTTP clients load these certificates even when they only read their cache."""
 _GPU_DEVICES: Final = ("nvidia*", "dri", "kfd", "dxg")
 _PROBE_TIMEOUT: Final = 60.0
 
@@ -70,10 +74,11 @@ class Sandbox:
         options += ["--proc", "/proc", "--dev", "/dev"]
         options += ["--dir", "/tmp", "--unsetenv", "TMPDIR", "--dir", str(Path.home())]  # noqa: S108 - the sandbox's own
         readable = [*map(Path, (*_SYSTEM_PATHS, *self.read)), *_list_python_paths(home), *data]
+        readable += [Path(os.environ[name]).absolute() for name in _CA_VARIABLES if os.environ.get(name)]
 
         if self.network:
             options.append("--share-net")
-            readable += map(Path, _NETWORK_PATHS)
+            readable.append(Path("/etc/resolv.conf"))
         else:
             # torchrun looks up the machine's name, and Hugging Face's libraries retry for minutes before they use a cache.
             options += ["--hostname", "localhost", "--setenv", "HF_HUB_OFFLINE", "1"]

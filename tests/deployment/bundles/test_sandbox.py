@@ -96,6 +96,11 @@ def test_home_stays_hidden_in_a_readable_folder(bubblewrap, tmp_path, readable):
     assert subprocess.check_output(command, text=True).split() == ["notes.txt", "rows.csv"]
 
 
+def test_certificates_that_the_environment_names_are_readable(bubblewrap, tmp_path, monkeypatch):
+    monkeypatch.setenv("SSL_CERT_FILE", str(write(tmp_path, {"ca.pem": "ours"}) / "ca.pem"))
+    assert subprocess.check_output(Sandbox().confine(["sh", "-c", 'cat "$SSL_CERT_FILE"'])) == b"ours"
+
+
 def test_node_without_a_sandbox_says_so_and_asks_for_every_run(tmp_path, monkeypatch):
     monkeypatch.setattr("hansa.deployment.bundles.settings.find_sandbox_problem", lambda: "bubblewrap is not installed")
     bundles = BundleSettings(enabled=True)
