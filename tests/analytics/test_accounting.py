@@ -27,7 +27,7 @@ from hansa.simulation import Crash, FaultPlan
 from hansa.simulation.engine.party import SimulatedParty
 from tests.analytics.test_categories import SECURE, ask, read_apart
 from tests.deployment.federation import drive
-from tests.generated.disclosure.hospitals import SITES, make_plan, simulate_at_nodes
+from tests.generated.disclosure.hospitals import SITES
 from tests.generated.disclosure.test_real_nodes import make_policy, start_hospitals
 from tests.generated.sampling import sample
 
@@ -156,23 +156,21 @@ def with_gaps(rows_by_column):
 
 
 @pytest.mark.parametrize("aggregation", [SECURE, hs.mean()], ids=["secure", "plain"])
-def test_small_count_is_withheld_with_the_total_that_would_reveal_it(aggregation):
-    answer = ask(Statistics(("age",)), with_gaps({"age": 2}), 5, aggregation)
-    assert answer["count"]["age"] == answer.accounting.rows_used == 598
-    assert answer.accounting.rows_read is None
-    assert answer.accounting.left_out == [Exclusion("a missing value in age", None)]
-    assert "600" not in str(answer)
+def test_number_of_missing_values_is_no_secret(aggregation):
+    data = with_gaps({"age": 2})
+    accounting = ask(Statistics(("age",)), data, 5, aggregation).accounting
+    assert (accounting.rows_read, accounting.rows_used) == (600, 598)
+    assert accounting.left_out == [Exclusion("a missing value in age", 2)]
 
-    # All rows are used here, but their number minus the count of a column would be small.
-    accounting = ask(Statistics(("age", "months")), with_gaps({"age": 2}), 5, aggregation).accounting
-    assert accounting.rows_read is accounting.rows_used is None
+    assert ask(Statistics(("age", "months")), data, 5, aggregation).accounting.rows_used == 600
+    assert ask(analytics.DataQuality(("age", "months")), data, 5, aggregation)["missing"] == {"age": 2, "months": 0}
 
 
-def test_server_of_a_plain_sum_sees_no_small_count_and_nothing_that_reveals_it():
-    run = hs.simulate(hs.Plan(Analysis(query=Histogram("age", (50.0,)))), with_gaps({"age": 2}), record=("server",))
-    sent = [message.delta.array.tolist() for message in run.view("server").of(Contribution)]
-    (from_north,) = [numbers for numbers in sent if 198 in numbers]
-    assert 2 not in from_north and 200 not in from_north
+def test_server_of_a_plain_sum_sees_no_small_cohort_and_nothing_that_reveals_it():
+    plan = hs.Plan(Analysis(query=Attrition()), cohort={"recorded": "age IS NOT NULL"})
+    run = hs.simulate(plan, with_gaps({"age": 197}), record=("server",))
+    sent = {number for message in run.view("server").of(Contribution) for number in message.delta.array.tolist()}
+    assert 200 in sent and not sent & {3, 197}
 
 
 def test_rows_used_do_not_reveal_a_rare_value_that_the_answer_omits():
@@ -190,22 +188,20 @@ def test_no_subtraction_recovers_a_withheld_count(hide_empty_cells):
     for parts in itertools.product((0, 1, 4, 30), repeat=5):
         counts = np.array([sum(parts), *parts], float)
         withheld = flow.find_withheld(RowCounts(counts, counts, np.zeros(0)), rules)
-        assert withheld[(counts > 0) & (counts < 5)].all()
+        is_small = 0 < counts[USED] < 5 or (counts[USED] == 0 and hide_empty_cells)
+        assert withheld.any() == withheld[USED] == is_small
 
-        # If the rows read are shown, each group's withheld counts follow only as a sum, of several and not a small one.
-        assert withheld[READ] or not withheld[USED]
-        for group in (flow.criteria_positions, flow.reason_positions):
-            hidden = counts[group][withheld[group]]
-            assert withheld[READ] or len(hidden) == 0 or (len(hidden) > 1 and hidden.sum() >= 5)
+        # If the rows read are shown, the withheld counts follow only as a sum, of several and not a small one.
+        hidden = counts[withheld]
+        assert withheld[READ] or len(hidden) == 0 or (len(hidden) > 1 and hidden.sum() >= 5)
 
 
-def test_many_rows_of_one_person_are_a_small_count():
-    sites = {site: rows[["age"]].assign(mrn=range(200), dose=1.0 * rows.months) for site, rows in draw_sites().items()}
-    sites["north"].loc[:11, ["mrn", "dose"]] = [0, np.nan]
-    run = simulate_at_nodes(make_plan(Statistics(("dose",))), hs.data.load(sites, person="mrn"))
+def test_many_rows_of_one_person_are_a_small_cohort():
+    sites = {site: rows[["age"]].assign(mrn=range(200)) for site, rows in draw_sites().items()}
+    sites["north"].loc[:11, ["mrn", "age"]] = [0, 97]
+    accounting = ask(Attrition(), hs.data.load(sites, person="mrn"), cohort={"oldest": "age > 95"}).accounting
 
-    accounting = run.results["server"].accounting
-    assert (accounting.rows_read, accounting.left_out[0].rows, accounting.rows_used) == (None, None, 588)
+    assert (accounting.rows_read, accounting.excluded[0].rows, accounting.rows_used) == (600, None, None)
 
 
 def test_noisy_answer_has_a_remark_in_place_of_counts():
@@ -315,12 +311,12 @@ def test_site_whose_rows_are_all_excluded_does_not_contribute(name):
     assert accounting.contributing_sites == 2
 
 
-def test_attrition_hides_the_steps_around_a_small_one():
+def test_attrition_shows_a_small_step_and_hides_a_small_cohort():
     sites = {site: pd.DataFrame({"age": np.arange(100)}) for site in SITES}
-    cohort = {"first": "age >= 20", "small": "age <> 50", "complement": "age < 90"}
+    cohort = {"first": "age >= 20", "small": "age <> 50", "nearly all": "age = 90", "none": "age > 0"}
     answer = ask(Attrition(), hs.data.load(sites), cohort=cohort)
-    np.testing.assert_array_equal(answer.columns["total"], [300, 240, np.nan, 207])
-    assert [step.rows for step in answer.accounting.excluded] == [60, None, None]
+    np.testing.assert_array_equal(answer.columns["total"], [300, 240, 237, np.nan, np.nan])
+    assert [step.rows for step in answer.accounting.excluded] == [60, 3, None, None]
 
 
 def test_attrition_under_differential_privacy_is_noisy():

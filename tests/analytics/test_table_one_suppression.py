@@ -6,10 +6,9 @@ each suppressed count could have another value.
 
 import numpy as np
 import pytest
-from scipy import optimize
+from scipy import optimize, stats
 
 from hansa.analytics import TableOne
-from hansa.core.disclosure import DisclosureError
 from tests.analytics.simulation import ask
 from tests.ci.seed import choose
 
@@ -75,6 +74,11 @@ class Reader:
             self.equations.append((coefficients, value))
 
     def _read_column(self, column):
+        for label, count in self.answer[column].items():
+            if " or " in label and label.endswith(" n"):
+                name, merged = label.removesuffix(" n").split("=")
+                self._know(self.select(name, merged.split(" or "), column), count)
+
         for name, categories in CATEGORIES.items():
             self._know(self.select(name, categories, column), self.answer[column]["rows"])
             self._know(self.select(name, ["missing"], column), self.get_shown(name, "missing", column))
@@ -103,11 +107,6 @@ def count_rows(rows, name, category, column):
     return (values.isna() if category == "missing" else values == category).sum()
 
 
-def can_be_mean(mean, count, tolerance):
-    """Return whether some sum of ``count`` integers has this mean."""
-    return count > 0 and abs(round(mean * count) / count - mean) <= tolerance
-
-
 def list_leaks(rows, answer, min_rows, shares_missing_rows):
     """Return the suppressed counts that the reader recovers, and check that every small one is suppressed."""
     reader = Reader(answer, shares_missing_rows)
@@ -118,18 +117,11 @@ def list_leaks(rows, answer, min_rows, shares_missing_rows):
                 count = count_rows(rows, name, category, column)
                 shown = reader.get_shown(name, category, column)
                 if not np.isnan(shown):
-                    assert shown == count and not 0 < count < min_rows
+                    assert shown == count and (category == "missing" or not 0 < count < min_rows)
                     continue
-
-                # A test would be one more equation.
-                assert np.isnan(
-                    [tests[answer.tables["tests"].rows.index(name)] for tests in answer.tables["tests"].values]
-                ).all()
 
                 lowest, highest = reader.find_range(reader.select(name, [category], column))
                 candidates = range(lowest, highest + 1)
-                if name == "bmi":
-                    candidates = filter_by_mean(candidates, answer[column], count)
 
                 # A variable that gives way to a finer one is suppressed whole, even where that one shows the same rows.
                 gives_way = name == "late" or (name == "bmi" and shares_missing_rows)
@@ -138,34 +130,24 @@ def list_leaks(rows, answer, min_rows, shares_missing_rows):
     return leaks
 
 
-def filter_by_mean(candidates, column, missing):
-    """Return the numbers of missing values for which the mean of the integers in bmi is possible."""
-    mean = column["bmi mean"]
-    if np.isnan(mean):
-        return candidates
-
-    # The reader takes the mean for as coarse as its digits allow. Quartiles between integers would tell the count modulo 4.
-    step = next((step for step in (2, 1, 0.5, 0.2, 0.1, 0.05) if abs(mean / step - round(mean / step)) < 1e-9), 0)
-    has_fractions = any(column[f"bmi q{level}"] % 1 > 0 for level in (25, 50, 75))
-    return [
-        candidate
-        for candidate in candidates
-        if can_be_mean(mean, column["rows"] - candidate, step / 2 + 1e-12)
-        and not (has_fractions and (candidate - missing) % 4)
-    ]
+def assert_tests_follow_from_shown_counts(answer):
+    """Any other test would be one more equation."""
+    for name in LEVELS:
+        shown = answer.to_pandas().filter(regex=f"^{name}=.* n$", axis=0).dropna().to_numpy()[:, 1:]
+        p_value = answer.tables["tests"]["p_value"][name]
+        if not np.isnan(p_value):
+            assert p_value == pytest.approx(stats.chi2_contingency(shown[shown.any(axis=1)], correction=False).pvalue)
 
 
 def find_leaks(seed, at_nodes):
     rows = draw_rows(seed)
     query = TableOne((*LEVELS, "bmi"), "arm", levels=LEVELS, groups=tuple(rows.arm.unique()))
     min_rows = 10 if at_nodes else 5
-    try:
-        answer = ask(query, rows, secure=True, min_rows=min_rows, at_nodes=at_nodes)
-    except DisclosureError:
-        # The levels late = yes and stage = ii then differ in a few rows.
-        assert 0 < (rows.stage == "iv").sum() < min_rows
-        return []
-    return list_leaks(rows, answer, min_rows, shares_missing_rows=seed % 2)
+    answer = ask(query, rows, secure=True, min_rows=min_rows, at_nodes=at_nodes)
+    leaks = list_leaks(rows, answer, min_rows, shares_missing_rows=seed % 2)
+    if not leaks:
+        assert_tests_follow_from_shown_counts(answer)
+    return leaks
 
 
 @pytest.mark.parametrize("seed", choose([*range(60), 85, 142], 2))
@@ -179,9 +161,8 @@ def test_no_suppressed_count_can_be_recomputed(seed, at_nodes):
     [
         ("suppression.add_complementary_cells", lambda _, hidden, *__: hidden),
         ("suppression._suppress_linked_variables", lambda *_, **__: None),
-        ("summaries._round_to", lambda value, _: value),
     ],
-    ids=["complements", "linked variables", "rounding"],
+    ids=["complements", "linked variables"],
 )
 def test_the_reader_succeeds_without_a_defence(defence, replacement, monkeypatch):
     monkeypatch.setattr(f"hansa.analytics.table_one.{defence}", replacement)
@@ -200,3 +181,57 @@ def test_a_nearly_constant_group_takes_another_with_it():
         assert [np.isnan(answer[column][line]) for column in answer.names] == [False, True, False, True]
     assert np.isnan(answer.tables["tests"].values).all()
     assert answer.tables["formatted"].get_texts("arm=c") == ["60", "*", "*"]
+
+
+def make_trial():
+    rng = np.random.default_rng(0)
+    columns = {"bmi": rng.normal(27, 4, 300), "grade": rng.choice([1.0, 2.0, 3.0], 300, p=[0.2, 0.5, 0.3])}
+    return pd.DataFrame({"hospital": ["north", "south", "west"] * 100, "arm": ["a", "b"] * 150, **columns})
+
+
+def test_one_missing_value_costs_nothing():
+    rows = make_trial()
+    rows.loc[0, ["bmi", "grade"]] = np.nan
+    query = TableOne(("bmi",), "arm", categorical=("grade",))
+    answer, exact = ask(query, rows, at_nodes=True), ask(query, rows)
+
+    np.testing.assert_allclose(answer.values, exact.values)
+    for name in ("p_value", "smd"):
+        assert answer.tables["tests"][name] == pytest.approx(exact.tables["tests"][name])
+
+
+def test_weight_of_one_row_with_a_missing_value_stays_hidden():
+    rows = make_trial().assign(iptw=np.linspace(1.234, 2, 300))
+    rows.loc[0, ["bmi", "grade"]] = np.nan
+    column = ask(TableOne(("bmi",), "arm", categorical=("grade",)), rows, at_nodes=True, weight="iptw")["arm=a"]
+
+    assert np.isnan([column["bmi missing"], column["grade missing"]]).all()
+    assert abs(column["rows"] - sum(column[f"grade={grade} n"] for grade in (1, 2, 3)) - 1.234) > 0.01
+
+
+@pytest.mark.parametrize(
+    ("with_grade_4", "partner", "label"), [([1], 1, "1 or other"), ([1, *range(2, 26, 2)], 3, "3 or 4")]
+)
+def test_rare_level_or_small_cell_is_merged(with_grade_4, partner, label):
+    rows = make_trial()
+    rows.loc[with_grade_4, "grade"] = 4
+    rows.loc[0, "grade"] = np.nan
+    answer = ask(TableOne((), "arm", categorical=("grade",)), rows, at_nodes=True)
+
+    expected = pd.crosstab(rows.grade.replace(4, partner), rows.arm)
+    assert answer["arm=b"][f"grade={label} n"] == expected.loc[partner, "b"]
+    assert answer["all"]["grade missing"] == 1
+    assert answer.tables["tests"]["p_value"]["grade"] == pytest.approx(stats.chi2_contingency(expected).pvalue)
+    assert "*" not in str(answer.tables["formatted"]) and "Levels of grade" in str(answer)
+
+
+@pytest.mark.parametrize("categorical", [("grade",), ("grade", "high")])
+def test_related_variable_costs_only_its_own_groups(categorical):
+    rows = make_trial()
+    rows["high"] = 1 * (rows.grade > 1)
+    rows.loc[:1, ["grade", "high"]] = 1
+    table = ask(TableOne(("high", "bmi"), "arm", categorical=categorical), rows, at_nodes=True).to_pandas()
+
+    is_of_flag = table.index.str.startswith("high") & (table.index != "high missing")
+    assert table[~is_of_flag].notna().all(axis=None)
+    assert table.loc[is_of_flag, ["arm=a", "arm=b"]].isna().all(axis=None)

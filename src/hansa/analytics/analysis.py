@@ -109,8 +109,8 @@ class Analysis(Protocol):
     - Small cells are suppressed: no count or mean in an answer is based on 1 to ``min_rows - 1`` rows, and the margins of
       its table do not reveal one (complementary suppression). A regression, correlation or PCA fails if a variable, or a
       combination of flags, singles out so few rows.
-    - An exact answer has an :class:`~hansa.analytics.Accounting` of its rows and sites, whose small counts are suppressed too,
-      and a remark on each label of the plan that some party lacks.
+    - An exact answer has an :class:`~hansa.analytics.Accounting` of its rows and sites, and a remark on each label of the plan
+      that some party lacks. The numbers of excluded rows and of missing values are no secret.
     - With ``mean()``, where the server sees local sums, each party applies these rules to its own rows, and sends zeros for
       what fails. The query fails if fewer than the quorum withheld nothing. For a regression a party needs 10 rows per
       coefficient, because with fewer the sums of a few rounds can be solved for the rows.

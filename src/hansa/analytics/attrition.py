@@ -8,7 +8,7 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.analytics.accounting.row_counts import READ, USED, RowFlow
+from hansa.analytics.accounting.row_counts import READ, RowFlow
 from hansa.analytics.noise import Noise, add_uncertainty
 from hansa.analytics.options import Groupable
 from hansa.analytics.query import Answer, State, Sums
@@ -97,8 +97,5 @@ class Attrition(Groupable):
 def _count_remaining(flow: RowFlow, counts: Array) -> list[float]:
     """Return the rows before the first criterion and after each; NaN where they do not follow from the visible counts."""
     excluded = counts[flow.criteria_positions]
-    from_start = counts[READ] - np.append(0, excluded.cumsum())
-    from_end = counts[USED] + np.append(excluded[::-1].cumsum()[::-1], 0)
-
-    remaining: list[float] = np.where(np.isnan(from_start), from_end, from_start).tolist()
+    remaining: list[float] = (counts[READ] - np.append(0, excluded.cumsum())).tolist()
     return remaining

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, TypeAlias, final
+from typing import TypeAlias, final
 
 import numpy as np
 
@@ -14,7 +13,6 @@ from hansa.core.disclosure.tallies import count_people
 from hansa.core.tensor import Array
 
 AnswerColumns: TypeAlias = Mapping[str, Sequence[float]]
-RowMask: TypeAlias = Callable[[Table], Array]
 
 
 @final
@@ -25,7 +23,7 @@ class RowFilter:
     Args:
         reason: a phrase that completes "left out for", such as "a missing value in age".
         keeps: returns the mask of the rows to which the reason does not apply.
-        tests_labels: whether the plan chooses the values that are kept. A count of zero then tells that no row has another.
+        tests_labels: whether the plan chooses the values that are kept. Its rows are counted like any others.
     """
 
     reason: str
@@ -52,12 +50,11 @@ class RowSelection:
 
     def count_outside_subsets(self, table: Table, is_used: Array) -> Array:
         """Return, for each subset, the number of people who have a used row outside it."""
-        if isinstance(self.subsets, _RowsWithNumbers) and table.persons is None:
-            has_number = table.find_numbers(self.subsets.names)
-            if has_number.all():
-                return np.zeros(len(self.subsets))
-            return np.asarray((is_used[:, None] & ~has_number).sum(axis=0), float)
-        return np.array([count_people(table.persons, is_used & ~subset(table)) for subset in self.subsets], float)
+        outside = np.zeros(len(self.subsets))
+        for index, subset in enumerate(self.subsets):
+            if subset is not _find_all_rows:
+                outside[index] = count_people(table.persons, is_used & ~subset(table))
+        return outside
 
 
 def has_suppressed_value(columns: AnswerColumns, rows_used: int, min_rows: int) -> bool:
@@ -108,20 +105,10 @@ def select_available_cases(names: Sequence[str]) -> RowSelection:
         return np.asarray(table.find_numbers(names).any(axis=1))
 
     any_value = RowFilter("missing values in all of the columns", find_any_value)
-    return RowSelection([any_value], subsets=_RowsWithNumbers(names))
+
+    # A machine of 0.4.0 expects the count of one subset for each column.
+    return RowSelection([any_value], subsets=[_find_all_rows] * len(names))
 
 
-@final
-@dataclass(frozen=True)
-class _RowsWithNumbers(Sequence[RowMask]):
-    """For each column, the subset of the rows that have a number in it. They can be found all at once."""
-
-    names: Sequence[str]
-
-    def __len__(self) -> int:
-        return len(self.names)
-
-    def __getitem__(self, index: Any) -> Any:
-        if isinstance(index, slice):
-            return _RowsWithNumbers(self.names[index])
-        return partial(find_numbers, name=self.names[index])
+def _find_all_rows(table: Table) -> Array:
+    return np.ones(len(table), bool)

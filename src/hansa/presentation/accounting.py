@@ -34,7 +34,7 @@ class AbsentLabel(msgspec.Struct, frozen=True):
 class Accounting(msgspec.Struct, frozen=True, kw_only=True):
     """The rows and sites behind an answer. The rows read are the sum of those excluded, left out and used.
 
-    A count is None if it is withheld: it is below ``min_rows``, or the others would reveal one that is. Rows are counted
+    A count is None if it is withheld: it would reveal a small cell, such as fewer than ``min_rows`` used rows. Rows are counted
     without their weights.
 
     >>> print(Accounting(rows_read=920, excluded=[Exclusion("adults", 25)], rows_used=895, sites=4, contributing_sites=4))

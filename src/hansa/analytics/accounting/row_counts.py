@@ -4,9 +4,8 @@ The counts form one vector, in the order of a flow diagram::
 
     read | one per criterion | a missing or zero weight | one per filter of the query | used
 
-The first is the sum of the others, so hiding a small count alone would achieve nothing. The size of the cohort may be known
-from another query, so the criteria and the query's own reasons each get their complementary suppression. Where one of these
-two groups has no count that could serve as a complement, the number of rows read is withheld instead.
+The numbers of excluded rows and of missing values are no secret. Only the rows that are used can be a small cell. The first
+count is the sum of the others, so the last steps are then withheld too.
 """
 
 from __future__ import annotations
@@ -120,50 +119,14 @@ class RowFlow:
 
     def find_withheld(self, counts: RowCounts, rules: Criteria) -> Array:
         """Return the mask of the counts that may not be shown under the output checker's ``rules``."""
-        min_rows = rules.min_rows
+        is_few = counts.people < rules.min_rows
+        withheld = np.zeros(self.size, bool)
 
-        withheld = find_small_cells(counts.people, min_rows)
-        if rules.hide_empty_cells:
-            withheld |= self._find_revealing_zeros(rules) & (counts.people == 0)
-        if find_small_cells(counts.people_outside, min_rows).any():
-            withheld[USED] = True
+        if is_few[USED] and (counts.people[USED] > 0 or rules.hide_empty_cells):
+            # The rows that remain after a step are few as well, unless a later step excludes many.
+            last_large_step = np.flatnonzero(~is_few).max(initial=READ)
+            withheld[last_large_step:] = True
 
-        if not withheld.any():  # there is nothing that complements would have to protect
-            return withheld
-
-        for group in (self.criteria_positions, self.reason_positions):
-            withheld[group] = _add_complements(counts.people[group], withheld[group], min_rows)
-            if _is_revealed_by_total(counts.people[group], withheld[group], min_rows):
-                withheld[READ] = True
-
-        withheld[READ] |= withheld[USED]
+        if find_small_cells(counts.people_outside, rules.min_rows).any():
+            withheld[[READ, USED]] = True
         return withheld
-
-    def _find_revealing_zeros(self, rules: Criteria) -> Array:
-        """Return the mask of the counts in which a zero would answer whether anyone has a value that the plan names."""
-        is_revealing = np.zeros(self.size, bool)
-        is_revealing[self.criteria_positions] = True
-        is_revealing[USED] = True
-
-        # For levels, the rule `check_complements` has already ended the query unless the count is zero or large.
-        if not rules.check_complements:
-            tests_labels = [row_filter.tests_labels for row_filter in self.selection.filters]
-            is_revealing[self.reason_positions] = [False, *tests_labels]
-        return is_revealing
-
-
-def _is_revealed_by_total(people: Array, withheld: Array, min_rows: int) -> bool:
-    """Return whether the total of a group of counts would give away a withheld one, or a small sum of them."""
-    return bool(withheld.any() and (withheld.sum() == 1 or people[withheld].sum() < min_rows))
-
-
-def _add_complements(people: Array, withheld: Array, min_rows: int) -> Array:
-    """Return ``withheld`` with the smallest further counts that protect it from the group's total, as far as there are any.
-
-    Unlike in a table, an empty step is never chosen. It would hide nothing, and would suggest that the step removed rows.
-    """
-    withheld = withheld.copy()
-    for position in np.argsort(people, kind="stable"):
-        if people[position] > 0 and _is_revealed_by_total(people, withheld, min_rows):
-            withheld[position] = True
-    return withheld

@@ -25,6 +25,7 @@ from hansa.analytics.query import (
     State,
     Sums,
     declare_table,
+    get_suppressed,
     get_weighted,
     get_weights,
     if_weighted,
@@ -34,6 +35,7 @@ from hansa.analytics.query import (
 )
 from hansa.analytics.row_selection import RowSelection, require_all_columns
 from hansa.analytics.table import Table
+from hansa.analytics.vectors import snap_to_integers
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support
@@ -51,7 +53,8 @@ _CATEGORIES: Final = (*_FAULTS, "possible")
 class DataQuality(Groupable, Weightable):
     """The counts of missing and out-of-range values in each column.
 
-    If a count is suppressed, the column's next smallest is suppressed too, since the total would otherwise reveal it.
+    The number of missing values is no secret. If a count of values is suppressed, the column's next smallest is
+    suppressed too, since the total would otherwise reveal it.
 
     Args:
         columns: the column names.
@@ -62,7 +65,7 @@ class DataQuality(Groupable, Weightable):
     low: tuple[float, ...] = ()
     high: tuple[float, ...] = ()
 
-    cells: ClassVar[frozenset[str]] = frozenset({"rows", *_CATEGORIES})
+    cells: ClassVar[frozenset[str]] = frozenset({"rows", "below", "above", "possible"})
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 64
 
@@ -95,7 +98,10 @@ class DataQuality(Groupable, Weightable):
     def supports(self, state: State) -> Sequence[Support[Table]]:
         def list_members(table: Table, category: int) -> Array:
             members: Array = self._classify_rows(table)[category].T
-            return members
+
+            # Missing values need protection only if their sum is that of a few people's weights.
+            is_public = _CATEGORIES[category] == "missing" and table.weights is None
+            return np.zeros_like(members) if is_public else members
 
         # A site cannot withhold one count alone, because its others and their total would give it away.
         supports: list[Support[Table]] = [declare_table()]
@@ -132,18 +138,22 @@ class DataQuality(Groupable, Weightable):
     def next(self, state: State, total: Sums) -> Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         counts = np.array([total[name] for name in _CATEGORIES])
+        counts[0] = snap_to_integers(counts[0])
+        if "weight" in total:
+            counts[0, get_suppressed(total, "missing", (len(self.columns),))] = np.nan
 
         # Complementary suppression: the total and three categories determine the fourth. Where every empty cell is
         # suppressed, that would leave nothing of a clean column. The count of valid values, which no answer shows, is then
         # the complement, unless it is suppressed itself.
-        needs_complement = np.isnan(counts).any(axis=0)
+        of_values = counts[1:]  # a view, through which `counts` is updated
+        needs_complement = np.isnan(of_values).any(axis=0)
         if HIDES_EMPTY_CELLS in total:
-            counts[counts == 0] = np.nan
+            of_values[of_values == 0] = np.nan
             needs_complement = np.isnan(counts[_CATEGORIES.index("possible")])
 
         for column in np.flatnonzero(needs_complement):
-            smallest = np.where(counts[:, column] > 0, counts[:, column], np.inf).argmin()
-            counts[smallest, column] = np.nan
+            smallest = np.where(of_values[:, column] > 0, of_values[:, column], np.inf).argmin()
+            of_values[smallest, column] = np.nan
 
         rows = total["rows"]
         if "weight" in total:

@@ -41,16 +41,9 @@ def compute_linear_ranks(weight: Array, rows: Array, levels: Array) -> tuple[Arr
     return ranks, np.where(position - lower > 1e-9, position - lower, 0)
 
 
-def find_neighbours(bins: Bins, levels: Sequence[float], *, interpolates: bool = True) -> Neighbours:
-    """Return the bins that the search must narrow to points. ``bins`` must have rows.
-
-    Without ``interpolates``, a quantile is the smallest value that at least its fraction of the weight does not exceed.
-    """
+def find_neighbours(bins: Bins, levels: Sequence[float]) -> Neighbours:
+    """Return the bins that the search must narrow to points. ``bins`` must have rows."""
     weight = bins.weights.sum()
-    if not interpolates:
-        indices = bins.locate(weight * np.array(levels))
-        return Neighbours(indices, indices, np.zeros(len(levels)))
-
     ranks, fractions = compute_linear_ranks(weight, bins.rows.sum(), np.array(levels))
     lower, upper = np.split(bins.locate(ranks), 2)
     return Neighbours(lower, np.where(fractions > 0, upper, lower), fractions)

@@ -16,6 +16,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
+from itertools import compress
 from typing import ClassVar, Final, Literal, final
 
 import msgspec
@@ -35,6 +36,7 @@ from hansa.analytics.inference.events import is_coded_as_text
 from hansa.analytics.options import Weightable
 from hansa.analytics.query import (
     CHECKS_INFERENCE,
+    PARTIES_HAVE_0_5,
     Answer,
     State,
     Sums,
@@ -49,7 +51,7 @@ from hansa.analytics.ranks.statistics import format_bound, run_kruskal_wallis_te
 from hansa.analytics.row_selection import RowFilter, RowSelection, describe_missing
 from hansa.analytics.table import Table
 from hansa.analytics.table_one.summaries import QUARTILES, Summary, summarize_levels, summarize_values
-from hansa.analytics.table_one.suppression import JointCells, Layout, Rows
+from hansa.analytics.table_one.suppression import MISSING, JointCells, Layout, RelatedVariables, Rows
 from hansa.analytics.table_one.tables import build_answer
 from hansa.analytics.wide_sums import (
     FLOAT_LIMBS,
@@ -85,6 +87,7 @@ class _Progress(msgspec.Struct, frozen=True):
         weight_unit: a power of two near the mean sample weight; None if no party has weights.
         dates: the continuous variables that hold dates.
         summaries: those of all variables.
+        peers_have_0_5: whether all machines know the layout and the supports of that release.
     """
 
     stage: Literal["sizes", "cells", "ranks", "spacing"] = "sizes"
@@ -92,6 +95,7 @@ class _Progress(msgspec.Struct, frozen=True):
     weight_unit: float | None = None
     dates: list[str] = []
     summaries: list[Summary] = []
+    peers_have_0_5: bool = False
 
     @staticmethod
     def from_state(state: State) -> _Progress:
@@ -125,14 +129,15 @@ class TableOne(Weightable, FactorQuery):
     ``54.4 (9.0)``. Weights count as frequencies.
 
     With ``min_rows > 1`` the query needs secure aggregation. Small cells are then suppressed jointly, so that the table's
-    totals, percentages, means and tests do not reveal one.
+    totals, percentages, means and tests do not reveal one. Levels with such cells are merged if that leaves two lines
+    to compare. The number of missing values is no secret.
 
     Args:
         columns: the variables, in the table's order. A column of strings is categorical.
         by: the column with the groups, or ``"site"``; None for no groups. A row without a group is left out.
         categorical: the numeric columns that hold codes or flags. Those that ``columns`` does not list are added to it.
         levels: for some categorical columns, the levels to show. Otherwise those with at least ``min_rows`` rows are
-            discovered. Any other value counts as missing.
+            discovered. Any other value counts as missing, unless those values are a small cell.
         groups: the values of ``by`` to include. By default, all with at least ``min_rows`` rows.
     """
 
@@ -220,11 +225,15 @@ class TableOne(Weightable, FactorQuery):
             return [""]
         return [f"{self.by.removeprefix('@')}={format_level(level)}" for level in design.levels[self.by]]
 
-    def _make_layout(self, design: Design) -> Layout:
+    def _make_layout(self, design: Design, progress: _Progress) -> Layout:
+        levels = [design.levels.get(name, []) for name in self.columns]
+        further_categories = 2 if progress.peers_have_0_5 else 1
         return Layout(
-            sizes=[1 + len(design.levels[name]) if name in design.levels else 2 for name in self.columns],
+            sizes=[len(labels) + further_categories if labels else 2 for labels in levels],
             continuous=[self.columns.index(name) for name in self._list_continuous(design)],
             n_columns=1 + len(self._label_groups(design)),
+            ordered=[index for index, labels in enumerate(levels) if labels and format_level(labels[0])[:1].isdigit()],
+            separates_missing=progress.peers_have_0_5,
         )
 
     def _find_groups(self, table: Table, design: Design) -> Array:
@@ -234,16 +243,18 @@ class TableOne(Weightable, FactorQuery):
         groups[is_used] = 0 if self.by is None else codes[self.by]
         return groups
 
-    def _read_rows(self, table: Table, design: Design) -> Rows:
+    def _read_rows(self, table: Table, design: Design, layout: Layout) -> Rows:
         groups = self._find_groups(table, design)
         is_used = groups >= 0
         continuous = self._list_continuous(design)
         values = read_numeric_covariates(table, continuous)[is_used]
 
         categories = []
-        for name, lines in zip(self.columns, self._make_layout(design).lines, strict=True):
+        for name, lines in zip(self.columns, layout.lines, strict=True):
             if name in design.levels:
                 codes = encode_levels(table, name, design.levels[name])[is_used]
+                has_other_value = (codes < 0) & table.read_column(name).valid[is_used]
+                codes = np.where(has_other_value, len(design.levels[name]), codes)
             else:
                 codes = np.where(np.isnan(values[:, continuous.index(name)]), -1, 0)
             categories.append(np.where(codes < 0, lines.stop - 1, lines.start + codes))
@@ -253,8 +264,9 @@ class TableOne(Weightable, FactorQuery):
     # The rounds, as the parties and their output checkers see them.
 
     def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
-        stage = _Progress.from_state(state).stage
-        layout = self._make_layout(design)
+        progress = _Progress.from_state(state)
+        stage = progress.stage
+        layout = self._make_layout(design, progress)
         n_groups = layout.n_columns - 1
         n_continuous = len(layout.continuous)
 
@@ -274,7 +286,7 @@ class TableOne(Weightable, FactorQuery):
 
     def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
         progress = _Progress.from_state(state)
-        layout = self._make_layout(design)
+        layout = self._make_layout(design, progress)
         if progress.stage == "sizes":
             find_groups = partial(self._find_groups, design=design)
             groups = Cells[Table]("group rows", (layout.n_columns - 1,), find_groups, covers=("group rows", "sizes"))
@@ -282,32 +294,39 @@ class TableOne(Weightable, FactorQuery):
 
         supports: list[Support[Table]] = [self._declare_rows(design)]
         if progress.stage == "cells":
-            supports.append(JointCells("cells", layout, partial(self._read_rows, design=design)))
+            supports.append(JointCells("cells", layout, partial(self._read_rows, design=design, layout=layout)))
             if self.by is not None:
-                supports.append(self._declare_combinations(design))
+                supports.append(self._declare_combinations(design, progress))
         elif progress.stage == "ranks":
             supports.append(search.declare_counts())
         else:
             supports += _make_spacing(progress).declare(partial(self._split_by_column, design=design))
         return supports
 
-    def _declare_combinations(self, design: Design) -> Support[Table]:
-        """Return the support that rejects variables which differ in a few rows, since their counts would tell those rows' groups."""
+    def _declare_combinations(self, design: Design, progress: _Progress) -> Support[Table]:
+        """Return the support for variables that differ in a few rows, since their counts would tell those rows' groups."""
+        layout = self._make_layout(design, progress)
         labels = self._list_continuous(design)
+        origins = list(layout.continuous)
         categories = []
-        for name, lines in zip(self.columns, self._make_layout(design).lines, strict=True):
-            # As in a regression, the first level has no indicator. The cells' own suppression covers the missing values.
+        for name, lines in zip(self.columns, layout.lines, strict=True):
+            # As in a regression, the first level has no indicator.
             for index, level in enumerate(design.levels.get(name, [])[1:], start=1):
                 labels.append(f"{name}={format_level(level)}")
+                origins.append(self.columns.index(name))
                 categories.append(lines.start + index)
 
         def read_variables(table: Table) -> Array:
-            rows = self._read_rows(table, design)
+            rows = self._read_rows(table, design, layout)
             indicators = [(rows.categories == category).any(axis=1) for category in categories]
             variables = np.full((len(table), len(labels)), np.nan)
             variables[rows.is_used] = np.column_stack([np.nan_to_num(rows.values), *indicators])
             return variables
 
+        if progress.peers_have_0_5:
+            return RelatedVariables("related", layout, origins, read_variables, guards_inference=True)
+
+        # The finding that a machine of 0.4.0 expects cannot name a variable, so it can only refuse the whole table.
         return Combinations("combinations", labels, read_variables)
 
     def _split_by_column(self, table: Table, design: Design) -> Array:
@@ -322,7 +341,8 @@ class TableOne(Weightable, FactorQuery):
         if progress.stage == "sizes":
             return self._sum_sizes(table, design)
         if progress.stage == "cells":
-            return _sum_cells(self._read_rows(table, design), self._make_layout(design))
+            layout = self._make_layout(design, progress)
+            return _sum_cells(self._read_rows(table, design, layout), layout)
         if progress.stage == "spacing":
             return {}
 
@@ -354,6 +374,11 @@ class TableOne(Weightable, FactorQuery):
 
         if progress.stage == "cells":
             progress = replace(progress, summaries=self._summarize(design, progress, total))
+            for name in compress(self.columns, self._find_related(total)):
+                design = design.add_remarks(
+                    f"{name} is not shown by group, because other variables determine it in all but fewer than min_rows rows."
+                )
+
             if progress.continuous:
                 first_bins = search.start(len(progress.continuous), progress.weight_unit)
                 return replace(progress, stage="ranks").to_state(design, first_bins)
@@ -393,39 +418,49 @@ class TableOne(Weightable, FactorQuery):
             weight_unit = choose_weight_unit(sum(sizes), total["group rows"][has_rows].sum())
 
         dates = [name for name, flag in zip(self._list_continuous(design), total["dates"], strict=True) if flag > 0.5]
-        return _Progress("cells", [sum(sizes), *sizes], weight_unit, dates).to_state(design)
+        progress = _Progress(
+            "cells", [sum(sizes), *sizes], weight_unit, dates, peers_have_0_5=PARTIES_HAVE_0_5 in total
+        )
+        return progress.to_state(design)
+
+    def _find_related(self, total: Sums) -> Array:
+        """Return the mask of the variables that give way to nearly equal ones."""
+        return get_suppressed(total, "related", (len(self.columns),))
 
     def _summarize(self, design: Design, progress: _Progress, total: Sums) -> list[Summary]:
         """Return each variable's summary from the sums of the stage cells."""
-        layout = self._make_layout(design)
+        layout = self._make_layout(design, progress)
         finding = get_suppressed(total, "cells", (layout.n_categories + len(layout.continuous), layout.n_columns))
-        hidden_counts, hidden_moments = np.split(finding, [layout.n_categories])
+        hidden_counts, hidden_moments = np.split(finding.copy(), [layout.n_categories])
+
+        is_related = self._find_related(total)
+        hidden_moments[is_related[list(layout.continuous)], 1:] = True
+        for lines in compress(layout.lines, is_related):
+            hidden_counts[lines][:MISSING, 1:] = True
+
+        sizes = np.array(progress.sizes)
         counts = np.where(hidden_counts, np.nan, join_floats(np.moveaxis(total["counts"], -1, 0)))
 
         summaries = []
         for name, lines in zip(self.columns, layout.lines, strict=True):
             if name in design.levels:
                 levels = list(map(format_level, design.levels[name]))
-                summaries.append(summarize_levels(name, levels, counts[lines], self._label_groups(design)))
+                summaries.append(summarize_levels(name, levels, counts[lines], sizes, self._label_groups(design)))
                 continue
 
             index = self._list_continuous(design).index(name)
-            summary = summarize_values(
-                name,
-                counts[lines],
-                total["moments"][index],
-                hidden_moments[index],
-                unit=progress.weight_unit or 1.0,
-                min_rows=get_min_rows(total),
-            )
+            summary = summarize_values(name, counts[lines], total["moments"][index], hidden_moments[index])
             summaries.append(replace(summary, is_date=name in progress.dates))
         return summaries
 
     def _build_answer(self, design: Design, progress: _Progress) -> Answer:
-        remarks = list(design.remarks)
-        for name in self.columns:
-            if describe_rare_values(name) in remarks:
-                remarks.remove(describe_rare_values(name))
+        on_rare_values = set(map(describe_rare_values, self.columns))
+        remarks = [remark for remark in design.remarks if remark not in on_rare_values]
+        for summary in progress.summaries:
+            name = summary.name
+            if summary.hides_other_values:
+                continue
+            if describe_rare_values(name) in design.remarks:
                 remarks.append(f"Values of {name} that occur in fewer than min_rows rows count as missing.")
             if self.levels.get(name):
                 remarks.append(f"Values of {name} other than the listed levels count as missing.")
@@ -459,10 +494,7 @@ def _find_quartiles(summary: Summary, bins: search.Bins) -> dict[int, tuple[sear
     quartiles = {}
     for column in np.flatnonzero(~np.isnan(summary.means)).tolist():
         column_bins = bins.select_group(column - 1) if column else bins
-
-        # The fraction of an interpolation would tell the number of values modulo 4.
-        neighbours = order_statistics.find_neighbours(column_bins, QUARTILES, interpolates=not summary.is_rounded)
-        quartiles[column] = (column_bins, neighbours)
+        quartiles[column] = (column_bins, order_statistics.find_neighbours(column_bins, QUARTILES))
     return quartiles
 
 

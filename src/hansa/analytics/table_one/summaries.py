@@ -1,8 +1,7 @@
 """The statistics of one variable of a Table 1, without whatever would reveal a suppressed number.
 
-A percentage has the number of values as its denominator, so it is withheld with the count of missing values. A test is one
-more equation in the suppressed cells, so it is withheld with any of them. An exact mean is a fraction whose denominator can be
-recovered, so it is rounded if a count of missing values is suppressed.
+A test would be one more equation in the suppressed cells. So the levels that have some are merged into one line, which
+follows from the published numbers, and the groups are compared with that line in their place.
 
 References: Austin, "Balance diagnostics for comparing the distribution of baseline covariates between treatment groups in
 propensity-score matched samples", Statistics in Medicine 28, 2009; Yang and Dalton, "A unified approach to measuring the
@@ -13,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from itertools import combinations
+from itertools import combinations, compress
 from typing import Final
 
 import msgspec
@@ -35,11 +34,12 @@ class Summary(msgspec.Struct, frozen=True):
         name: the variable.
         missing: the rows without a value.
         has_values: false for a column that is known to have none.
-        is_comparable: whether nothing is suppressed, so that the groups may be tested.
-        counts: the rows of each level; empty for a continuous variable.
+        is_comparable: whether enough is shown for the groups to be tested.
+        counts: the rows of each level, and of the merged line if there is one; empty for a continuous variable.
+        merged: the levels of that line.
+        hides_other_values: whether the rare and unlisted values are a small cell. Otherwise they count as missing.
         means, deviations: those of a continuous variable.
         quartiles: for each column, the three of a continuous variable.
-        is_rounded: whether the means and deviations are rounded, and the quartiles not interpolated.
         is_date: whether the values are days since 1970.
         tests: the p-values and the standardized difference that there are.
         remarks: sentences on the tests.
@@ -53,40 +53,55 @@ class Summary(msgspec.Struct, frozen=True):
     means: list[float] = []
     deviations: list[float] = []
     quartiles: list[list[float]] = []
-    is_rounded: bool = False
+    merged: list[str] = []
+    hides_other_values: bool = False
     is_date: bool = False
     tests: dict[str, float] = {}
     remarks: list[str] = []
 
 
-def summarize_levels(name: str, levels: Sequence[str], counts: Array, group_labels: Sequence[str]) -> Summary:
-    """Return the summary of a categorical variable from its counts, shape (categories, columns)."""
-    by_level = counts[:MISSING]
-    by_group = by_level[:, 1:]
-    is_comparable = not np.isnan(counts).any()
+def summarize_levels(
+    name: str, levels: Sequence[str], counts: Array, sizes: Array, group_labels: Sequence[str]
+) -> Summary:
+    """Return the summary of a categorical variable from its counts, shape (categories, columns), and the columns' sizes."""
+    by_level = counts[: len(levels)]
+    other_values = counts[len(levels) : MISSING].sum(axis=0)
+    hides_other_values = bool(np.isnan(other_values).any())
+    missing = counts[MISSING] if hides_other_values else counts[MISSING] + other_values
+
+    lines = list(zip(levels, by_level, strict=True))
+    is_whole = ~np.isnan(by_level).any(axis=1)
+    merged = list(compress(levels, ~is_whole))
+    is_comparable = not merged or bool(is_whole.any() and not np.isnan(missing).any())
+    if merged and is_comparable:
+        label = " or ".join([*merged, "other"] if hides_other_values else merged)
+        remainder = sizes - missing - by_level[is_whole].sum(axis=0)
+        lines.insert(levels.index(merged[-1]) + 1, (label, remainder))
 
     tests = {}
     remarks: list[str] = []
     if is_comparable and len(group_labels) > 1:
-        notes, remarks = run_independence_test(by_group, [*levels, *group_labels])
+        compared = {label: line[1:] for label, line in lines if label not in merged}
+        by_group = np.array(list(compared.values()))
+        notes, remarks = run_independence_test(by_group, [*compared, *group_labels])
         shares = [column / column.sum() for column in by_group.T if column.any()]
         differences = [_standardize_shares(first, second) for first, second in combinations(shares, 2)]
         tests = {"p_value": notes["p_value"], "smd": _combine_differences(differences)}
 
     return Summary(
         name,
-        missing=counts[MISSING].tolist(),
+        missing=missing.tolist(),
         has_values=(by_level.sum(axis=0) != 0).tolist(),
         is_comparable=is_comparable,
-        counts=dict(zip(levels, by_level.tolist(), strict=True)),
+        counts={label: line.tolist() for label, line in lines},
+        merged=merged if is_comparable else [],
+        hides_other_values=hides_other_values,
         tests=tests,
         remarks=[f"{name}: {remark}" for remark in remarks],
     )
 
 
-def summarize_values(
-    name: str, counts: Array, moments: Array, is_hidden: Array, *, unit: float, min_rows: int
-) -> Summary:
+def summarize_values(name: str, counts: Array, moments: Array, is_hidden: Array) -> Summary:
     """Return the summary of a continuous variable, still without its quartiles and its rank test.
 
     Args:
@@ -94,26 +109,14 @@ def summarize_values(
         counts: the rows with a value and without, shape (2, columns).
         moments: each column's encoded moments.
         is_hidden: the mask of the columns whose moments are suppressed.
-        unit: about the mean sample weight.
-        min_rows: the minimum cell size.
     """
     size, means, squares, shifted_means = decode_moments(moments)
     is_shown = ~is_hidden & (size > 0)
     means = np.where(is_shown, means, np.nan)
     deviations = np.sqrt(squares / np.where(is_shown & (size > 1), size - 1, np.nan))
 
-    is_rounded = bool(np.isnan(counts).any())
-    if is_rounded:
-        # The spread of all rows keeps the step coarse where the groups lie far apart, and their means would tell their sizes.
-        spreads = np.sqrt(squares / np.where(is_shown, size, np.nan))
-        spreads = np.maximum(spreads, spreads[0])
-        for column in np.flatnonzero(spreads > 0):
-            step = _choose_step(spreads[column], size[column] / unit, min_rows)
-            means[column] = _round_to(means[column], step)
-            deviations[column] = _round_to(deviations[column], step)
-
     tests = {}
-    is_comparable = not is_rounded and not is_hidden.any()
+    is_comparable = not is_hidden.any()
     groups = 1 + np.flatnonzero(size[1:] > 0)
     if is_comparable and len(groups) > 1:
         tests = _compare_means(size[groups], shifted_means[groups], squares[groups])
@@ -125,25 +128,8 @@ def summarize_values(
         is_comparable=is_comparable,
         means=means.tolist(),
         deviations=deviations.tolist(),
-        is_rounded=is_rounded,
         tests=tests,
     )
-
-
-def _choose_step(deviation: float, rows: float, min_rows: int) -> float:
-    """Return 1, 2 or 5 times a power of ten, so that a mean that is rounded to it fits any number of rows near ``rows``.
-
-    If the values are multiples of r, the possible means of n rows are r / n apart. At least ``min_rows`` rows differ from the
-    most common value, so the sum of squares n s^2 is at least min_rows r^2 / 2. That bounds r / n by s sqrt(2 / (n min_rows)),
-    which is at most the standard error.
-    """
-    spacing = deviation * math.sqrt(2 / (rows * min_rows))
-    power = 10.0 ** math.floor(math.log10(spacing))
-    return next(factor * power for factor in (1, 2, 5, 10) if factor * power >= spacing * (1 - 1e-12))
-
-
-def _round_to(value: float, step: float) -> float:
-    return float(f"{np.rint(value / step) * step:.15g}")
 
 
 def _compare_means(size: Array, means: Array, squares: Array) -> dict[str, float]:

@@ -1,8 +1,8 @@
-"""The joint suppression of a Table 1, as one support of the output checker.
+"""The joint suppression of a Table 1, as supports of the output checker.
 
-Each variable has a table of counts. Its lines are the variable's *categories*: the levels, or for a continuous variable just
-"has a value", and last "missing". Its column 0 is that of all rows, and the groups follow. The group sizes are published, so
-both margins of each table are known unless they are suppressed too.
+Each variable has a table of counts. Its lines are the variable's *categories*: the levels and "any other value", or for a
+continuous variable just "has a value", and last "missing". Its column 0 is that of all rows, and the groups follow. The group
+sizes and the numbers of missing values are published, so both margins of the other lines are known unless they are suppressed.
 
 The finding has a line for each category of each variable, followed by one for the moments of each continuous variable.
 :mod:`hansa.analytics.table_one.summaries` then withholds whatever else depends on a suppressed number.
@@ -26,6 +26,8 @@ from hansa.core.tensor import Array
 
 MISSING: Final = -1
 """The index of a variable's category of missing values."""
+OTHER: Final = -1
+"""The index of the rare and unlisted values among a variable's categories of values."""
 
 
 class Rows(NamedTuple):
@@ -64,11 +66,16 @@ class Layout:
         sizes: each variable's number of categories.
         continuous: the indices of the continuous variables.
         n_columns: one more than the number of groups.
+        ordered: the indices of the variables whose levels begin with a number, such as stages or age bands.
+        separates_missing: whether missing values have a category of their own. Machines of 0.4.0 count them with the rare
+            and unlisted values, so they then need the same protection.
     """
 
     sizes: Sequence[int]
     continuous: Sequence[int]
     n_columns: int
+    ordered: Sequence[int]
+    separates_missing: bool
 
     @property
     def n_categories(self) -> int:
@@ -133,14 +140,34 @@ class JointCells(Support[Table]):
         parts = np.split(tally, np.cumsum([math.prod(shape) for shape in shapes[:-1]]))
         cells, variation, pairs = (part.reshape(shape) for part, shape in zip(parts, shapes, strict=True))
 
+        # Several small cells may hold the same people, so their sum must not pass for a large one.
+        has_repeated_people = (np.diag(pairs) > cells[0, :, 0] + 0.5).any()
+        if has_repeated_people:
+            cells = cells.copy()
+            cells[0][find_small_cells(np.rint(cells[0]), criteria.min_rows)] = 1
+
         lines = self.layout.lines
-        counts = [_suppress_counts(cells[:, categories], criteria) for categories in lines]
+        counts = [self._suppress_variable(index, cells[:, line], criteria) for index, line in enumerate(lines)]
         _suppress_linked_variables(counts, lines, occur_together=pairs > 0.5)
 
         moments = []
         for index, spread in zip(self.layout.continuous, variation, strict=True):
             moments.append(_suppress_moments(cells[:, lines[index].start], tallies.read_spread(spread.T), criteria))
         return np.vstack([*counts, *moments])
+
+    def _suppress_variable(self, index: int, cells: Array, criteria: Criteria) -> Array:
+        """Return the mask of one variable's suppressed counts, given their tallies of shape (3, categories, columns)."""
+        hidden = np.zeros(cells.shape[1:], bool)
+        if index not in self.layout.continuous:
+            values = slice(MISSING if self.layout.separates_missing else None)
+            hidden[values] = _suppress_counts(cells[:, values], criteria, is_ordered=index in self.layout.ordered)
+
+        # The number of missing values is no secret, but the sum of a few people's weights is.
+        with_and_without = np.stack([cells[:, :MISSING].sum(axis=1), cells[:, MISSING]], axis=1)
+        is_weighted = cells[1].any()
+        if is_weighted and _find_unsafe(with_and_without, criteria).any():
+            hidden[MISSING] = True
+        return hidden
 
     def pass_all(self) -> Array:
         return np.zeros((self.layout.n_categories + len(self.layout.continuous), self.layout.n_columns), bool)
@@ -153,6 +180,49 @@ class JointCells(Support[Table]):
         }
 
 
+@final
+@dataclass(frozen=True)
+class RelatedVariables(Support[Table]):
+    """Variables that differ in a few people, whose groups their counts would tell. The finding marks those that give way.
+
+    Args:
+        layout: the table's lines and columns.
+        variables: for each column of ``values``, the index of its variable.
+        values: returns the continuous variables and the indicators of levels, with NaN in the rows that are left out.
+    """
+
+    layout: Layout
+    variables: Sequence[int]
+    values: Callable[[Table], Array]
+
+    @property
+    def tally_shape(self) -> tuple[int, ...]:
+        return (len(self.variables) + 2, len(self.variables) + 1)
+
+    def tally(self, source: Table) -> Array:
+        return tallies.tally_products(self.values(source), source.persons)
+
+    def assess(self, tally: Array, criteria: Criteria) -> Array:
+        variables = np.array(self.variables)
+        gives_way = self.pass_all()
+        tally = tally.copy()
+        is_ignored = tally[-1, 1:]  # a view of the flags of the columns that the search skips
+
+        while columns := tallies.find_isolating_columns(tally, criteria.min_rows):
+            related = np.unique(variables[columns]).tolist()
+            if len(related) == 1:  # a rare first level, which is a small cell of that variable
+                is_ignored[columns[0]] = 1
+                continue
+
+            coarsest = min(reversed(related), key=lambda index: self.layout.sizes[index])
+            gives_way[coarsest] = True
+            is_ignored[variables == coarsest] = 1
+        return gives_way
+
+    def pass_all(self) -> Array:
+        return np.zeros(len(self.layout.sizes), bool)
+
+
 def _find_unsafe(cells: Array, criteria: Criteria) -> Array:
     """Return the mask of the cells that are small, or that one person's weight dominates, given their tallies."""
     people, weight, squares = cells
@@ -160,14 +230,14 @@ def _find_unsafe(cells: Array, criteria: Criteria) -> Array:
     return np.asarray(find_small_cells(np.rint(people), criteria.min_rows) | is_dominated)
 
 
-def _suppress_counts(cells: Array, criteria: Criteria) -> Array:
-    """Return the mask of one variable's suppressed counts, given their tallies of shape (3, categories, columns).
+def _suppress_counts(cells: Array, criteria: Criteria, *, is_ordered: bool) -> Array:
+    """Return the mask of the suppressed counts of a variable's levels and other values, given their tallies.
 
-    As in the accounting of every answer, it may show that no value is missing, or that a group has no value at all. Neither
-    names a value, and treating those zeros as small cells would suppress most of an ordinary table.
+    It may show that no row has another value, or that a group has no value at all. Neither names a value, and treating those
+    zeros as small cells would suppress most of an ordinary table.
     """
     hidden = np.zeros(cells.shape[1:], bool)
-    has_values = cells[0, :MISSING].sum(axis=0) > 0.5
+    has_values = (cells[0, :OTHER].sum(axis=0) > 0.5) | _find_unsafe(cells[:, OTHER], criteria)
     groups = 1 + np.flatnonzero(has_values[1:])
     if not groups.size:
         return hidden
@@ -198,18 +268,32 @@ def _suppress_counts(cells: Array, criteria: Criteria) -> Array:
     if primary.any() or hidden_totals.any() or criteria.hide_empty_cells:
         primary |= (people == 0) & is_level[:, None]
 
+    if is_ordered and not hidden_totals.any():
+        _suppress_neighbour(people[is_level], primary)
+
     with_complements = add_complementary_cells(people, primary, "both", criteria.min_rows)
     hidden[np.ix_(categories, groups)] = with_complements[: len(categories)]
     return hidden
+
+
+def _suppress_neighbour(people: Array, hidden: Array) -> None:
+    """If only one level has hidden cells, hide those of its smaller neighbour, so that their merged line is a range."""
+    (lines,) = np.nonzero(hidden.any(axis=1))
+    if len(lines) != 1 or lines[0] >= len(people):
+        return
+
+    neighbours = [line for line in (lines[0] - 1, lines[0] + 1) if 0 <= line < len(people)]
+    if neighbours:
+        hidden[min(neighbours, key=lambda line: people[line].sum())] = hidden[lines[0]]
 
 
 def _suppress_totals(people: Array, is_unsafe: Array, criteria: Criteria) -> Array:
     """Return the mask of the categories that are suppressed in every column, including that of all rows."""
     hidden = is_unsafe.copy()
     if hidden.any() or criteria.hide_empty_cells:
-        hidden[:MISSING] |= people[:MISSING] == 0
+        hidden[:OTHER] |= people[:OTHER] == 0
 
-    candidates = slice(None) if people[MISSING] else slice(MISSING)
+    candidates = slice(None) if people[OTHER] else slice(OTHER)
     hidden[candidates] = add_complementary_cells(people[candidates], hidden[candidates], "rows", criteria.min_rows)
     return hidden
 
@@ -218,7 +302,7 @@ def _suppress_linked_variables(hidden: Sequence[Array], lines: Sequence[slice], 
     """Suppress all counts of a variable if they would reveal a sum of another's suppressed counts.
 
     Two variables are *linked* if some categories of one hold exactly the rows of some categories of the other: one merges
-    levels of the other, or both are missing in the same rows. Such a *block* has the same total in both tables. That is news
+    levels of the other, or is missing for some of its levels. Such a *block* has the same total in both tables. That is news
     only if a table has suppressed cells in several blocks, and then the variable with fewer categories gives way.
 
     Args:

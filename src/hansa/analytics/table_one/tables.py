@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.query import Answer, format_date
 from hansa.analytics.table_one.summaries import QUARTILES, Summary
 from hansa.core.tensor import Array
@@ -51,7 +52,18 @@ def build_answer(labels: Sequence[str], sizes: Array, summaries: Sequence[Summar
         tables["tests"] = Answer.of([summary.name for summary in summaries], tests, remarks=test_remarks)
 
     all_remarks = [*remarks, *_describe_suppression(summaries, has_groups)]
-    return Answer.of(list(lines), columns, remarks=all_remarks, texts=texts, kind="table_one", tables=tables)
+    answer = Answer.of(list(lines), columns, remarks=all_remarks, texts=texts, kind="table_one", tables=tables)
+
+    revealing = [summary.name for summary in summaries if _reveals_missing(summary)]
+    if not revealing:
+        return answer
+    return round_answer(answer, "exact ones would give away a suppressed sum of rows or weights", lines=revealing)
+
+
+def _reveals_missing(summary: Summary) -> bool:
+    """Return whether a suppressed line of missing values would follow from a variable's exact means or counts."""
+    shown = np.array(summary.means) if summary.means else np.sum(list(summary.counts.values()), axis=0)
+    return bool((np.isnan(summary.missing) & ~np.isnan(shown)).any())
 
 
 def _list_numbers(summary: Summary, sizes: Array) -> dict[str, list[float]]:
@@ -72,7 +84,9 @@ def _list_numbers(summary: Summary, sizes: Array) -> dict[str, list[float]]:
 
 def _compute_percentages(summary: Summary, level: str, sizes: Array) -> list[float]:
     """Return a level's share of each column's values. It is computed from published numbers, and so reveals no others."""
-    with_values = np.where(summary.has_values, sizes - summary.missing, np.nan)
+    sum_of_levels = np.sum(list(summary.counts.values()), axis=0)
+    with_values = np.where(np.isnan(summary.missing), sum_of_levels, sizes - summary.missing)
+    with_values = np.where(summary.has_values, with_values, np.nan)
     percentages: list[float] = (100 * np.array(summary.counts[level]) / with_values).tolist()
     return percentages
 
@@ -87,7 +101,7 @@ def _describe_suppression(summaries: Sequence[Summary], has_groups: bool) -> lis
             f" reveal them{tests}."
         )
 
-    remarks += _describe_rounding(summaries)
+    remarks += _describe_merging(summaries)
 
     without_quartiles = [summary.name for summary in summaries if _lacks_quartiles(summary)]
     if without_quartiles:
@@ -98,16 +112,11 @@ def _describe_suppression(summaries: Sequence[Summary], has_groups: bool) -> lis
     return remarks
 
 
-def _describe_rounding(summaries: Sequence[Summary]) -> list[str]:
-    rounded = [summary.name for summary in summaries if summary.is_rounded and not np.isnan(summary.means).all()]
-    if not rounded:
+def _describe_merging(summaries: Sequence[Summary]) -> list[str]:
+    names = ", ".join(summary.name for summary in summaries if summary.merged)
+    if not names:
         return []
-
-    remark = (
-        f"For {', '.join(rounded)}, means and standard deviations are rounded to about the standard error of the mean, and"
-        " quartiles are not interpolated, because exact ones would reveal the number of missing values."
-    )
-    return [remark]
+    return [f"Levels of {names} are merged, also in any test, because a cell has fewer than min_rows rows."]
 
 
 def _lacks_quartiles(summary: Summary) -> bool:
@@ -132,7 +141,7 @@ def _format_table(labels: Sequence[str], sizes: Array, summaries: Sequence[Summa
             columns[name] = [line.tests.get(name, math.nan) for line in lines]
             texts[name] = [_format_test(line, name, format_number) for line in lines]
 
-    remarks = _describe_rounding(summaries)
+    remarks = _describe_merging(summaries)
     if has_groups:
         test_of_means = "Welch's t-test" if len(labels) == 3 else "one-way ANOVA"
         remarks.append(
@@ -148,6 +157,9 @@ def _format_levels(summary: Summary, sizes: Array) -> list[_Line]:
     """Return a line of ``n (%)`` for each level. The first has the variable's tests."""
     lines: list[_Line] = []
     for level, counts in summary.counts.items():
+        if level in summary.merged:
+            continue
+
         texts = []
         for count, percentage in zip(counts, _compute_percentages(summary, level, sizes), strict=True):
             percentage_text = _SUPPRESSED if math.isnan(percentage) else f"{percentage:.1f}"

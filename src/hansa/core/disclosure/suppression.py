@@ -61,15 +61,15 @@ def add_complementary_cells(counts: Array, hidden: Array, margins: Margins, min_
     is_settled = np.zeros(hidden.shape, bool)
     while True:
         hidden_before = hidden.sum()
-        _protect_lines(counts, hidden, min_rows)
-        _protect_lines(counts.T, hidden.T, min_rows)
+        _protect_lines(counts, hidden, min_rows, is_two_way=True)
+        _protect_lines(counts.T, hidden.T, min_rows, is_two_way=True)
         if hidden.sum() == hidden_before:
             _close_one_cycle(counts, hidden, is_settled)
         if hidden.sum() == hidden_before:
             return hidden
 
 
-def _protect_lines(counts: Array, hidden: Array, min_rows: int) -> None:
+def _protect_lines(counts: Array, hidden: Array, min_rows: int, *, is_two_way: bool = False) -> None:
     """Hide the smallest visible cells of each line along the last axis, until its total reveals too little."""
     for index in np.ndindex(counts.shape[:-1]):
         line = counts[index]
@@ -79,6 +79,11 @@ def _protect_lines(counts: Array, hidden: Array, min_rows: int) -> None:
             if is_hidden.sum() > 1 and line[is_hidden].sum() >= min_rows:
                 break
             (visible,) = np.nonzero(~is_hidden)
+
+            # Cells beside hidden ones come first, so that the other lines of a two-way table stay whole.
+            if is_two_way:
+                is_preferred = hidden[:, visible].any(axis=0) & np.isfinite(line[visible])
+                visible = visible[is_preferred] if is_preferred.any() else visible
             is_hidden[visible[line[visible].argmin()]] = True
 
 
