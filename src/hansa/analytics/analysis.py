@@ -53,7 +53,7 @@ from hansa.analytics.rounds.messages import LastAnswer as LastAnswer  # noqa: PL
 from hansa.analytics.rounds.messages import Question as Question  # noqa: PLC0414
 from hansa.analytics.rounds.party import PartyRows, ReleasedVector
 from hansa.analytics.rounds.questions import PreparedQuestion, QuestionReader
-from hansa.analytics.rounds.setup import DEFAULT_MAX_ABS_SUM, QuerySetup
+from hansa.analytics.rounds.setup import CHECKER_ROUNDS, DEFAULT_MAX_ABS_SUM, QuerySetup
 from hansa.analytics.scheduling import programs
 from hansa.analytics.scheduling.parts import list_plain_queries, walk_queries
 from hansa.analytics.scheduling.schedule import CompoundCheckpoint
@@ -82,12 +82,16 @@ THREAT_MODEL: Final = ThreatModel(
     if_exact=(
         "If the query has no DP noise, the server of a secure sum also sees the pooled number of rows behind each value,"
         " even if that is one. Nodes trust it to report those that are too few, unless their policy has the site scope."
+        " To check leverage, the server and all parties see the pooled cross-products of the query's columns, other than a"
+        " model's outcome, even if those single out a person."
         " Answers without noise are open to differencing attacks: two answers, one with a person's row and one without,"
         " reveal that row. Only DP noise limits this."
     ),
     only_if={
         "With ``mean()``": lambda run: not run.is_secure,
-        ("With ``secure_sum``", "If the query has no DP", "Nodes trust it"): lambda run: run.is_secure,
+        ("With ``secure_sum``", "If the query has no DP", "Nodes trust it", "To check leverage"): lambda run: (
+            run.is_secure
+        ),
     },
 )
 _LAYOUT: Final = 2
@@ -107,8 +111,8 @@ class Analysis(Protocol):
       aggregation it restarts only in the first round; a later dropout ends the run, because the old and new sums would
       differ by exactly that party's.
     - Small cells are suppressed: no count or mean in an answer is based on 1 to ``min_rows - 1`` rows, and the margins of
-      its table do not reveal one (complementary suppression). A regression, correlation or PCA fails if a variable, or a
-      combination of flags, singles out so few rows.
+      its table do not reveal one (complementary suppression). A regression or PCA goes on without a variable that
+      singles out so few rows, alone or with other flags.
     - An exact answer has an :class:`~hansa.analytics.Accounting` of its rows and sites, and a remark on each label of the plan
       that some party lacks. The numbers of excluded rows and of missing values are no secret.
     - With ``mean()``, where the server sees local sums, each party applies these rules to its own rows, and sends zeros for
@@ -199,6 +203,11 @@ class Analysis(Protocol):
         repeated_rounds = 1 if self._query.list_hashed_columns() else 0  # to agree on the spelling of categories
         exchanges_per_round = self._count_exchanges_per_round(self._make_setup(aggregation))
         return exchanges_per_round * (self._query.rounds + repeated_rounds)
+
+    def count_checker_exchanges(self, aggregation: Aggregation[Any, Any]) -> int:
+        """Return the number of further exchanges that the output checker may need if all machines have release 0.5.0."""
+        setup = self._make_setup(aggregation)
+        return self._count_exchanges_per_round(setup) * CHECKER_ROUNDS if setup.pools_tallies else 0
 
     def _count_exchanges_per_round(self, setup: QuerySetup) -> int:
         if self.is_compound:
@@ -409,7 +418,7 @@ class Analysis(Protocol):
         quorum = share_of(len(clients), self.quorum)
 
         if self.is_compound:
-            max_exchanges = programs.EXCHANGES_PER_ROUND * (self.terms().rounds or 0)
+            max_exchanges = programs.EXCHANGES_PER_ROUND * self._count_allowed_rounds(setup)
             answer, parties = await programs.run_server(
                 me, setup, aggregation, deadline=self.deadline, quorum=quorum, max_exchanges=max_exchanges
             )
@@ -426,7 +435,9 @@ class Analysis(Protocol):
 
         while True:
             round = checkpoint.round + 1
-            self._require_within_agreed_rounds(round)
+            self._require_within_agreed_rounds(setup, round)
+            left_out = PublicState.from_tensors(checkpoint.state).left_out
+            setup = setup.narrow(left_out)
             state, exchange = await self._run_round(aggregation, me, setup, checkpoint, quorum)
             contributors = exchange.contributors
 
@@ -437,6 +448,8 @@ class Analysis(Protocol):
                     is_extended=state.are_peers_current, peers_have_0_5=state.peers_have_0_5
                 )
                 result = server.NextRound(first_state, note=note)
+            elif state.requested or state.left_out != left_out:
+                result = server.NextRound(state, checkpoint.accounting)
             else:
                 total = unflatten(exchange.total, setup.list_shapes(state, len(contributors)))
                 noise = self._measure_noise(setup, state, exchange)
@@ -515,6 +528,8 @@ class Analysis(Protocol):
             quorum = all_parties
 
         state = server.add_findings(setup, state, tallies)
+        if state.requested or state.left_out != setup.left_out:  # a round has room for only one exchange of tallies
+            return state, exchange
         return state, await self._ask_and_sum(aggregation, me, setup, checkpoint, state, quorum)
 
     async def _ask_and_sum(
@@ -591,7 +606,7 @@ class Analysis(Protocol):
 
         try:
             self._require_within_agreed_rounds(
-                math.ceil(question.round / self._count_exchanges_per_round(reader.setup))
+                reader.setup, math.ceil(question.round / self._count_exchanges_per_round(reader.setup))
             )
 
             if self.is_compound:
@@ -641,14 +656,18 @@ class Analysis(Protocol):
         """Return whether a second sum for the same round would leak more than the first."""
         return aggregation.is_secure or self._has_noise(aggregation)
 
-    def _require_within_agreed_rounds(self, round: int) -> None:
+    def _count_allowed_rounds(self, setup: QuerySetup) -> int:
+        """Return the rounds of the plan's terms, plus those of the output checker."""
+        return (self.terms().rounds or 0) + (CHECKER_ROUNDS if setup.pools_tallies else 0)
+
+    def _require_within_agreed_rounds(self, setup: QuerySetup, round: int) -> None:
         """Check that a round is within the agreed number of rounds.
 
         Raises:
             RunError: the query needs more rounds.
         """
-        max_rounds = self.terms().rounds
-        if max_rounds is not None and round > max_rounds:
+        max_rounds = self._count_allowed_rounds(setup)
+        if round > max_rounds:
             raise RunError(
                 f"{type(self.query).__name__} has no answer after {max_rounds} rounds",
                 remedy="check for dropouts; a custom query must declare its rounds",

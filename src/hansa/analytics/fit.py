@@ -13,9 +13,11 @@ class Fit(msgspec.Struct, frozen=True, omit_defaults=True):
         coefficients: their values, in the columns' own units.
         levels: the levels of each factor, as the fit has settled them.
         knots: all knots of each spline for which the formula leaves some to the pooled quantiles.
+        left_out: the variables and columns of the design matrix that the output checker has removed.
     """
 
     names: list[str]
     coefficients: list[float]
     levels: dict[str, list[float | str]] = {}
     knots: dict[str, list[float]] = {}
+    left_out: list[str] = []

@@ -20,10 +20,11 @@ rows and handle sample weights.
 
 from __future__ import annotations
 
+import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import ClassVar, Final, TypeAlias
+from typing import Any, ClassVar, Final, TypeAlias
 
 import numpy as np
 
@@ -115,6 +116,7 @@ class Query(ABC):
         supports_weights: whether the query applies :attr:`Table.weights`. If not, a weighted source is rejected.
         dynamic_range: if positive, secure aggregation encodes the sums from 2^-dynamic_range to 2^dynamic_range, so
             that they need not suit ``Analysis.max_abs_sum``. Messages grow in proportion.
+        has_optional_columns: whether the query is of use without some entries of its setting ``columns``.
     """
 
     cells: ClassVar[frozenset[str]] = frozenset()
@@ -123,6 +125,7 @@ class Query(ABC):
     searches: ClassVar[bool] = False
     supports_weights: ClassVar[bool] = False
     dynamic_range: ClassVar[int] = 0
+    has_optional_columns: ClassVar[bool] = False
 
     @property
     def rounds(self) -> int:
@@ -176,6 +179,14 @@ class Query(ABC):
             min_local_rows = self.get_min_local_rows(name, state)
             supports.append(Counts(name, covers=(name,), min_local_rows=min_local_rows, is_required=True))
         return supports
+
+    def leave_out(self, label: str) -> Query | None:
+        """Return the query without a variable that singles out a few people; None if it cannot do without it."""
+        return _remove_column(self, label) if self.has_optional_columns else None
+
+    def restart(self, state: State) -> State | None:
+        """Return the state from which a result of :meth:`leave_out` takes over; None if it has nothing left to compute."""
+        return self.first()
 
     def select_rows(self, state: State) -> RowSelection | None:
         """Return which rows of the cohort the query uses, for its answer's accounting; None until a later round settles that.
@@ -231,6 +242,31 @@ class Query(ABC):
         Raises:
             RunError: the query has no answer on this data.
         """
+
+
+def _remove_column(query: Any, label: str) -> Query | None:
+    """Return a query without the column that a label, or its form ``COLUMN=LEVEL``, names; None if there is no such query."""
+    names = [name for name in query.columns if label == name or label.startswith(f"{name}=")]
+    if not names:
+        return None
+
+    name = max(names, key=len)
+    index = query.columns.index(name)
+    changes: dict[str, Any] = {}
+    for setting in dataclasses.fields(query):
+        value = getattr(query, setting.name)
+        if setting.name in ("columns", "low", "high"):
+            changes[setting.name] = value[:index] + value[index + 1 :]
+        elif setting.name in ("categorical", "factors"):
+            changes[setting.name] = tuple(other for other in value if other != name)
+        elif isinstance(value, Mapping):
+            changes[setting.name] = {other: entry for other, entry in value.items() if other != name}
+
+    try:
+        narrowed: Query = dataclasses.replace(query, **changes)
+    except ConfigError:  # too few columns remain
+        return None
+    return narrowed
 
 
 def declare_table(*, levels: int = 0, bins: int = 0) -> Subset[Table]:

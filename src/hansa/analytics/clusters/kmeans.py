@@ -86,6 +86,7 @@ class KMeans(Groupable, Weightable):
     seed: int = 0
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
+    has_optional_columns: ClassVar[bool] = True
     searches: ClassVar[bool] = True  # a row that changes its cluster is the difference of two rounds' sums
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 96
@@ -127,7 +128,7 @@ class KMeans(Groupable, Weightable):
 
         cells = cluster_search.get_cell_shape(state)
         clusters = Cells("count", cells, find_clusters, covers=("sum", "weight"), are_categories=False)
-        return [*declare_clustered_rows(self.columns, parameters=self.clusters), clusters]
+        return [*declare_clustered_rows(self.columns, parameters=self.clusters, has_only_means=True), clusters]
 
     def _select_rows(self, table: Table) -> tuple[Array, Array]:
         """Return the complete rows, clipped if the query says so, and their weights."""

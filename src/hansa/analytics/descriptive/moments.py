@@ -26,10 +26,12 @@ import numpy as np
 from hansa.analytics.descriptive.noisy_moments import estimate_in_two_passes, estimate_within_range
 from hansa.analytics.disclosure.declarations import (
     declare_complete_rows,
+    declare_means,
     declare_products,
     declare_values,
     read_variables,
 )
+from hansa.analytics.disclosure.leverage_checks import Leverage
 from hansa.analytics.noise import Estimates, Noise, add_uncertainty
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.query import (
@@ -108,6 +110,7 @@ class Statistics(Groupable, Weightable):
     bins: int = 0
 
     cells: ClassVar[frozenset[str]] = frozenset({"count", "bins"})
+    has_optional_columns: ClassVar[bool] = True
     divided: ClassVar[frozenset[str]] = frozenset({"bins"})
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = _DYNAMIC_RANGE
@@ -171,6 +174,7 @@ class Statistics(Groupable, Weightable):
                 is_fixed=True,
                 guards_inference=True,
             ),
+            *declare_means(self.columns, partial(read_variables, names=self.columns), screen="variation"),
         ]
         if self.bins:
             shape = (len(self.columns), self.bins)
@@ -364,6 +368,7 @@ class CrossProducts(Groupable, Weightable):
     columns: tuple[str, ...]
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
+    has_optional_columns: ClassVar[bool] = True
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = _DYNAMIC_RANGE
 
@@ -481,6 +486,7 @@ class Correlation(CrossProducts):
                 is_required=False,
                 is_pairwise=is_pairwise,
             ),
+            Leverage("leverage", self.columns, values, screen="variation"),
         ]
 
     def sums(self, table: Table, state: State) -> Sums:

@@ -105,6 +105,7 @@ class Quantiles(Groupable, Weightable):
     high: tuple[float, ...] = field(default=(), kw_only=True)
 
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "below", "above"})
+    has_optional_columns: ClassVar[bool] = True
     searches: ClassVar[bool] = True
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 64

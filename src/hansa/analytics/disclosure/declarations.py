@@ -9,6 +9,7 @@ from typing import Final, final
 
 import numpy as np
 
+from hansa.analytics.disclosure.leverage_checks import Leverage
 from hansa.analytics.query import Query, Sums, get_suppressed
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Cells, Combinations, Steps, Subset, Support, Variation
@@ -31,6 +32,8 @@ _COLUMN_SETTINGS: Final = (
     "outcome",
 )
 """The settings with which queries name columns."""
+_MAX_COMPARED_MEANS: Final = 200
+"""The Gram matrix grows with the square of the columns, so wider tables of means go without it."""
 
 
 def read_variables(table: Table, names: Sequence[str], complete: bool = False) -> Array:
@@ -81,22 +84,59 @@ def declare_complete_rows(columns: Sequence[str], *, parameters: int, min_local_
     return Subset("rows", rows, parameters=parameters, min_local_rows=min_local_rows, is_fixed=True)
 
 
-def declare_products(labels: Sequence[str], values: Callable[[Table], Array]) -> list[Support[Table]]:
+def declare_products(
+    labels: Sequence[str],
+    values: Callable[[Table], Array],
+    *,
+    design: slice = slice(None),
+    has_only_means: bool = False,
+) -> list[Support[Table]]:
     """Return the supports of sums that relate variables to each other, such as covariances.
 
     Neither one variable nor a combination of them may single out a few rows, whose other values the sums would reveal.
+    Hat values find one person in any columns, and the counts find up to ``min_rows - 1`` people in flags and codes.
+
+    Args:
+        labels, values, has_only_means: as in :class:`~hansa.analytics.disclosure.leverage_checks.Leverage`.
+        design: the variables whose leverages are checked, which are all but a model's outcome.
     """
-    return [
+    supports: list[Support[Table]] = [
         Variation("variation", labels, values, is_fixed=True),
         Combinations("combinations", labels, values, is_fixed=True),
     ]
+    if labels[design]:
+        supports.append(
+            Leverage("leverage", labels[design], lambda table: values(table)[:, design], has_only_means=has_only_means)
+        )
+    return supports
 
 
-def declare_clustered_rows(columns: Sequence[str], *, parameters: int) -> list[Support[Table]]:
+def declare_means(labels: Sequence[str], values: Callable[[Table], Array], screen: str = "") -> list[Support[Table]]:
+    """Return the supports of the means of several variables, whose differences must not be one person's value.
+
+    ``screen`` names the query's own ``Variation`` of these variables, if it has one.
+    """
+    if not 2 <= len(labels) <= _MAX_COMPARED_MEANS:
+        return []
+
+    leverage = Leverage("leverage", labels, values, has_only_means=True, screen=screen or "rare means")
+    if screen:
+        return [leverage]
+
+    rare = Variation(
+        leverage.screen, labels, values, is_required=False, guards_inference=True, is_pooled_since_0_5=True
+    )
+    return [rare, leverage]
+
+
+def declare_clustered_rows(
+    columns: Sequence[str], *, parameters: int, has_only_means: bool = False
+) -> list[Support[Table]]:
     """Return the supports of a clustering of the complete rows, other than its clusters."""
+    values = partial(read_variables, names=columns, complete=True)
     supports = [
         declare_complete_rows(columns, parameters=parameters),
-        *declare_products(columns, partial(read_variables, names=columns, complete=True)),
+        *declare_products(columns, values, has_only_means=has_only_means),
     ]
     return [replace(support, guards_inference=True) for support in supports]
 
@@ -108,7 +148,9 @@ def list_named_columns(query: Query) -> list[str]:
         value = getattr(query, setting, ())
         candidates = value if isinstance(value, tuple | list) else (value,)
         names += [name for name in candidates if isinstance(name, str) and name]
-    return names + [name for name in getattr(query, "formula_columns", ()) if name not in names]
+
+    names += [name for name in getattr(query, "formula_columns", ()) if name not in names]
+    return [name for name in names if name not in getattr(query, "left_out", ())]
 
 
 def list_indicators(query: Query) -> list[str]:

@@ -10,9 +10,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, final
 
+import msgspec
 import numpy as np
 
 from hansa.analytics.disclosure.declarations import declare_indicators, list_indicators
+from hansa.analytics.disclosure.leverage_checks import Leverage
 from hansa.analytics.disclosure.study_checks import declare_study
 from hansa.analytics.query import (
     CHECKS_COMPLEMENTS,
@@ -46,6 +48,7 @@ CHECKER_SHAPES: Final[Shapes] = {FLAGS: (FLAG_COUNT,), PARTIAL: ()}
 _FINDING: Final = "@finding/"
 _REQUEST: Final = "@tally/"
 _SPELLING_RULES: Final = "@spelling rules"
+_LEFT_OUT: Final = "@left out"
 _COUNTS_ROWS: Final = "@counts rows"
 POSITION: Final = "@position"
 """The entry of a question's state that gives its recipient's index among the parties. It is no part of the public state."""
@@ -65,6 +68,7 @@ class PublicState:
             and count no rows, as they do under noise, and as those of 0.3.0 always do.
         counts_rows: whether the sums of the answer's accounting accompany the query's in this round.
         peers_have_0_5: whether no machine has a release before 0.5.0. Otherwise all sums keep the layout of 0.4.0.
+        left_out: the variables without which the query goes on, because they single out a few people.
     """
 
     query: State
@@ -74,6 +78,7 @@ class PublicState:
     spelling_rules: tuple[SpellingRule, ...] | None = None
     counts_rows: bool = False
     peers_have_0_5: bool = False
+    left_out: tuple[str, ...] = ()
 
     @property
     def are_peers_current(self) -> bool:
@@ -87,7 +92,9 @@ class PublicState:
 
     def with_query(self, query: State) -> PublicState:
         """Return a state for another exchange, which keeps only what holds throughout a run."""
-        return PublicState(query, spelling_rules=self.spelling_rules, peers_have_0_5=self.peers_have_0_5)
+        return PublicState(
+            query, spelling_rules=self.spelling_rules, peers_have_0_5=self.peers_have_0_5, left_out=self.left_out
+        )
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the state as a message holds it."""
@@ -102,6 +109,8 @@ class PublicState:
             arrays[_COUNTS_ROWS] = np.array(True)
         if self.peers_have_0_5:
             arrays[PARTIES_HAVE_0_5] = np.array(True)
+        if self.left_out:
+            arrays[_LEFT_OUT] = np.frombuffer(msgspec.json.encode(self.left_out), np.uint8)
         return {name: Tensor(np.asarray(value)) for name, value in arrays.items()}
 
     @staticmethod
@@ -112,6 +121,7 @@ class PublicState:
         requested = []
         partial_parties = 0
         spelling_rules = None
+        left_out: tuple[str, ...] = ()
         for name, tensor in tensors.items():
             if name.startswith(_FINDING):
                 findings[name.removeprefix(_FINDING)] = tensor.array
@@ -121,6 +131,8 @@ class PublicState:
                 partial_parties = int(tensor.array)
             elif name == _SPELLING_RULES:
                 spelling_rules = tuple(map(SpellingRule, tensor.array.tolist()))
+            elif name == _LEFT_OUT:
+                left_out = msgspec.json.decode(tensor.array.tobytes(), type=tuple[str, ...])
             elif name not in (_COUNTS_ROWS, PARTIES_HAVE_0_5, POSITION):
                 query[name] = tensor.array
 
@@ -132,6 +144,7 @@ class PublicState:
             spelling_rules=spelling_rules,
             counts_rows=_COUNTS_ROWS in tensors,
             peers_have_0_5=PARTIES_HAVE_0_5 in tensors,
+            left_out=left_out,
         )
 
 
@@ -163,7 +176,10 @@ def select_read_columns(query: Query, names: Sequence[str]) -> tuple[str, ...]:
 
 def list_tally_shapes(supports: Sequence[Support[Table]]) -> Shapes:
     """Return the shapes of the sums in an exchange of tallies."""
-    return {FLAGS: (FLAG_COUNT,), **{support.name: support.tally_shape for support in supports}}
+    shapes: dict[str, tuple[int, ...]] = {FLAGS: (FLAG_COUNT,)}
+    for support in supports:
+        shapes[support.name] = support.products_shape if isinstance(support, Leverage) else support.tally_shape
+    return shapes
 
 
 def suppress(

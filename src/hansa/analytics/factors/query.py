@@ -191,6 +191,15 @@ class FactorQuery(Query):
             design = self._start_discovery(design)
         return design.to_state()
 
+    def restart(self, state: State) -> State | None:
+        design = self._read_design(state)
+        if design.stage != "query":
+            return self.first()
+
+        candidates = self._list_candidates()
+        levels = {name: labels for name, labels in design.levels.items() if name in candidates}
+        return replace(design, levels=levels).to_state()
+
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         design = self._read_design(state)
         if design.stage == "query":

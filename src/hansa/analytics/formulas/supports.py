@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
+from typing import Final
 
 import numpy as np
 
@@ -18,6 +19,14 @@ from hansa.analytics.table import Table
 from hansa.core.disclosure import Subset, Support, Variation
 from hansa.core.disclosure.study_supports import Extremes
 from hansa.core.tensor import Array
+
+WITHIN_STRATUM: Final = " within a stratum"
+_BETWEEN_KNOTS: Final = " between the knots "
+
+
+def find_subject(label: str) -> str:
+    """Return the variable or column of the design matrix that the label of a support concerns."""
+    return label.removesuffix(WITHIN_STRATUM).partition(_BETWEEN_KNOTS)[0]
 
 
 def declare_domain(computed: Sequence[Arithmetic]) -> list[Support[Table]]:
@@ -66,15 +75,15 @@ def declare_intervals(
     for spline, all_knots in knots.items():
         interior = all_knots[1:-1]
         if interior:
-            intervals += [(spline.argument, low, high) for low, high in pairwise([-np.inf, *interior, np.inf])]
+            intervals += [(spline, low, high) for low, high in pairwise([-np.inf, *interior, np.inf])]
 
     def flag_intervals(table: Table) -> Array:
-        values = _read_values(table, [argument for argument, _, _ in intervals], find_rows)
+        values = _read_values(table, [spline.argument for spline, _, _ in intervals], find_rows)
         lows = np.array([low for _, low, _ in intervals])
         highs = np.array([high for _, _, high in intervals])
         return np.where(np.isnan(values), np.nan, (lows < values) & (values <= highs))
 
-    labels = [f"{low:g} < {argument.text} <= {high:g}" for argument, low, high in intervals]
+    labels = [f"{spline.name}{_BETWEEN_KNOTS}{low:g} and {high:g}" for spline, low, high in intervals]
     return [Variation("knot intervals", labels, flag_intervals, is_fixed=True)] if intervals else []
 
 

@@ -24,6 +24,7 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
+from hansa.analytics.disclosure.declarations import declare_means
 from hansa.analytics.factors.labels import (
     Label,
     encode_levels,
@@ -92,6 +93,7 @@ class Balance(Groupable, Weightable, FactorQuery):
     levels: Mapping[str, tuple[Label, ...]] = field(default_factory=dict, hash=False)
 
     cells: ClassVar[frozenset[str]] = frozenset({"level rows"})
+    has_optional_columns: ClassVar[bool] = True
     _counts_levels: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
@@ -209,6 +211,11 @@ class Balance(Groupable, Weightable, FactorQuery):
                 values[get_weights(table) == 0] = np.nan
             return values.reshape(len(table), len(labels))
 
+        def read_covariates(table: Table) -> Array:
+            values = read_numeric_covariates(table, self._list_numeric(design))
+            values[self._read_arms(table, design) < 0] = np.nan
+            return values
+
         outcomes = [] if self.outcome is None else [self.outcome]
         labels = [f"{name} within an arm" for name in (*self._list_numeric(design), *outcomes) for _ in range(_ARMS)]
         supports: list[Support[Table]] = [
@@ -216,6 +223,7 @@ class Balance(Groupable, Weightable, FactorQuery):
             Cells("arms", (_ARMS,), find_weighted_arms, are_categories=False, is_required=True),
             # If only a few rows have another weight than the rest, the effect of weighting shows their values.
             Variation("weights", ["the weight"], read_weights, guards_inference=True),
+            *declare_means(self._list_numeric(design), read_covariates),
         ]
         for weighting in _WEIGHTINGS:
             read = partial(read_numbers, is_weighted=weighting == "after")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import re
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import ClassVar, NamedTuple, Self
@@ -53,10 +54,12 @@ class _Variant(NamedTuple):
     Args:
         knots: all knots of each spline that leaves some open; None before the search for them.
         omitted: the terms that the fit leaves out, although it requires their values; None outside a likelihood-ratio test.
+        left_out: as in :class:`~hansa.analytics.fit.Fit`. The fit still requires their values.
     """
 
     knots: Mapping[str, list[float]] | None = None
     omitted: frozenset[Term] | None = None
+    left_out: tuple[str, ...] = ()
 
 
 class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
@@ -316,6 +319,48 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         formula = self._fitted_formula
         return bool(formula.terms) or (self._has_intercept and formula.has_intercept)
 
+    # Variables that single out a few people.
+
+    @property
+    def left_out(self) -> tuple[str, ...]:
+        """The variables and columns of the design matrix that the output checker has removed."""
+        return self._variant.left_out
+
+    def leave_out(self, label: str) -> Self | None:
+        name = formula_supports.find_subject(label)
+        formula = self._formula
+        outcomes = [number for number in (formula.response, *formula.offsets) if number is not None]
+        required = [*self._name_numbers(), *(column for number in outcomes for column in number.columns)]
+        if name in required or not any(
+            part in name for variable in formula.variables for part in _list_names(variable)
+        ):
+            return None
+
+        narrowed = self._with_left_out([*self.left_out, name])
+        mention = re.compile(rf"(?<!\w){re.escape(name)}(?!\w)")
+        object.__setattr__(narrowed, "contrasts", tuple(text for text in self.contrasts if not mention.search(text)))
+        return narrowed
+
+    def restart(self, state: State) -> State | None:
+        design = self._read_design(state)
+        has_lost_all = design.stage == "query" and not self._list_design_columns(design)
+        may_be_null_model = self._variant.omitted and self._has_intercept and self._formula.has_intercept
+        return None if has_lost_all and not may_be_null_model else super().restart(state)
+
+    def _with_left_out(self, names: Sequence[str]) -> Self:
+        narrowed = copy.copy(self)
+        object.__setattr__(narrowed, "_variant", self._variant._replace(left_out=tuple(names)))
+        return narrowed
+
+    def _keeps(self, *names: str) -> bool:
+        return set(names).isdisjoint(self.left_out)
+
+    def _keeps_column(self, column: DesignColumn, codings: Mapping[Variable, Coding]) -> bool:
+        """Return whether neither a column of the design matrix nor anything that it is computed from is left out."""
+        margins = [margin.name for margin in list_margins([column], codings)]
+        variables = [name for variable, _ in column.parts for name in _list_names(variable)]
+        return self._keeps(column.name, *margins, *variables)
+
     # The columns of the design matrix.
 
     def _is_factor(self, design: Design, variable: Variable) -> bool:
@@ -353,7 +398,9 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         )
 
     def _list_design_columns(self, design: Design) -> list[DesignColumn]:
-        return list_design_columns(self._fitted_formula, self._code_variables(design))
+        codings = self._code_variables(design)
+        columns = list_design_columns(self._fitted_formula, codings)
+        return [column for column in columns if not self.left_out or self._keeps_column(column, codings)]
 
     def _code_variables(self, design: Design) -> dict[Variable, Coding]:
         return {variable: self._code_variable(design, variable) for variable in self._fitted_formula.variables}
@@ -415,9 +462,10 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
             mask, _, _ = self._select_rows(table, design)
             return mask
 
-        knots = {spline: self._get_knots(spline) for spline in formula.splines}
+        knots = {spline: self._get_knots(spline) for spline in formula.splines if self._keeps(*_list_names(spline))}
+        computed = [number for number in formula.computed if self._keeps(number.text, *number.columns)]
         for support in (
-            *formula_supports.declare_values(formula.computed, find_rows),
+            *formula_supports.declare_values(computed, find_rows),
             *formula_supports.declare_intervals(knots, find_rows),
         ):
             supports.append(dataclasses.replace(support, tally_key=self._identify(design)))
@@ -472,7 +520,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
                 column[mask] = values
             return variables
 
-        supports = declare_products(labels, read_variables)
+        supports = declare_products(labels, read_variables, design=slice(len(columns)))
         return [dataclasses.replace(support, tally_key=(self._identify(design), outcome_index)) for support in supports]
 
     def _build_matrix(self, table: Table, design: Design) -> tuple[Array, Array, Array]:
@@ -520,7 +568,13 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
 
     def _record_fit(self, design: Design, names: Sequence[str], coefficients: Array) -> Fit:
         """Return the answer's ``fit``. ``names`` are those of :meth:`_name_coefficients`, after the intercept if any."""
-        return Fit(list(names), coefficients.tolist(), design.levels, dict(self._variant.knots or {}))
+        return Fit(
+            list(names),
+            coefficients.tolist(),
+            design.levels,
+            dict(self._variant.knots or {}),
+            left_out=list(self.left_out),
+        )
 
     def _build_answer(
         self, design: Design, estimates: Estimates, kind: str, notes: Mapping[str, float], remarks: Sequence[str]
@@ -572,6 +626,9 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         Raises:
             RunError: the fit belongs to another query.
         """
+        if list(self.left_out) != fit.left_out:
+            return RegressionQuery.predict(self._with_left_out(fit.left_out), table, fit)
+
         design = Design(stage="query", levels=fit.levels)
         has_intercept = fit.names[:1] == [INTERCEPT]
         n_intercepts = int(has_intercept)
@@ -591,6 +648,12 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
 
         is_known = np.all([np.isfinite(predictor), *(column_codes >= 0 for column_codes in codes.values())], axis=0)
         return np.where(is_known, predictor, np.nan)
+
+
+def _list_names(variable: Variable) -> list[str]:
+    """Return the names of a variable, of its arithmetic and of its columns."""
+    arithmetic = [variable.argument.text] if isinstance(variable, Computed | Spline) else []
+    return [variable.name, *arithmetic, *variable.columns]
 
 
 def _read_levels(variable: Categorical) -> Sequence[Label]:

@@ -12,8 +12,10 @@ from typing import NamedTuple
 import numpy as np
 
 from hansa.analytics.disclosure.declarations import read_variables
+from hansa.analytics.disclosure.leverage_checks import Leverage
 from hansa.analytics.factors.labels import encode_levels
 from hansa.analytics.factors.query import Design
+from hansa.analytics.formulas.supports import WITHIN_STRATUM
 from hansa.analytics.inference import risk_sets
 from hansa.analytics.inference.follow_up import FollowUp, FollowUpColumns
 from hansa.analytics.table import Table
@@ -85,11 +87,12 @@ def _declare_local_strata(labels: Sequence[str], read: Callable[[Table], Covered
         deviations[is_compared] = 1 + _subtract_medians(covered.x[is_compared], covered.follow_up.stratum[is_compared])
         return covered.spread(deviations, np.nan)
 
-    labels = [f"{label} within a stratum" for label in labels]
+    labels = [label + WITHIN_STRATUM for label in labels]
     return [
         Subset("compared events", find_compared_events, description="events within the strata", is_fixed=True),
         Variation("variation within strata", labels, read_deviations, is_fixed=True, guards_inference=True),
         Combinations("combinations within strata", labels, read_deviations, is_fixed=True, guards_inference=True),
+        Leverage("leverage within strata", labels, read_deviations),
     ]
 
 

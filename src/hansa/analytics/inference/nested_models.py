@@ -76,11 +76,20 @@ def _name_part(test: str) -> str:
     return f"without {test}"
 
 
+def _is_nested(smaller: Answer, full: Answer) -> bool:
+    """Return whether the models still differ by the tested terms alone, after the output checker has removed columns."""
+    if smaller.fit is None or full.fit is None or not (smaller.fit.left_out or full.fit.left_out):
+        return True
+    return set(smaller.fit.names) < set(full.fit.names) and set(smaller.fit.left_out) <= set(full.fit.left_out)
+
+
 def _compare(full: Answer, outcomes: Outcomes, part: str) -> dict[str, float]:
     """Return the test of a smaller model. One that has no coefficient was not fitted, since it is the null model."""
     if part in outcomes:
         smaller_likelihood = outcomes[part].notes.get("log_likelihood", math.nan)
         dof = len(full.rows) - len(outcomes[part].rows)
+        if not _is_nested(outcomes[part], full):
+            smaller_likelihood = math.nan
     else:
         smaller_likelihood = full.notes.get("null_log_likelihood", math.nan)
         dof = len(full.rows)

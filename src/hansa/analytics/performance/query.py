@@ -177,7 +177,7 @@ class Performance(Groupable, Weightable):
     def supports(self, state: State) -> Sequence[Support[Table]]:
         supports: list[Support[Table]] = [
             Subset("rows", self._find_complete_rows, parameters=2, min_local_rows=self.fewest, is_fixed=True),
-            *declare_products([self.target, self.prediction], self._read_pairs),
+            *declare_products([self.target, self.prediction], self._read_pairs, design=slice(1, None)),
         ]
         if bands.is_running(state):
             supports += bands.declare(state, self._is_logistic, self._read_pairs)

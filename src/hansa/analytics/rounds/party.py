@@ -11,6 +11,7 @@ import numpy as np
 
 from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.analytics import spelling_rules
+from hansa.analytics.disclosure.leverage_checks import select_designs, select_unflagged
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.disclosure.small_sites import ROLL_CALL, answer_roll_call
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup, RoundSetup
@@ -93,7 +94,8 @@ def compute_tallies(setup: QuerySetup, data: PartyRows, state: PublicState) -> R
     if setup.has_roll_call(state) and checker.is_small_site(table):
         return _add_nothing(checker, setup.list_shapes(state, parties=1))
 
-    tallies = checker.tally(setup.list_requested(state), table)
+    requested = setup.list_requested(state)
+    tallies = _sum_products(setup, data, state, table) if select_designs(requested) else checker.tally(requested, table)
     checker = _check_columns(setup, data, table)
     if setup.has_roll_call(state):
         tallies[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
@@ -181,6 +183,18 @@ def _add_nothing(checker: OutputChecker, shapes: Shapes) -> ReleasedSums:
     return ReleasedSums({**zeros, ROLL_CALL: answer_roll_call(checker.min_parties, is_small=True)})
 
 
+def _sum_products(setup: QuerySetup, data: PartyRows, state: PublicState, table: Table) -> dict[str, Array]:
+    """Return the party's Gram matrices. They hold more than counts, so the limits for a query's sums apply to them."""
+    supports = setup.list_supports(state)
+    products = {design.name: design.sum_products(table, state.findings) for design in select_designs(supports)}
+
+    checker = _check_columns(setup, data, table)
+    checker.require_allowed_findings(supports, state.findings)
+    if checker.judges_locally(supports, table):
+        return {name: np.zeros_like(values) for name, values in products.items()}
+    return products
+
+
 def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dict[str, Array]:
     """Return the query's own sums as the output checker releases them, and those of the checker."""
     setup = round.setup
@@ -200,6 +214,11 @@ def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dic
 
     pooled = state.findings if setup.is_secure else None
     release = checker.release(sums, round.supports, table, pooled)
+    for design in select_unflagged(round.supports, pooled) if pooled else ():
+        release.sums[design.name] = np.zeros(len(design.labels))
+        if not checker.judges_locally(round.supports, table):
+            release.sums[design.name] += design.flag_columns(table, state.findings[design.name])
+
     if setup.has_roll_call(state):
         release.sums[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
     return {**release.sums, FLAGS: checker.criteria.to_flags(), PARTIAL: np.array(float(release.is_partial))}

@@ -59,8 +59,8 @@ class QuestionReader:
             if question is latest_question:
                 return latest_prepared
 
-        setup = self.setup
         state = PublicState.from_tensors(question.state)
+        setup = self.setup.narrow(state.left_out)
         if state.spelling_rules is not None and setup.has_noise:
             raise MessageRefused("the server asks how categories are spelled, which no noise covers")
         if state.requested and not setup.pools_tallies:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Final, NamedTuple, final
 
@@ -14,6 +14,7 @@ from hansa.analytics.accounting.row_counts import RowFlow
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.declarations import list_indicators
+from hansa.analytics.disclosure.leverage_checks import select_unflagged
 from hansa.analytics.disclosure.output_checks import CHECKER_SHAPES, PublicState
 from hansa.analytics.disclosure.small_sites import ROLL_CALL, ROLL_CALL_SIZE
 from hansa.analytics.query import Query
@@ -26,6 +27,8 @@ from hansa.core.table import StudyOutline
 from hansa.errors import MessageRefused
 
 DEFAULT_MAX_ABS_SUM: Final = 2.0**40
+CHECKER_ROUNDS: Final = 24
+"""The rounds beyond a query's own in which the output checker may pool a Gram matrix, or start again without a column."""
 SPELLING_FLAGS: Final = "@spelling flags"
 """The sum with which the parties agree on the spelling of categories."""
 _TALLY_RANGE: Final = 128
@@ -51,6 +54,7 @@ class QuerySetup:
         is_secure: whether the aggregation hides each party's sums from the server.
         has_noise: whether the totals carry DP noise of any kind.
         has_row_noise: whether each party adds record-level DP noise to its own sums.
+        left_out: the variables that ``query`` already lacks; see :meth:`narrow`.
     """
 
     query: Query
@@ -60,6 +64,7 @@ class QuerySetup:
     is_secure: bool
     has_noise: bool
     has_row_noise: bool
+    left_out: tuple[str, ...] = ()
 
     @property
     def checks_outputs(self) -> bool:
@@ -83,6 +88,23 @@ class QuerySetup:
     @cached_property
     def _labels(self) -> list[PlanLabel]:
         return list_plan_labels(self.query, self.study)
+
+    def narrow(self, left_out: tuple[str, ...]) -> QuerySetup:
+        """Return the setup of the query without the variables that a state leaves out.
+
+        Raises:
+            MessageRefused: the query cannot do without one of them.
+        """
+        if left_out == self.left_out:
+            return self
+
+        query = self.query
+        for label in left_out[len(self.left_out) :]:
+            narrowed = query.leave_out(label) if self.pools_tallies else None
+            if narrowed is None:
+                raise MessageRefused("the server leaves out a variable that the query needs")
+            query = narrowed
+        return replace(self, query=query, left_out=left_out)
 
     def make_first_state(self, is_extended: bool, *, peers_have_0_5: bool) -> PublicState:
         """Return the state of the query's first round; ``is_extended`` says whether further sums may accompany its own."""
@@ -141,6 +163,9 @@ class QuerySetup:
             shapes.update(self.query.optional_shapes(state.query))
         if self.checks_outputs:
             shapes.update(CHECKER_SHAPES)
+        if any(finding.ndim == 2 and finding.any() for finding in state.findings.values()):  # it may be a Gram matrix
+            for design in select_unflagged(self.list_supports(state), state.findings):
+                shapes[design.name] = (len(design.labels),)
 
         if state.asks_for_spellings:
             shapes[SPELLING_FLAGS] = (len(self.query.list_hashed_columns()), spelling_rules.FLAG_COUNT)

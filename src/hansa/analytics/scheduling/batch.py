@@ -57,7 +57,7 @@ class Request(NamedTuple):
     @property
     def setup(self) -> QuerySetup:
         """The setup of the plain query."""
-        return self.parts[-1].setup
+        return self.parts[-1].setup.narrow(self.state.left_out)
 
     def list_shapes(self, parties: int) -> Shapes:
         """Return the shapes of the sums."""

@@ -193,7 +193,7 @@ class Schedule:
         if not isinstance(setup.query, CompoundQuery):
             state = PublicState.from_tensors(run.state)
             if run.phase == "tallies":
-                state = server.request_tallies(setup, state) or state
+                state = server.request_tallies(setup.narrow(state.left_out), state) or state
             yield run, Request(path, parts, run.phase, state)
 
         for part in run.parts:
@@ -208,6 +208,7 @@ class Schedule:
             return
 
         run.accounting = result.accounting
+        setup = setup.narrow(result.state.left_out)
         _prepare_exchange(run, setup, server.begin_round(setup, result.state, result.accounting))
 
 
@@ -230,7 +231,15 @@ def _prepare_exchange(run: PartRun, setup: QuerySetup, state: PublicState) -> No
 
 def _judge_tallies(run: PartRun, setup: QuerySetup, state: PublicState, tallies: Sums) -> None:
     """Record the findings. The parties are asked for their consent again if they have limits for one of them."""
-    run.state = server.add_findings(setup, state, tallies).to_tensors()
+    judged = server.add_findings(setup, state, tallies)
+    if judged.left_out != state.left_out:
+        setup = setup.narrow(judged.left_out)
+        _prepare_exchange(run, setup, server.begin_round(setup, judged, run.accounting))
+        return
 
+    run.state = judged.to_tensors()
     tallied = [support for support in setup.list_supports(state) if support.name in tallies]
-    run.phase = "consent" if any(map(has_limits, tallied)) else "sums"
+    if any(map(has_limits, tallied)):
+        run.phase = "consent"
+    else:
+        run.phase = "tallies" if judged.requested else "sums"

@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.analytics.disclosure.declarations import QuantileSpacing
+from hansa.analytics.disclosure.declarations import QuantileSpacing, declare_means
 from hansa.analytics.factors.labels import (
     Label,
     encode_levels,
@@ -149,6 +149,7 @@ class TableOne(Weightable, FactorQuery):
     groups: tuple[Label, ...] = ()
 
     cells: ClassVar[frozenset[str]] = frozenset({"level rows", "group rows"})
+    has_optional_columns: ClassVar[bool] = True
     searches: ClassVar[bool] = True
     _counts_levels: ClassVar[bool] = False
 
@@ -297,6 +298,7 @@ class TableOne(Weightable, FactorQuery):
             supports.append(JointCells("cells", layout, partial(self._read_rows, design=design, layout=layout)))
             if self.by is not None:
                 supports.append(self._declare_combinations(design, progress))
+            supports += declare_means(self._list_continuous(design), partial(self._read_continuous, design=design))
         elif progress.stage == "ranks":
             supports.append(search.declare_counts())
         else:
@@ -328,6 +330,12 @@ class TableOne(Weightable, FactorQuery):
 
         # The finding that a machine of 0.4.0 expects cannot name a variable, so it can only refuse the whole table.
         return Combinations("combinations", labels, read_variables)
+
+    def _read_continuous(self, table: Table, design: Design) -> Array:
+        """Return the continuous variables, with NaN in the rows that are left out."""
+        values = read_numeric_covariates(table, self._list_continuous(design))
+        values[self._find_groups(table, design) < 0] = np.nan
+        return values
 
     def _split_by_column(self, table: Table, design: Design) -> Array:
         """Return each continuous variable once for each column of the table, with NaN in the rows of other groups."""

@@ -204,7 +204,7 @@ class OutputChecker:
         self._require_site_size(source)
 
         own = {support.name: support.tally(source) for support in supports}
-        if not self._judges_locally(supports, source):
+        if not self.judges_locally(supports, source):
             return own
 
         findings = self._assess_locally(supports, own)
@@ -232,7 +232,7 @@ class OutputChecker:
 
         released = dict(sums)
         is_partial = False
-        if pooled is None or self._judges_locally(supports, source):
+        if pooled is None or self.judges_locally(supports, source):
             released = self._withhold_locally(sums, supports, source)
             is_partial = not all(_is_unchanged(released[name], sums[name]) for name in sums)
 
@@ -242,7 +242,7 @@ class OutputChecker:
 
         return Release(released, is_partial)
 
-    def _judges_locally(self, supports: Sequence[Support[Source]], source: Source) -> bool:
+    def judges_locally(self, supports: Sequence[Support[Source]], source: Source) -> bool:
         """Return whether the site judges its own rows before a secure sum: by its scope, or because they fail a local support."""
         local_supports = [support for support in supports if support.is_local]
         return self.rules.scope == "site" or not self.passes_locally(local_supports, source)

@@ -14,7 +14,7 @@ import numpy as np
 
 from hansa.core.disclosure.extremes import MAGNITUDES, is_dominated, tally_magnitudes
 from hansa.core.disclosure.rules import Criteria
-from hansa.core.disclosure.supports import DisclosureError, Source, Support
+from hansa.core.disclosure.supports import DisclosureError, SingledOut, Source, Support
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.tensor import Array
 
@@ -123,12 +123,17 @@ class Extremes(Support[Source]):
         return tally
 
     def assess(self, tally: Array, criteria: Criteria) -> Array:
+        dominated = []
         for label, numbers in zip(self.labels, tally, strict=True):
             is_flag = numbers[0] < 0.5
             if not is_flag and is_dominated(numbers[1:], criteria.min_rows):
-                raise DisclosureError(
-                    f"fewer than min_rows = {criteria.min_rows} rows hold nearly all of the variance of the variable"
-                    f" '{label}', so the result would single them out",
-                    remedy="bound it with LEAST and GREATEST, take its logarithm, or remove it from the query",
-                )
+                dominated.append(label)
+
+        if dominated:
+            raise SingledOut(
+                f"fewer than min_rows = {criteria.min_rows} rows hold nearly all of the variance of the variable"
+                f" '{dominated[0]}', so the result would single them out",
+                remedy="bound it with LEAST and GREATEST, take its logarithm, or remove it from the query",
+                choices=[dominated],
+            )
         return self.pass_all()

@@ -65,6 +65,14 @@ class DisclosureError(RunError):
     """A result would rest on too few rows. The message quotes the plan, and never a count or a value."""
 
 
+class SingledOut(DisclosureError):
+    """Some variables single out a few people. The query may go on without the variables of any one of ``choices``."""
+
+    def __init__(self, what: str, *, remedy: str = "", choices: Sequence[Sequence[str]] = ()) -> None:
+        super().__init__(what, remedy=remedy)
+        self.choices = choices
+
+
 @keep_former_names(SUPPORT)
 @dataclass(frozen=True)
 class Support(Generic[Source]):
@@ -348,7 +356,7 @@ class Variation(Support[Source]):
     Args:
         labels: the variables, as an error names them.
         values: returns the variables as columns, shape (rows, variables), with NaN where a row is left out.
-        is_required: whether a nearly constant variable prevents the whole round.
+        is_required: whether a nearly constant variable prevents the round, which the query may repeat without it.
         is_pairwise: whether the variables form a square matrix, whose entries (i, j) and (j, i) are suppressed together.
             ``labels`` then names its rows, and the function ``values`` returns each column alone: entry (i, j) is column i
             in the rows where column j has a value.
@@ -390,11 +398,12 @@ class Variation(Support[Source]):
             hidden = hidden | hidden.T
 
         if self.is_required and hidden.any():
-            label = self.labels[np.argwhere(hidden)[0, 0]]
-            raise DisclosureError(
-                f"'{label}' has the same value in all but fewer than min_rows = {criteria.min_rows} rows, so the result"
+            labels = [self.labels[index] for index in np.nonzero(hidden)[0]]
+            raise SingledOut(
+                f"'{labels[0]}' has the same value in all but fewer than min_rows = {criteria.min_rows} rows, so the result"
                 " would single those rows out",
                 remedy="remove it from the query, or choose a broader category",
+                choices=[labels],
             )
         return hidden
 
@@ -434,8 +443,9 @@ class Combinations(Support[Source]):
         columns = tallies.find_isolating_columns(tally, criteria.min_rows)
         if columns:
             labels = ", ".join(f"'{self.labels[column]}'" for column in columns)
-            raise DisclosureError(
+            raise SingledOut(
                 f"together, {labels} single out fewer than min_rows = {criteria.min_rows} rows",
                 remedy="remove one of them from the query",
+                choices=[[self.labels[column]] for column in reversed(columns)],
             )
         return self.pass_all()
