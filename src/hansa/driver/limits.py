@@ -84,15 +84,25 @@ class Limits:
         return _make_range_after(self.train_metrics_numbers, 0 if self.is_private else self.evaluations)
 
     @cached_property
-    def query_numbers(self) -> dict[str, range]:
-        """The wire numbers of each query's exchanges. All parties must answer, so there are none for a dropout."""
-        numbers = {}
+    def query_numbers(self) -> dict[tuple[str, bool], range]:
+        """The wire numbers of each query's exchanges, by its name and by whether all machines have release 0.5.0.
+
+        The output checker then needs more exchanges than the numbers of 0.4.0 leave room for. All parties must answer, so
+        there are none for a dropout.
+        """
+        numbers: dict[tuple[str, bool], range] = {}
         previous = self.evaluation_numbers
-        for name in sorted(self.analyses):
-            analysis = self.analyses[name]
-            exchanges = analysis.count_exchanges(make_summation(self.aggregation, analysis.terms()))
-            previous = _make_range_after(previous, exchanges)
-            numbers[name] = previous
+        for peers_have_0_5 in (False, True):
+            for name, analysis in sorted(self.analyses.items()):
+                summation = make_summation(self.aggregation, analysis.terms())
+                further = analysis.count_checker_exchanges(summation)
+                if peers_have_0_5 and not further:
+                    numbers[name, True] = numbers[name, False]
+                    continue
+
+                exchanges = analysis.count_exchanges(summation) + (further if peers_have_0_5 else 0)
+                previous = _make_range_after(previous, exchanges)
+                numbers[name, peers_have_0_5] = previous
         return numbers
 
     def list_turn(self, parties: Sequence[str], round: int) -> list[str]:

@@ -61,6 +61,10 @@ class NestedParty(Party):
         return self._outer.max_message_bytes
 
     @property
+    def may_have_peers_before_0_5(self) -> bool:
+        return self._outer.may_have_peers_before_0_5
+
+    @property
     def secure_sum_emulation(self) -> SecureSumEmulation | None:
         return get_secure_sum_emulation(self._outer)
 

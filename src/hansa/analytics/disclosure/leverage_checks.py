@@ -51,9 +51,10 @@ class Leverage(Support[Table]):
     _: KW_ONLY
     has_only_means: bool = False
     screen: str = ""
-    is_fixed: bool = True
-    guards_inference: bool = True
-    is_pooled_since_0_5: bool = True
+
+    def __post_init__(self) -> None:
+        for setting in ("is_fixed", "guards_inference", "is_pooled_since_0_5"):
+            object.__setattr__(self, setting, True)
 
     @property
     def products_shape(self) -> tuple[int, ...]:

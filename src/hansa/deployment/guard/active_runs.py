@@ -42,7 +42,7 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.store import Journal, NodeRunTable
 from hansa.deployment.transport.direct_links import DirectLinks
 from hansa.deployment.wire import packets, versions
-from hansa.deployment.wire.packets import Absences, End, Offer, Start, StartWithSchema, Trouble
+from hansa.deployment.wire.packets import Absences, End, Offer, Start, StartOfCurrentRun, StartWithSchema, Trouble
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
@@ -238,6 +238,7 @@ class ActiveRuns:
             withdraws=Withdraw.tag in described.classes,
             counted=find_data_owner(offer, described, self._name) if self._budgets.counts(offer.run) else "",
             secret=described.summary.secret,
+            peers_have_0_5=isinstance(start, StartOfCurrentRun),
         )
 
     def _make_data_checks(self, offer: Offer, start: Start, described: Described) -> dict[str, Any]:

@@ -443,6 +443,19 @@ class StartWithSchema(Start, frozen=True):
     schema: RunSchema | None = None
 
 
+class StartOfCurrentRun(StartWithSchema, frozen=True):
+    """A :class:`StartWithSchema` for a run whose machines all speak protocol 4. Only a node that starts a role gets it.
+
+    Args:
+        run, attempt, roles, addresses, shape, epochs, others, schema: as in :class:`StartWithSchema`.
+    """
+
+    tag = "hansa.control.start-with-schema/2"
+    discloses = (
+        "a run's parties, their addresses, the shape of their data, their shared names, and that all are up to date"
+    )
+
+
 class End(Message, frozen=True):
     """Notification that the run has ended, with any outcome.
 
@@ -691,7 +704,7 @@ TO_HUB: Final[tuple[type[Message], ...]] = (
 )
 """The control messages that a hub accepts from a node."""
 OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)
-STARTS: Final[tuple[type[Message], ...]] = (Start, StartWithSchema)
+STARTS: Final[tuple[type[Message], ...]] = (Start, StartWithSchema, StartOfCurrentRun)
 TO_NODE: Final[tuple[type[Message], ...]] = (*OFFERS, *STARTS, End, Standby, Absences, Recall, LogHead)
 """The control messages that a node accepts from its hub."""
 IN_RUN: Final[tuple[type[Message], ...]] = (Committed,)

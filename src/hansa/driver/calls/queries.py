@@ -20,7 +20,8 @@ async def query(coordinator: Coordinator, name: str) -> Answer:
     if name not in coordinator.state.answers:
         analysis = limits.analyses[name]
         role = analysis.roles(limits.learner, make_summation(limits.aggregation, analysis.terms()))["server"]
-        answer = await role.program(NestedParty(coordinator.me, offset=limits.query_numbers[name].start - 1))
+        numbers = limits.query_numbers[name, not coordinator.me.may_have_peers_before_0_5]
+        answer = await role.program(NestedParty(coordinator.me, offset=numbers.start - 1))
         coordinator.update(answers={**coordinator.state.answers, name: answer})
 
     return coordinator.state.answers[name]

@@ -1,0 +1,96 @@
+"""A column that singles out a patient costs only itself: the answer equals that of the query without it."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa import analytics as an
+from hansa.simulation.engine.party import SimulatedParty
+from tests.generated.disclosure.hospitals import POLICY, make_plan, simulate_at_nodes
+from tests.generated.disclosure.test_leverage_oracle import PATIENTS, divide_among_sites, make_patients
+
+
+def run(query, is_secure=True, policy=POLICY, variables=None, **columns):
+    rng = np.random.default_rng(2)
+    patients = make_patients().assign(days=rng.integers(1, 700, PATIENTS), died=rng.integers(0, 2, PATIENTS))
+    data = hs.data.load(divide_among_sites(patients.assign(**columns)))
+    return simulate_at_nodes(make_plan(query, is_secure, variables=variables or {}), data, policy)
+
+
+def ask(query, **options):
+    return run(query, **options).raise_if_failed().results["server"]
+
+
+def make_range(columns):
+    return {"low": (0,) * len(columns), "high": (100,) * len(columns)}
+
+
+QUERIES = {
+    "regression": lambda columns: an.Regression(columns, target="cd4"),
+    "weighted": lambda columns: an.Regression(columns, target="cd4", weights="days"),
+    "cox": lambda columns: an.Cox(columns=columns, time="days", event="died", strata="site"),
+    "mixed": lambda columns: an.MixedModel(columns=columns, target="cd4"),
+    "correlation": an.Correlation,
+    "components": an.PrincipalComponents,
+    "k-means": lambda columns: an.KMeans(columns, 2, rounds=2, **make_range(columns)),
+    "mixture": lambda columns: an.GaussianMixture(columns, 1, rounds=2, **make_range(columns)),
+    "statistics": lambda columns: an.Statistics(columns, **make_range(columns)),
+    "table": lambda columns: an.TableOne(columns, by="sex"),
+    "balance": lambda columns: an.Balance(columns=columns, treatment="sex"),
+}
+
+
+@pytest.mark.parametrize(
+    "name", ["regression", *(pytest.param(name, marks=pytest.mark.slow) for name in list(QUERIES)[1:])]
+)
+def test_column_that_differs_from_another_for_one_patient_is_left_out(name):
+    answer = ask(QUERIES[name](("planned", "given", "age")))
+    expected = ask(QUERIES[name](("planned", "age")))
+    assert answer.rows == expected.rows
+    np.testing.assert_allclose(answer.values, expected.values, rtol=1e-6)
+    assert "given is left out" in " ".join(answer.sentences)
+
+
+@pytest.mark.parametrize("scale", [1e-25, 1e25])
+def test_units_do_not_matter(scale):
+    query = an.Regression(formula="cd4 ~ planned + given")
+    assert ask(query, given=lambda table: scale * table.given).fit.left_out == ["given"]
+
+
+def test_heavy_tailed_value_keeps_its_mean():
+    hormone = np.append(1e6, np.linspace(1, 5, PATIENTS - 1))
+    answer = ask(an.Statistics(("age", "hormone")), hormone=hormone)
+    assert answer["mean"]["hormone"] == pytest.approx(hormone.mean())
+
+
+def test_model_without_any_other_covariate_fails():
+    assert "'transplant'" in run(an.Regression(formula="cd4 ~ transplant")).cause
+
+
+def test_open_sums_are_withheld_and_trusted_ones_are_not():
+    query = an.Regression(formula="cd4 ~ planned + given")
+    assert "secure_sum" in run(query, is_secure=False).cause
+    assert "given" in ask(query, policy=replace(POLICY, profile="trusted")).rows
+
+
+def test_answer_says_that_older_machines_prevent_the_check(monkeypatch):
+    monkeypatch.setattr(SimulatedParty, "may_have_peers_before_0_5", True)
+    assert "Leverage is not checked" in " ".join(ask(an.Regression(formula="cd4 ~ planned")).sentences)
+
+
+@pytest.mark.slow
+def test_tests_contrasts_and_predictions_follow_the_smaller_model():
+    query = an.Regression(
+        formula="cd4 ~ planned + given + transplant + age",
+        contrasts=("planned - given", "planned - age"),
+        likelihood_ratio_tests=("planned", "given", "age"),
+    )
+    answer = ask(query)
+    assert answer.tables["contrasts"].rows == ["planned - age"]
+    assert np.isnan(answer.tables["likelihood ratio tests"].values).any(axis=0).tolist() == [True, True, False]
+
+    table = an.Table(hs.data.load(divide_among_sites(make_patients())).partition(hs.data.ByColumn("file")).shard(0))
+    intercept, *slopes = answer.fit.coefficients
+    np.testing.assert_allclose(query.predict(table, answer.fit), intercept + table.columns(["planned", "age"]) @ slopes)
