@@ -44,6 +44,7 @@ from hansa.analytics.attrition import Attrition
 from hansa.analytics.compound.query import CompoundQuery
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.output_checks import POSITION, PublicState
+from hansa.analytics.disclosure.size import count_derived_terms
 from hansa.analytics.noise import Noise
 from hansa.analytics.query import Answer, Query, State, Sums
 from hansa.analytics.rounds import party, server
@@ -331,6 +332,7 @@ class Analysis(Protocol):
             is_secure=aggregation.is_secure,
             has_noise=has_noise,
             has_row_noise=self.record_level_dp is not None,
+            derived_terms=count_derived_terms(self.query, self.study_outline),
         )
 
     def _has_noise(self, aggregation: Aggregation[Any, Any]) -> bool:

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from hansa.analytics import row_cache
 from hansa.analytics.spelling_rules import SpellingRule, choose_rule, find_other_spellings, holds_flags, make_key
+from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.table import Attrition, Column, ColumnError, Reading, StudyOutline
 from hansa.core.table import Table as TypedTable
@@ -52,6 +53,9 @@ _MAX_COMPARISONS: Final = 2**20
 """Up to this number of pairs of a value and an edge, comparing them all is faster than a search for each column."""
 _MAX_FEATURES_PER_NAME: Final = 32
 """Features are read together from whole rows, which does not pay if a query names a smaller share of them."""
+_MAX_VALUE: Final = 1e50
+_MAX_WEIGHT: Final = 1e16
+"""The sums of larger values, and the tallies of larger weights, could not be encoded."""
 _SECONDS_PER_DAY: Final = 86400
 _WHY_OMITTED: Final = {
     "person": "the option person names it as the identifier of people, so it only serves to count them",
@@ -133,6 +137,43 @@ class Table:
     def noisy(self) -> bool:
         """Whether row-level DP noise will be added to the sums."""
         return self._noisy
+
+    @property
+    def excludes_invalid_rows(self) -> bool:
+        """Whether an invalid value counts as missing, because an error would tell that this site has such a row."""
+        checker = self._shard.output_checker
+        return checker is not None and checker.check_inference and checker.min_rows > 1
+
+    def drop_out_of_range(self, values: Array) -> Array:
+        """Overwrite infinite and enormous values with NaN if the site excludes invalid rows, and return the array."""
+        if self.excludes_invalid_rows:
+            values[(values >= _MAX_VALUE) | (values <= -_MAX_VALUE)] = np.nan
+        return values
+
+    def drop_rare_errors(self, values: Array, is_valid: Array) -> Array:
+        """Return a column with NaN for its invalid values, if the site excludes those and few people have one.
+
+        Many invalid values mean that the column has another coding. They stay, so that the query reports it.
+        """
+        checker = self._shard.output_checker
+        if checker is None or not self.excludes_invalid_rows:
+            return values
+
+        is_invalid = ~is_valid & ~np.isnan(values)
+        is_rare = count_people(self.persons, is_invalid) < checker.min_rows
+        return np.where(is_invalid, np.nan, values) if is_rare else values
+
+    def check_weights(self, weights: Array, name: str) -> Array:
+        """Return the weights from a column, with 0 for an invalid one if the site excludes invalid rows.
+
+        Raises:
+            DataError: it does not, and a weight is missing, negative or infinite.
+        """
+        if self.excludes_invalid_rows:
+            return np.where((weights >= 0) & (weights < _MAX_WEIGHT), weights, 0.0)
+        if not (np.isfinite(weights) & (weights >= 0)).all():
+            raise DataError(f"the weights in column '{name}' must be finite and non-negative")
+        return weights
 
     @property
     def reading(self) -> Reading:
@@ -280,7 +321,7 @@ class Table:
         """The source's sample weights, float64 of shape (rows,); None if it has none.
 
         Raises:
-            DataError: a weight is missing, negative or infinite.
+            DataError: as :meth:`check_weights`.
         """
         if self._table is None:
             return weights_of([self._shard.train, self._shard.test])
@@ -289,9 +330,7 @@ class Table:
 
         self._names_read.add(self._table.weight)
         weights = self._to_numbers(self._table.weight, self._table[self._table.weight])
-        if not (np.isfinite(weights) & (weights >= 0)).all():
-            raise DataError(f"the weights in column '{self._table.weight}' must be finite and non-negative")
-        return weights
+        return self.check_weights(weights, self._table.weight)
 
     def get_classes(self, name: str) -> tuple[str, ...]:
         """Return the source's classes in code order if ``name`` is its target and holds strings; else nothing."""
@@ -524,7 +563,7 @@ class Table:
         values, unread = self._read_together(names)
         for index in unread:
             values[:, index] = self._to_numbers(names[index], self.read_column(names[index]))
-        return values
+        return self.drop_out_of_range(values)
 
     def find_numbers(self, names: Sequence[str]) -> Array:
         """Return the read-only mask of the values of :meth:`columns` that are not missing.

@@ -19,7 +19,18 @@ def outline_study(study: Study, codebook: Mapping[str, Mapping[str, Any]]) -> St
         categories=_list_categories(codebook),
         has_expressions=bool(study.cohort or study.variables),
         strings=tuple(sorted({text for variable in study.variables for text in variable.expression.strings})),
+        sources=tuple(_trace_sources(study).items()),
     )
+
+
+def _trace_sources(study: Study) -> dict[str, tuple[str, ...]]:
+    """Return the stored columns that each variable reads, directly or through the variables before it."""
+    sources: dict[str, tuple[str, ...]] = {}
+    for variable in study.variables:
+        names = map(fold_name, variable.expression.columns)
+        columns = {column for name in names for column in sources.get(name, (name,))}
+        sources[fold_name(variable.name)] = tuple(sorted(columns))
+    return sources
 
 
 def _list_compared_labels(study: Study) -> tuple[ComparedLabel, ...]:

@@ -91,6 +91,7 @@ def test_tests_contrasts_and_predictions_follow_the_smaller_model():
     assert answer.tables["contrasts"].rows == ["planned - age"]
     assert np.isnan(answer.tables["likelihood ratio tests"].values).any(axis=0).tolist() == [True, True, False]
 
-    table = an.Table(hs.data.load(divide_among_sites(make_patients())).partition(hs.data.ByColumn("file")).shard(0))
+    data = hs.data.arrays([[50.0, 30.0, 1.0, 97.0]] * 2, [0, 1], features=query.list_covariates())
+    table = an.Table(data.partition(hs.data.IID(), parties=1, test=0.0).shard(0))
     intercept, *slopes = answer.fit.coefficients
     np.testing.assert_allclose(query.predict(table, answer.fit), intercept + table.columns(["planned", "age"]) @ slopes)

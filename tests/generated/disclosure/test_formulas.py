@@ -17,10 +17,8 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     ("terms", "reason"),
     [
-        ("room + room:rare", "has the same value"),
-        ("room + room:I(1 - rare)", "has the same value"),
         ("I(1 / (age - 96.999))", "nearly all of the variance"),
-        ("ns(age, knots=[50, 90], lower_bound=30, upper_bound=99)", "90 < age"),
+        ("ns(age, knots=[50, 90], lower_bound=30, upper_bound=99)", "between the knots 90"),
     ],
 )
 def test_a_formula_that_sets_the_patient_apart_is_refused(terms, reason):
@@ -31,6 +29,21 @@ def test_a_formula_that_sets_the_patient_apart_is_refused(terms, reason):
 def test_a_formula_that_leaves_the_patient_out_does_not_depend_on_her_values(terms):
     first, second = (ask(Regression(formula=f"cd4 ~ {terms}"), 0, secrets) for secrets in (0, 1))
     assert first["coefficient"] == pytest.approx(second["coefficient"])
+
+
+@pytest.mark.parametrize(
+    "term",
+    [
+        "room:rare",
+        "room:I(1 - rare)",
+        "I(1 / (age - 96.999))",
+        "ns(age, knots=[50, 90], lower_bound=30, upper_bound=99)",
+    ],
+)
+def test_a_term_that_sets_the_patient_apart_is_left_out(term):
+    answer = ask(Regression(formula=f"cd4 ~ room + {term}"))
+    assert answer.rows == ["(intercept)", "room"]
+    assert "is left out" in " ".join(answer.sentences)
 
 
 def test_the_policy_sees_the_columns_and_the_arithmetic_of_a_formula():

@@ -12,7 +12,6 @@ from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.query import Answer, Query, get_weights
 from hansa.analytics.table import Table
 from hansa.core.tensor import Array
-from hansa.errors import DataError
 
 _PART: Final = "weighted"
 
@@ -21,14 +20,11 @@ def read_weights(table: Table, name: str) -> Array:
     """Return the source's sample weights times a column. A row in which that is missing gets the weight 0.
 
     Raises:
-        DataError: a value is negative or infinite.
+        DataError: as :meth:`~hansa.analytics.Table.check_weights`.
     """
     factors = table.columns([name])[:, 0]
     factors[np.isnan(factors)] = 0
-    if not (np.isfinite(factors) & (factors >= 0)).all():
-        raise DataError(f"the weights in column '{name}' must be finite and non-negative")
-
-    weights: Array = get_weights(table) * factors
+    weights: Array = get_weights(table) * table.check_weights(factors, name)
     return weights
 
 

@@ -29,6 +29,7 @@ from hansa.analytics.disclosure.declarations import (
     declare_means,
     declare_products,
     declare_values,
+    find_counted_values,
     read_variables,
 )
 from hansa.analytics.disclosure.leverage_checks import Leverage
@@ -184,7 +185,7 @@ class Statistics(Groupable, Weightable):
     def _find_bins(self, table: Table) -> Array:
         """Return each row's bin in each column, numbered across all columns' bins; -1 for none."""
         bins = table.locate_each(self.columns, self._inner_edges)
-        is_counted = (bins >= 0) & (get_weights(table) > 0)[:, None]
+        is_counted = (bins >= 0) & find_counted_values(table, self.columns)
         return np.where(is_counted, bins + self.bins * np.arange(len(self.columns)), -1)
 
     def sums(self, table: Table, state: State) -> Sums:

@@ -191,7 +191,7 @@ class Arithmetic:
 
         # The operands are tested too, because some operations hide a missing value: NaN ** 0 is 1.
         is_defined = np.isfinite([stack[0], *operands.values()]).all(axis=0)
-        return np.where(is_defined, stack[0], np.nan)
+        return table.drop_out_of_range(np.where(is_defined, stack[0], np.nan))
 
 
 def _list_steps(code: Code, node: ast.expr) -> list[_Step]:

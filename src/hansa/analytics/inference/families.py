@@ -8,19 +8,25 @@ from typing import Final
 
 import numpy as np
 
+from hansa.analytics.table import Table
 from hansa.core.tensor import Array
 
 RATIOS: Final[Mapping[str, str]] = {"linear": "", "logistic": "odds_ratio", "poisson": "rate_ratio"}
 """The name of a coefficient's exponential in each family."""
 
 
-def is_valid_response(family: str, y: Array) -> bool:
-    """Return whether every response is one that the family can have."""
+def find_valid_responses(family: str, y: Array) -> Array:
+    """Return the mask of the responses that the family can have."""
     if family == "logistic":
-        return bool(np.isin(y, (0, 1)).all())
+        return np.asarray((y == 0) | (y == 1))
     if family == "poisson":
-        return not (y < 0).any()
-    return True
+        return np.asarray(y >= 0)
+    return np.ones(len(y), bool)
+
+
+def drop_rare_errors(table: Table, family: str, y: Array) -> Array:
+    """Apply :meth:`~hansa.analytics.Table.drop_rare_errors` to a response."""
+    return y if family == "linear" else table.drop_rare_errors(y, find_valid_responses(family, y))
 
 
 def evaluate_rows(family: str, y: Array, eta: Array, is_first: bool) -> tuple[Array, Array, Array]:

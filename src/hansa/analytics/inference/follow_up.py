@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, final
 import numpy as np
 
 from hansa.analytics.factors.query import Design
-from hansa.analytics.inference import events
+from hansa.analytics.inference import events, families
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
 from hansa.core.table import ColumnError
@@ -114,6 +114,7 @@ class FollowUpColumns:
         A row that does not enter before it leaves is never at risk. It gets NaN, and is excluded as in R.
         """
         died = events.read_events(table, self.event, self.event_value)
+        died = families.drop_rare_errors(table, "logistic", died)
         events.require_indicator(died, self.event)
 
         time = self._read_times(table, self.time)

@@ -213,9 +213,9 @@ class Regression(RegressionQuery):
 
     def _read_numbers(self, table: Table) -> Array:
         """Return the response and the offset as columns, shape (rows, 2)."""
-        y = self.read_response(table)
+        y = families.drop_rare_errors(table, self.family, self.read_response(table))
         offset = self._read_offset(table)
-        if self.exposure is not None:
+        if self.exposure is not None and not table.excludes_invalid_rows:
             exposure = table.columns([self.exposure])[:, 0]
             if ((exposure < 0) | ((exposure == 0) & (y > 0))).any():
                 raise DataError(f"the exposure '{self.exposure}' must be positive, or zero in a row without events")
@@ -254,7 +254,7 @@ class Regression(RegressionQuery):
         if _is_fitting(state):
             return self._compute_derivatives(x, numbers, weights, state)
 
-        is_invalid = not families.is_valid_response(self.family, numbers[:, 0])
+        is_invalid = not families.find_valid_responses(self.family, numbers[:, 0]).all()
         return {
             "rows": np.asarray(len(x)),
             "bad": np.asarray(is_invalid),  # counts parties, since a row count could be a small cell

@@ -23,7 +23,7 @@ from msgspec import structs
 
 from hansa.analytics.factors.labels import Label
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
-from hansa.analytics.inference import events, newton
+from hansa.analytics.inference import events, families, newton
 from hansa.analytics.inference.coefficients import Estimates, estimate_residual_rounding
 from hansa.analytics.inference.design_matrix import flag_weights
 from hansa.analytics.inference.events import EventValue
@@ -170,7 +170,7 @@ class MixedModel(RandomInterceptModel):
 
     def _read_numbers(self, table: Table) -> Array:
         """Return the response and the offset as columns, shape (rows, 2)."""
-        y = self.read_response(table)
+        y = families.drop_rare_errors(table, self.family, self.read_response(table))
         offset = self._read_offset(table)
         if self.family == "linear":  # with the identity link, the offset can move into the response
             return np.column_stack([y - offset, np.zeros(len(y))])

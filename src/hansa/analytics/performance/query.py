@@ -193,6 +193,9 @@ class Performance(Groupable, Weightable):
             outcomes = table.columns([self.target])[:, 0]
 
         pairs = np.column_stack([outcomes, table.columns([self.prediction])[:, 0]])
+        for column, is_valid in zip(pairs.T, self._find_valid_values(pairs).T, strict=True):
+            column[:] = table.drop_rare_errors(column, is_valid)
+
         pairs[np.isnan(pairs).any(axis=1) | (get_weights(table) == 0)] = np.nan
         return pairs
 
@@ -221,7 +224,7 @@ class Performance(Groupable, Weightable):
     def _summarize(self, table: Table, pairs: Array, weights: Array) -> Sums:
         """Return the sums of the first round, given the outcomes, predictions and weights of the rows that are used."""
         # The server ends the query for invalid values, so that the error does not name the party.
-        is_invalid = self._find_invalid_columns(pairs)
+        is_invalid = np.asarray(~self._find_valid_values(pairs).all(axis=0))
         outcomes, predictions = np.zeros_like(pairs).T if is_invalid.any() else pairs.T
 
         errors = outcomes - predictions
@@ -244,15 +247,15 @@ class Performance(Groupable, Weightable):
         products = (outcomes - summary.mean_outcome) * (predictions - summary.mean_prediction)
         return np.asarray(weights @ products / norm)
 
-    def _find_invalid_columns(self, pairs: Array) -> Array:
-        """Return whether the outcomes, and whether the predictions, have a value that the family does not allow."""
+    def _find_valid_values(self, pairs: Array) -> Array:
+        """Return the mask of the outcomes and predictions that the family allows."""
         is_valid = np.isfinite(pairs)
         if self.family != "linear":
             is_valid &= pairs >= 0
         if self._is_logistic:
             is_valid[:, 0] &= np.isin(pairs[:, 0], (0, 1))
             is_valid[:, 1] &= pairs[:, 1] <= 1
-        return np.asarray(~is_valid.all(axis=0))
+        return np.asarray(is_valid)
 
     def _count_certain_predictions(self, predictions: Array) -> int:
         """Count the predictions whose link is infinite."""

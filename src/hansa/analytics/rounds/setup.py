@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Final, NamedTuple, final
 
@@ -16,6 +17,7 @@ from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.declarations import list_indicators
 from hansa.analytics.disclosure.leverage_checks import select_unflagged
 from hansa.analytics.disclosure.output_checks import CHECKER_SHAPES, PublicState
+from hansa.analytics.disclosure.size import add_derived_terms
 from hansa.analytics.disclosure.small_sites import ROLL_CALL, ROLL_CALL_SIZE
 from hansa.analytics.query import Query
 from hansa.analytics.spelling_rules import SpellingRule
@@ -54,6 +56,7 @@ class QuerySetup:
         is_secure: whether the aggregation hides each party's sums from the server.
         has_noise: whether the totals carry DP noise of any kind.
         has_row_noise: whether each party adds record-level DP noise to its own sums.
+        derived_terms: the result of :func:`~hansa.analytics.disclosure.size.count_derived_terms` for the whole plan.
         left_out: the variables that ``query`` already lacks; see :meth:`narrow`.
     """
 
@@ -64,6 +67,7 @@ class QuerySetup:
     is_secure: bool
     has_noise: bool
     has_row_noise: bool
+    derived_terms: Mapping[str, int] = field(default_factory=dict, hash=False)
     left_out: tuple[str, ...] = ()
 
     @property
@@ -115,6 +119,8 @@ class QuerySetup:
     def list_supports(self, state: PublicState) -> list[Support[Table]]:
         """Return the sets of rows behind a round's sums."""
         supports = output_checks.list_supports(self.query, self.study, state.query, self._indicators)
+        if self.derived_terms:
+            supports = add_derived_terms(supports, self.query, self.study, self.derived_terms)
         if state.peers_have_0_5 or not self.is_secure:
             return supports
         return [support for support in supports if not support.is_pooled_since_0_5]

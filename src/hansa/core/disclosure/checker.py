@@ -57,7 +57,7 @@ REFUSALS: Final[Mapping[str, str]] = {
     "scope": "does not allow a query whose counts jointly reveal individual rows to the server",
     "max_levels": "does not allow a column with so many levels",
     "max_levels_per_row": "does not allow so many levels or bins for the number of rows",
-    "max_parameters_per_row": "does not allow so many parameters for the number of rows",
+    "max_parameters_per_row": "does not allow so many parameters, or variables from one column, for the number of rows",
 }
 """The rules that can refuse a query because of public values alone, each with the end of a sentence that begins with it."""
 
@@ -303,6 +303,7 @@ class OutputChecker:
             rows = findings[support.name].item()
             requests = (
                 ("max_parameters_per_row", support.parameters, "parameters"),
+                ("max_parameters_per_row", support.derived_terms, "variables or weightings of one column"),
                 ("max_levels_per_row", support.levels, "levels"),
                 ("max_levels_per_row", support.bins, "bins"),
             )

@@ -158,6 +158,7 @@ class Subset(Support[Source]):
         excluded: returns the mask of the complement: the rows that the plan's levels or groups leave out. Only a server
             of 0.4.0 judges their number.
         parameters: the number of parameters that are fitted to the rows.
+        derived_terms: the largest number of variables and weighted sums that the whole plan derives from one of its columns.
         levels: the largest number of levels of a categorical column.
         bins: the largest number of bins into which a column is divided.
         min_local_rows: the rows that a site needs if its own sums are visible, because fewer could be solved for.
@@ -168,6 +169,7 @@ class Subset(Support[Source]):
     description: str = "complete rows"
     excluded: Callable[[Source], Array] | None = None
     parameters: int = 0
+    derived_terms: int = 0
     levels: int = 0
     bins: int = 0
     min_local_rows: int = 1

@@ -32,6 +32,7 @@ class StudyOutline:
         has_expressions: whether the plan has any criterion or variable.
         selections: how many of the last ``criteria`` are not the plan's, but select the rows of a part of a compound query.
         strings: the text literals of the variables, among which are the categories that they assign.
+        sources: each variable with the stored columns from which it is computed, all by their folded names.
     """
 
     criteria: tuple[str, ...] = ()
@@ -40,6 +41,7 @@ class StudyOutline:
     has_expressions: bool = False
     selections: int = 0
     strings: tuple[str, ...] = ()
+    sources: tuple[tuple[str, tuple[str, ...]], ...] = ()
 
     def add_selection(self, label: str) -> StudyOutline:
         """Return the outline for a part that sees only some of the cohort's rows."""

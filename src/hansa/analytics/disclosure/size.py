@@ -1,0 +1,74 @@
+"""The size of an answer, over all analyses of a plan.
+
+Each variable, weight or grouping that a plan derives gives another equation in the values of the stored columns behind it.
+With as many equations as people, those can be solved for (Huth et al., Bioinformatics 39(9), 2023). So each distinct derived
+term counts against ``max_parameters_per_row``, in every query that reads one of its columns.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from hansa.analytics.compound.query import CompoundQuery
+from hansa.analytics.disclosure.declarations import list_named_columns
+from hansa.analytics.query import Query
+from hansa.analytics.table import Table
+from hansa.core.disclosure import Subset, Support
+from hansa.core.study.definitions import fold_name
+from hansa.core.table import StudyOutline
+
+_ORDINARY_TERMS: Final = 8
+"""Ordinary studies recode a column in a few ways, which must not cost them their small subgroups."""
+
+
+def count_derived_terms(query: Query, study: StudyOutline) -> dict[str, int]:
+    """Return the number of derived terms that read each stored column, where it is more than ordinary."""
+    sources = dict(study.sources)
+    terms = dict(_list_terms(query, sources, ()))
+    counts = Counter(column for columns in terms.values() for column in columns)
+    return {column: count for column, count in counts.items() if count > _ORDINARY_TERMS}
+
+
+def add_derived_terms(
+    supports: Sequence[Support[Table]], query: Query, study: StudyOutline, counts: Mapping[str, int]
+) -> list[Support[Table]]:
+    """Return a query's supports, in which the first set of rows bears the result of :func:`count_derived_terms`."""
+    columns = _find_sources(list_named_columns(query), dict(study.sources))
+    terms = max((counts.get(column, 0) for column in columns), default=0)
+
+    extended = list(supports)
+    for index, support in enumerate(supports):
+        if isinstance(support, Subset):
+            extended[index] = replace(support, derived_terms=terms)
+            break
+    return extended
+
+
+def _list_terms(
+    query: Query, sources: Mapping[str, Sequence[str]], factors: tuple[str, ...]
+) -> Iterator[tuple[frozenset[str], set[str]]]:
+    """Yield each derived term with its stored columns. ``factors`` are the weights and groups of the enclosing queries."""
+    weights = getattr(query, "weights", None)
+    if isinstance(weights, str):
+        factors += (weights,)
+    groups = getattr(query, "by", None)
+    if isinstance(groups, str) and fold_name(groups) in sources:
+        factors += (groups,)
+
+    if isinstance(query, CompoundQuery):
+        for stage in query.list_stages():
+            for part in stage:
+                yield from _list_terms(part, sources, factors)
+        return
+
+    named = {name: [name] for name in list_named_columns(query) if factors or fold_name(name) in sources}
+    for text, columns in {**named, **getattr(query, "formula_expressions", {})}.items():
+        yield frozenset((*factors, text)), _find_sources(columns, sources)
+
+
+def _find_sources(names: Sequence[str], sources: Mapping[str, Sequence[str]]) -> set[str]:
+    """Return the stored columns behind some columns and variables."""
+    return {column for name in map(fold_name, names) for column in sources.get(name, (name,))}
