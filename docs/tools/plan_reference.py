@@ -48,6 +48,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | `[preparation]` | [How each site's rows become examples](../how-to/prepare-training-data.md) | yes |
 | `[codebook]` | Categories, fill values and scales on which the parties' tables agree | yes |
 | `name` | A label for the run | yes |
+| `purpose` | Why the run is wanted, in at most 500 characters, for the owners and their audit logs. Every machine of the run then needs 0.5.0 | yes |
 | `[data]` | The [data of a simulation](#data) | yes |
 | `[simulation]` | [Settings of the simulator](#simulation) | no |
 | `[[attack]]` | [Byzantine parties](components/attacks.md), in a simulation only | no |

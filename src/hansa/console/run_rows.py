@@ -82,6 +82,7 @@ def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     stages = [key for key in flattened if key.startswith("aggregation[") and key.endswith("].name")]
     pipeline = " | ".join(str(flattened.pop(key)) for key in stages)
     flattened.pop("name", None)
+    flattened.pop("purpose", None)
     if pipeline:
         flattened["aggregation"] = pipeline
     return flattened

@@ -35,7 +35,7 @@ ATTACK: Final = "attack"
 
 _PLAN_KEYS: Final = frozenset(
     {"name", "seed", "protocol", "learner", "aggregation", "data", "inputs", "codebook", "privacy", "code"}
-    | {"published_constructions_only", "defaults", "preparation", *STUDY_KEYS}
+    | {"published_constructions_only", "defaults", "preparation", "purpose", *STUDY_KEYS}
 )
 
 
@@ -102,7 +102,7 @@ def _check_keys(document: Mapping[str, Any], tables: Mapping[str, Any], note: sc
 def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema.Note) -> dict[str, Any]:
     """Return the keyword arguments of :class:`~hansa.plan.Plan`."""
     values: dict[str, Any] = {}
-    scalar_types = {"name": str, "seed": int, "published_constructions_only": bool, "defaults": str}
+    scalar_types = {"name": str, "purpose": str, "seed": int, "published_constructions_only": bool, "defaults": str}
     for key, value in document.items():
         setting = renames_in(PLAN).standard(key)
         if setting in scalar_types:

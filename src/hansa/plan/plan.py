@@ -47,6 +47,7 @@ from hansa.plan.scaling import adapt_to_scaling
 from hansa.plan.study_outline import outline_study
 
 _ADAPTABLE_PARTS: Final = ("protocol", "learner", "aggregation", "privacy")
+_MAX_PURPOSE_CHARS: Final = 500  # a longer one would push the risks off an owner's screen
 _BUNDLE_LIMITS: Final = " (a model from a code bundle supports only plain local training, and no DP-SGD)"
 
 
@@ -80,6 +81,7 @@ class Plan:
             :class:`hansa.data.CodebookEntry`.
         seed: the seed of all public randomness.
         name: a human-readable name.
+        purpose: why the run is wanted, in at most 500 characters. Each owner reads it, and each node's audit log keeps it.
         data: the dataset for a simulation, if the plan specifies one.
         privacy: the run's differential privacy budget. The protocol and the aggregation are adapted to meet it.
         files: the local paths of the model files, by input name. They are not part of the agreed configuration.
@@ -125,11 +127,12 @@ class Plan:
     features: Sequence[str] = field(default=(), kw_only=True)
     preparation: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     defaults: str = field(default="", kw_only=True)
+    purpose: str = field(default="", kw_only=True)
     adapted_parts: Mapping[str, tuple[Any, Any]] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
     study: Study = field(default=Study(), init=False, repr=False)
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "name", "seed", "data", "published_constructions_only", "defaults")
+        coerce_fields(self, "name", "seed", "data", "published_constructions_only", "defaults", "purpose")
         if self.codebook:  # it is plain data, so it needs one spelling for equal plans to have equal digests
             self._set(codebook=to_canonical({"codebook": self.codebook})["codebook"])
 
@@ -148,6 +151,8 @@ class Plan:
         if not errors:
             errors = self._attach_study()
         errors += checks.check_inputs(self.inputs)
+        if len(self.purpose) > _MAX_PURPOSE_CHARS:
+            errors.append(f"purpose has {len(self.purpose):,} characters; shorten it to {_MAX_PURPOSE_CHARS}")
         if errors:
             raise PlanError(errors)
 
@@ -511,6 +516,8 @@ def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
         defaults: whether to include the settings that have their default value.
     """
     table: dict[str, Any] = {"name": plan.name} if plan.name else {}
+    if plan.purpose:
+        table["purpose"] = plan.purpose
     table["seed"] = plan.seed
     if plan.published_constructions_only:
         table["published_only"] = True

@@ -185,6 +185,11 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return str(self.settings.get("code", ""))
 
     @property
+    def purpose(self) -> str:
+        """Why the run is wanted, in its submitter's words, which nobody has verified."""
+        return str(self.settings.get("purpose", ""))
+
+    @property
     def own_guarantee(self) -> str:
         """The part of ``guarantee`` that describes this run alone."""
         own, _, _ = self.guarantee.partition(phrases.WITH_ANCESTORS)
@@ -365,9 +370,8 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     cohort = _count_cohort(plan, population)
     threats: list[str] = []
     for component in components:
-        threats += find_threat_model(
-            component, situation=Situation(component, plan.learner, plan.aggregation.is_secure, cohort)
-        )
+        situation = Situation(component, plan.learner, plan.aggregation.is_secure, cohort, plan.bundles_learner)
+        threats += find_threat_model(component, situation=situation)
     constructions = _list_constructions(plan, population)
 
     result = Statement(

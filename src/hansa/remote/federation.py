@@ -271,6 +271,7 @@ class Federation:
         min_rows: int = 5,
         cohort: Mapping[str, str] | None = None,
         variables: Mapping[str, str | Mapping[str, Any]] | None = None,
+        purpose: str = "",
         timeout: float | None = None,
         progress: bool | None = None,
         **options: Any,
@@ -282,7 +283,7 @@ class Federation:
             data: the name under which the nodes bind their dataset.
             aggregation: by default secure aggregation, so that the hub sees only totals.
             record_level_dp, min_rows: as for :class:`~hansa.analytics.Analysis`.
-            cohort, variables: as for :class:`~hansa.Plan`.
+            cohort, variables, purpose: as for :class:`~hansa.Plan`.
             timeout, progress: as for :meth:`Job.wait`.
             options: as for :meth:`submit`, such as ``parties``.
 
@@ -299,6 +300,7 @@ class Federation:
             name=get_former_class_name(type(query)).lower(),  # the name enters the digest, so it ignores renames
             cohort=cohort or {},
             variables=variables or {},
+            purpose=purpose,
         )
         try:
             job = self.submit(plan, data, **options)

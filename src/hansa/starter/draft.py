@@ -71,8 +71,9 @@ class Draft:
     def to_toml(self, *, private: bool = False, codebook: Mapping[str, Any] | None = None) -> str:
         """Return the plan's text. A private plan without a codebook lists the entries to fill in."""
         name = "-".join(re.findall(r"[a-z0-9]+", self.target.name.lower()))[:40].rstrip("-") or "model"
+        purpose = f"Train a model that predicts {self.target.name[:200]}."
         blocks = [
-            to_toml({"defaults": LATEST, "name": name, "target": self.target.name}),
+            to_toml({"defaults": LATEST, "name": name, "purpose": purpose, "target": self.target.name}),
             _METHOD.format(linear="linear" if self.preparation["task"] == "regression" else "softmax"),
             to_toml({"preparation": self.preparation}),
         ]

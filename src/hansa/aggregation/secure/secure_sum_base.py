@@ -178,8 +178,8 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         fraction = self.max_colluding_fraction
         if not fraction or (cohort or self.min_parties) < MIN_CLIENTS:
             return "provided that no party colludes"
-        if cohort is None:
-            return f"even if one party (in a large cohort, {fraction:.0%}) colludes"
+        if cohort is None:  # this much holds in a cohort of any size
+            return "even if one party colludes"
 
         count = count_corrupt(cohort, fraction)
         return f"even if {count} of the {cohort} parties {'colludes' if count == 1 else 'collude'}"

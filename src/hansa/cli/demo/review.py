@@ -59,6 +59,8 @@ name = "secure_sum"
 """
 
 NOISY_QUERY: Final = """\
+purpose = "Describe the outpatients' risk factors, for the agreed study of heart disease."
+
 [protocol]
 name = "analysis"
 query = { name = "statistics", columns = ["age", "cholesterol"], low = [20.0, 100.0], high = [90.0, 400.0] }
@@ -66,6 +68,8 @@ record_level_dp = { epsilon = 1.0 }
 """
 
 EXACT_QUERY: Final = """\
+purpose = "Explore who carries an inherited heart disease."
+
 [protocol]
 name = "analysis"
 query = { name = "regression", family = "logistic", target = "carrier", event_value = "yes", columns = ["age", "mrn"] }

@@ -48,7 +48,7 @@ def pending(
     *,
     save_code: SaveCode = None,
     details: Annotated[
-        bool, typer.Option("--details", help="Also print every protocol message and threat model.")
+        bool, typer.Option("--details", help="Also print every definition, message and threat model.")
     ] = False,
 ) -> None:
     """List the runs awaiting your approval.

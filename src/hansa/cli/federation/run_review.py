@@ -26,23 +26,26 @@ def print_run_review(home_dir: Path, request: PendingRun, details: bool, save_co
 
 
 def _print_sections(request: PendingRun, details: bool) -> None:
-    """Print the sections of the console's approval page on standard error."""
-    from hansa.deployment.node.review.sections import compare_plans, review_run
+    """Print the overview on standard error, and with ``details`` the sections that the console folds."""
+    from hansa.deployment.node.review.overview import split_review
+    from hansa.deployment.node.review.sections import compare_plans
 
     width = min(terminal() or _REVIEW_WIDTH, _REVIEW_WIDTH)
+    overview, folded = split_review(request)
+    shown = [*overview, *folded] if details else overview
+
     lines = []
-    sections = review_run(request)
-    for section in sections:
+    for section in shown:
         lines += [section.title.upper(), *_wrap(section.lead, "  ", width)]
         for item in section.items:
-            if details or not item.is_detail:
-                lines += _format_item(item, width)
+            lines += _format_item(item, width)
         lines.append("")
 
-    comparison, diff = compare_plans(request)
-    lines += ["CHANGES", *_wrap(comparison, "  ", width), *(f"  {line}" for line in diff), ""]
-    if not details and any(item.is_detail for section in sections for item in section.items):
-        lines += [f"for every protocol message and threat model: hansa pending {request.run} --details", ""]
+    if details or request.before:
+        comparison, diff = compare_plans(request)
+        lines += ["CHANGES", *_wrap(comparison, "  ", width), *(f"  {line}" for line in diff), ""]
+    if folded and not details:
+        lines += [f"for every definition, message and threat model: hansa pending {request.run} --details", ""]
 
     hint("\n".join(lines))
 

@@ -24,6 +24,7 @@ TEMPLATE = """\
 # For your own tables: hansa init --data 'sites/*.csv' --target COLUMN
 defaults = "0.5"
 name = "digits"
+purpose = "Try federated training on handwritten digits."
 seed = 7
 
 [protocol]
@@ -59,6 +60,7 @@ PRIVATE_TEMPLATE = """\
 # For your own tables: hansa init --private --data 'sites/*.csv' --target COLUMN
 defaults = "0.5"
 name = "private-digits"
+purpose = "Try differentially private training on handwritten digits."
 seed = 7                          # seeds public randomness; DP noise is secret, and fresh in every deployed run
 published_constructions_only = true
 

@@ -121,13 +121,16 @@ def render_requests(
 
 
 def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: bool) -> Markup:
-    from hansa.deployment.node.review.sections import compare_plans, list_plan_lines, review_run
+    from hansa.deployment.node.review.overview import split_review
+    from hansa.deployment.node.review.sections import compare_plans, list_plan_lines
 
+    overview, folded = split_review(request)
     comparison, diff = compare_plans(request)
     return render(
         "console/approval/request.html",
         request=request,
-        sections=review_run(request),
+        overview=overview,
+        folded=folded,
         code=code,
         comparison=comparison,
         diff=diff,

@@ -17,12 +17,14 @@ class Situation(NamedTuple):
         learner: the plan's learner.
         is_secure: whether the plan has secure aggregation.
         cohort: the number of parties in a sum; None if it is not known.
+        runs_submitted_code: whether the data owners run code that comes with the plan.
     """
 
     component: Any
     learner: Any
     is_secure: bool
     cohort: int | None
+    runs_submitted_code: bool = False
 
 
 @final
@@ -53,4 +55,8 @@ class ThreatModel:
             with suppress(AttributeError):
                 if situation is not None and not applies(situation):
                     sentences = [sentence for sentence in sentences if not sentence.startswith(opening)]
+
+        # Submitted code decides what an update contains, so no protocol can promise that anything stays at a site.
+        if situation is not None and situation.runs_submitted_code:
+            sentences = [sentence for sentence in sentences if "never leave" not in sentence]
         return " ".join(sentences)

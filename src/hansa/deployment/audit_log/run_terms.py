@@ -31,6 +31,7 @@ class RunTerms:
         privacy: each DP guarantee in words, with a warning if it is weak; "none" for a run without DP.
         epsilon, delta: the first guarantee.
         definitions: the digest and the text of the plan's cohort and variables.
+        purpose: why the run was wanted, in its submitter's words.
     """
 
     question: str = ""
@@ -43,6 +44,7 @@ class RunTerms:
     epsilon: float | None = None
     delta: float | None = None
     definitions: str = ""
+    purpose: str = ""
 
     def describe(self) -> list[tuple[str, str]]:
         """Return the known terms as labelled, printable texts.
@@ -52,6 +54,7 @@ class RunTerms:
         """
         approvers = ["the node's owner" if name == "owner" else name for name in self.approvers]
         texts = {
+            "purpose": self.purpose,
             "question": self.question,
             "method": self.method,
             "definitions": self.definitions,
@@ -100,6 +103,7 @@ class TermsTracker:
             epsilon=_read_number(fields.get("epsilon")),
             delta=_read_number(fields.get("delta")),
             definitions=_read_definitions(fields),
+            purpose=str(fields.get("purpose", "")),
         )
 
 

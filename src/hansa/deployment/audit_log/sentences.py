@@ -115,6 +115,8 @@ def describe_record(kind: str, fields: Mapping[str, Any], label: RunLabel) -> st
         for key in ("reason", "cause"):
             if key in values:
                 sentence += f": {values[key]}"
+        if "purpose" in values:
+            sentence = f"{sentence.removesuffix('.')}. Its stated purpose is {values['purpose']!r}"
 
     return printable(sentence.removesuffix(".") + ".", _MAX_CHARS)
 

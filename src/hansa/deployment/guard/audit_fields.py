@@ -30,7 +30,7 @@ def describe_plan(described: Described | None) -> dict[str, object]:
         return {}
 
     statement = described.statement
-    fields = describe_definitions(described.summary.definitions)
+    fields = describe_definitions(described.summary.definitions) | describe_purpose(described)
     query = statement.settings.get("protocol", {}).get("query")
     study = format_study(query or {})
     if study:
@@ -54,6 +54,13 @@ def describe_plan(described: Described | None) -> dict[str, object]:
     if first.epsilon is not None and math.isfinite(first.epsilon):  # the log holds only finite numbers
         fields |= {"epsilon": first.epsilon, "delta": first.delta}
     return fields
+
+
+def describe_purpose(described: Described | None) -> dict[str, object]:
+    """Return the field with a plan's purpose; none if it states no purpose, or could not be read."""
+    if described is None or described.statement is None or not described.statement.purpose:
+        return {}
+    return {"purpose": described.statement.purpose}
 
 
 def describe_definitions(definitions: Definitions | None) -> dict[str, object]:

@@ -42,7 +42,7 @@ from hansa.core.codes import Code
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
 from hansa.deployment.guard.approvals import Approval, Approvals
-from hansa.deployment.guard.audit_fields import describe_plan
+from hansa.deployment.guard.audit_fields import describe_plan, describe_purpose
 from hansa.deployment.guard.data_review import DataReviewer
 from hansa.deployment.guard.definitions.approvals import DefinitionApprovals
 from hansa.deployment.guard.egress import NodeEgress
@@ -464,7 +464,8 @@ class Offers:
         """Audit the outcome of an examination, and refuse the offer, approve it or leave it to the owner."""
         run = offer.run
         if refusal:
-            self._audit.append("judged", run=run, plan=offer.digest, refused=True, reason=str(refusal))
+            purpose = describe_purpose(self._runs.described(run))
+            self._audit.append("judged", run=run, plan=offer.digest, refused=True, reason=str(refusal), **purpose)
             self._answer(offer, "refused", refusal)
             return
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from msgspec.structs import asdict
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
 
 from hansa.core.message import Message
 from hansa.deployment.bundles.review import PendingBundle, ShowBundle, find_pending_bundle
@@ -45,7 +46,7 @@ from hansa.privacy.statement import Statement
 async def handle_owner_request(node: Node, request: Message) -> Message:
     """Carry out a request, and return its response."""
     if isinstance(request, ListAsked):
-        return _list_offers(node, request.details)
+        return _list_offers(node, request)
 
     if isinstance(request, ShowKept):
         stored = _list_local_results(node, request.run)
@@ -155,13 +156,20 @@ def _list_local_results(node: Node, run: str) -> KeptList:
     )
 
 
-def _list_offers(node: Node, details: bool) -> PendingList | AskedList:
+def _list_offers(node: Node, request: ListAsked) -> PendingList | AskedList:
     """Return the pending runs and the privacy budgets; without ``details``, in the form that release 0.2.0 reads."""
     offers = node.offers.pending()
     spends = node.offers.spent()
-    if details:
-        runs = tuple(PendingRun(**asdict(_to_waiting(offer, offer.statement)), facts=offer.facts) for offer in offers)
-        return PendingList(runs, tuple(Spent(spend.data, spend.epsilon, spend.limit, spend.scope) for spend in spends))
+    if request.details:
+        runs = []
+        for offer in offers:
+            facts = offer.facts
+            if facts is not None and not request.risks:
+                facts = replace(facts, risks=UNSET)
+            runs.append(PendingRun(**asdict(_to_waiting(offer, offer.statement)), facts=facts))
+        return PendingList(
+            tuple(runs), tuple(Spent(spend.data, spend.epsilon, spend.limit, spend.scope) for spend in spends)
+        )
 
     # The commands of 0.2.0 can decode neither the statement's details nor the budget's scope.
     waiting = []

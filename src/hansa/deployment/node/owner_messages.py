@@ -27,12 +27,14 @@ class ListAsked(Message, frozen=True, omit_defaults=True):
     """Request for the runs that await the owner's decision.
 
     ``details`` asks for the whole privacy statement and the run's facts, which the commands of 0.2.0 cannot decode.
+    ``risks`` asks for the facts of that name, which those of 0.4.0 cannot.
     """
 
     tag = "hansa.control.list-asked/1"
     discloses = "only the caller's identity"
 
     details: bool = False
+    risks: bool = False
 
 
 class Waiting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

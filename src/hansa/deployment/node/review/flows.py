@@ -15,7 +15,7 @@ from hansa.core.protocol import OBSERVER
 from hansa.deployment.guard.run_facts import RunFacts
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.node.review.disclosure_texts import is_prominent, is_test_metrics, summarize_disclosures
-from hansa.deployment.node.review.model import Item, Section, join_words, name_machines
+from hansa.deployment.node.review.model import Item, Section, as_sentence, escape, join_words, name_machines
 from hansa.privacy import phrases
 from hansa.privacy.query_text import format_driver_queries
 from hansa.privacy.statement import Disclosure, Statement
@@ -83,6 +83,28 @@ def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
 
     lead = f"{_summarize_contribution(statement, facts)} Hansa sends at most the messages below, and logs each.".strip()
     return Section("leaves", "What leaves this site", lead, tuple(items))
+
+
+def summarize_outflow(statement: Statement, facts: RunFacts, submitter: str) -> Section:
+    """Sum up what leaves this node, who receives it, and who gets the result."""
+    outgoing = list_outgoing(statement, facts)
+    contribution = _summarize_contribution(statement, facts)
+    receivers = _summarize_receivers({disclosure.receiver for disclosure in outgoing}, facts)
+
+    texts = [_REPORT if each.receiver == OBSERVER else each.discloses for each in outgoing]
+    messages, *_ = summarize_disclosures("Messages", texts)
+    items = [Item(messages.label, as_sentence("; ".join(messages.points)))] if texts else []
+
+    if facts.data is not None and facts.data.shared and not facts.data.problem:
+        items.append(Item("Names shared", "; ".join(map(escape, facts.data.shared))))
+
+    results = list(_locate_results(facts, submitter))
+    if facts.requires_release:
+        results.append("it is held back until you release it")
+    if results:
+        items.append(Item("The result", " ".join(map(as_sentence, results))))
+
+    return Section("leaves", "What leaves this site", f"{contribution} {receivers}".strip(), tuple(items))
 
 
 def _serves_devices(facts: RunFacts) -> bool:

@@ -221,7 +221,7 @@ def describe_cost(budget: BudgetFacts, dataset: str) -> Section:
     if budget.unbudgeted:
         runs = format_count(budget.unbudgeted, "earlier run")
         text = f"{runs} used {name} without a privacy budget, so no epsilon holds for all runs on this dataset."
-        items.append(Item("Not counted", text, tone="open"))
+        items.append(Item("Not counted", text))
 
     tone: Tone = "open" if budget.cost is None or budget.unbudgeted or budget.weakness else ""
     lead = _summarize_cost(budget, name)

@@ -26,7 +26,7 @@ class Item:
         points: a list below the text.
         names: identifiers, such as columns.
         tone: its emphasis.
-        is_detail: whether it is shown only on request.
+        is_detail: whether it concerns only specialists, so that the console lists it last.
     """
 
     label: str
@@ -63,6 +63,11 @@ def name_machines(role: RoleFacts) -> str:
     if not names:
         return f"{unnamed}, which the hub does not name"
     return join_words([*names, unnamed])
+
+
+def escape(text: str) -> str:
+    """Escape the submitter's text without shortening it, because the part that is cut off could be the harmful one."""
+    return unmistakable(text, len(text))
 
 
 def join_words(words: Sequence[str]) -> str:

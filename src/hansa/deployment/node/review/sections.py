@@ -23,7 +23,7 @@ from hansa.deployment.node.review import findings, flows, guarantee
 from hansa.deployment.node.review.data_version import describe_version
 from hansa.deployment.node.review.definitions import describe_definitions
 from hansa.deployment.node.review.history import describe_history
-from hansa.deployment.node.review.model import Item, Section, as_sentence
+from hansa.deployment.node.review.model import Item, Section, as_sentence, escape
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.privacy.query_text import format_driver_queries, format_query, format_study
 from hansa.privacy.statement import Statement
@@ -32,7 +32,7 @@ UNUSED_DATA: Final = (
     "This node reads only its own binding. The files in the plan's [data] table do not count, but its modelling options,"
     " such as target, drop and missing, may apply."
 )
-_SITE_COLUMN: Final = "@site"
+SITE_COLUMN: Final = "@site"
 """The column that a query reads if it needs output per site."""
 _ROLES: Final = {
     "guest": "guest (leads the run, and holds any labels)",
@@ -120,7 +120,7 @@ def _describe_evaluations(statement: Statement | None) -> Iterator[Item]:
 def _describe_coordinator(facts: RunFacts, submitter: str) -> Item:
     """Say whose machine runs the submitter's server code."""
     server = facts.roles[DRIVER_ROLE]
-    code = f"{submitter}'s server code {_escape(facts.driver)}"
+    code = f"{submitter}'s server code {escape(facts.driver)}"
     if server.here:
         return Item("Coordinator", f"This node runs {code}.", tone="open")
 
@@ -139,13 +139,13 @@ def _describe_method(statement: Statement) -> Iterator[Item]:
     query = statement.settings.get("protocol", {}).get("query")
     study = format_study(query or {})
     if study:
-        yield Item("Study", points=tuple(_escape(f"{name} ({text})") for name, text in study.items()))
+        yield Item("Study", points=tuple(escape(f"{name} ({text})") for name, text in study.items()))
     elif query:
-        yield Item("Query", _escape(format_query(query)))
+        yield Item("Query", escape(format_query(query)))
     else:
         yield Item("Method", statement.method)
     for name, text in format_driver_queries(statement.settings).items():
-        yield Item("Query", _escape(f"{name} ({text})"))
+        yield Item("Query", escape(f"{name} ({text})"))
 
     if statement.model:
         yield Item("Model", statement.model)
@@ -166,9 +166,9 @@ def _describe_participation(facts: RunFacts) -> Iterator[Item]:
     if facts.code:
         is_export = facts.population and all(reference.startswith(SCHEME) for reference in facts.code)
         label = "Model files, which this site does not run" if is_export else "Code and files"
-        yield Item(label, names=tuple(map(_escape, facts.code)))
+        yield Item(label, names=tuple(map(escape, facts.code)))
     if facts.programs:
-        yield Item("Programs", names=tuple(map(_escape, facts.programs)))
+        yield Item("Programs", names=tuple(map(escape, facts.programs)))
 
     asked = _format_time(facts.asked)
     if facts.attempt > 1:
@@ -194,13 +194,13 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
     items.append(Item("Source", names=(data.source,)))
     items += describe_version(data)
 
-    if _SITE_COLUMN in data.columns:
+    if SITE_COLUMN in data.columns:
         items.append(_describe_output_per_site(facts))
 
     if data.columns:
         more = f"and {data.unnamed:,} more" if data.unnamed else ""
         label = "Columns of the query" if facts.is_query else "Feature columns"
-        items.append(Item(label, more, names=tuple(map(_escape, data.columns))))
+        items.append(Item(label, more, names=tuple(map(escape, data.columns))))
     elif not (facts.is_query or facts.is_vertical or data.is_loading or data.problem):
         items.append(Item("Columns", "Not listed: the run can read everything in this source.", tone="open"))
 
@@ -209,10 +209,10 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
             items.append(Item(_OPTIONS[option], names=(columns,)))
     preparation = [f"{key} = {inline(value)}" for key, value in statement.settings.get("preparation", {}).items()]
     if preparation and statement.model:
-        items.append(Item("Preparation", names=tuple(map(_escape, preparation))))
+        items.append(Item("Preparation", names=tuple(map(escape, preparation))))
     if data.shared and not data.problem:
         receivers = "The hub, the submitter and the other sites learn these once you approve."
-        items.append(Item("Names shared", receivers, names=tuple(map(_escape, data.shared))))
+        items.append(Item("Names shared", receivers, names=tuple(map(escape, data.shared))))
     if statement.settings.get("data"):
         items.append(Item("Not used", UNUSED_DATA))
 
@@ -273,11 +273,13 @@ def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
             f"that of '{name}' by {submitter} (run {related.run}), which this node accepted, with or without a review"
         )
 
+    has_new_data = request.facts is not None and request.facts.has_new_data
     if request.before == request.plan:
-        return f"The plan is identical to {earlier}.", []
+        caveat = ", but the data has changed since" if has_new_data else ""
+        return f"The plan is identical to {earlier}{caveat}.", []
 
     changes = _keep_changes(_diff_plans(request.before, request.plan))
-    lines = [line[0] + _escape(line[1:]) for line in changes]  # each begins with "+", "-" or a space
+    lines = [line[0] + escape(line[1:]) for line in changes]  # each begins with "+", "-" or a space
     return f"The plan compared with {earlier}:", lines
 
 
@@ -319,12 +321,7 @@ def _keep_changes(lines: list[str]) -> list[str]:
 
 def list_plan_lines(request: PendingRun) -> list[str]:
     """Return the plan's escaped lines."""
-    return [_escape(line) for line in respell_text(request.plan, "standard").rstrip().split("\n")]
-
-
-def _escape(text: str) -> str:
-    """Escape untrusted text without shortening it."""
-    return unmistakable(text, len(text))
+    return [escape(line) for line in respell_text(request.plan, "standard").rstrip().split("\n")]
 
 
 def _format_time(seconds: float) -> str:

@@ -1,0 +1,154 @@
+"""The first screen of a review: who asks, why, which data, what leaves and the risk that remains.
+
+The other sections are shown only on request, so no warning may stay in them. Every item with a tone moves to the remaining
+risk. What holds for any ordinary run is stated there without a tone, or owners would learn to ignore the warnings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Final
+
+from hansa.core.escaping import printable, unmistakable
+from hansa.deployment.guard.run_facts import RunFacts, reads_option
+from hansa.deployment.node.owner_messages import PendingRun
+from hansa.deployment.node.review import flows
+from hansa.deployment.node.review.model import Item, Section, as_sentence, escape
+from hansa.deployment.node.review.sections import SITE_COLUMN, review_run
+from hansa.privacy import phrases
+from hansa.privacy.query_text import format_study
+from hansa.privacy.statement import Statement
+
+_SUMMARIZED: Final = ("who", "data", "definitions", "leaves", "audience", "guarantee", "cost", "policy")
+"""The sections that the overview sums up. Any other one is a warning as a whole."""
+
+
+def split_review(request: PendingRun) -> tuple[list[Section], list[Section]]:
+    """Return the sections of a request's first screen, and those that are folded."""
+    statement = request.statement
+    facts = request.facts
+    if statement is None or facts is None:  # the node still runs 0.2.0, and knows too little for a summary
+        return review_run(request), []
+
+    sections = {section.key: section for section in review_run(request)}
+    promise = facts.risks.promise if facts.risks else ""
+    risks = (*_collect_warnings(sections), *_describe_exposure(statement, facts, sections))
+    overview = [
+        _summarize_request(sections["who"], statement),
+        Section("why", "Why", quote_purpose(statement.purpose)),
+        replace(sections["data"], items=tuple(_summarize_data(facts))),
+        flows.summarize_outflow(statement, facts, unmistakable(request.submitter)),
+        Section("risk", "Remaining risk", promise, risks),
+    ]
+
+    titles = {"who": "The request in full", "data": "The data in full", "leaves": "Every message"}
+    folded = []
+    for key, section in sections.items():
+        if key in _SUMMARIZED:
+            items = tuple(item for item in section.items if not item.tone)
+            folded.append(Section(key, titles.get(key, section.title), section.lead, items))
+
+    return overview, folded
+
+
+def quote_purpose(purpose: str) -> str:
+    """Return a plan's purpose as a quotation on one line, so that it cannot pass for a statement of the node."""
+    words = " ".join(purpose.replace('"', "'").split())
+    if not words:
+        return "The plan states no purpose."
+    return f'The submitter writes: "{printable(words, len(words))}"'
+
+
+def _summarize_request(section: Section, statement: Statement) -> Section:
+    """Keep what the run computes and whose approval it has. A study's analyses are only named."""
+    labels = ("Query", "Method", "Model", "Builds on", "Approved by", "Waits for")
+    items = [item for item in section.items if item.label in labels]
+
+    study = format_study(statement.settings.get("protocol", {}).get("query") or {})
+    if study:
+        items.insert(0, Item("Study", ", ".join(map(escape, study))))
+    return replace(section, items=tuple(items))
+
+
+def _summarize_data(facts: RunFacts) -> Iterator[Item]:
+    """Yield the data's version, the site's own columns that the run reads, and the plan's cohort and variables."""
+    data = facts.data
+    if data is None:
+        return
+    if data.version:
+        yield Item("Data version", data.version)
+
+    definitions = facts.definitions.definitions if facts.definitions else None
+    defined = definitions.items if definitions else ()
+    criteria = [escape(item.text) for item in defined if item.kind == "criterion"]
+    variables = [item.name for item in defined if item.kind == "variable"]
+
+    # The submitter names the variables, so only the columns behind them say what is read.
+    columns = [name for name in data.columns if name not in (*variables, SITE_COLUMN)]
+    if definitions:
+        columns += definitions.columns
+    for option, names in data.options.items():
+        if reads_option(option, is_query=facts.is_query, is_vertical=facts.is_vertical):
+            columns.append(names)
+
+    if columns and (data.columns or facts.is_query or facts.is_vertical):
+        more = f", and {data.unnamed:,} more" if data.unnamed else ""
+        yield Item("Columns", ", ".join(map(escape, dict.fromkeys(columns))) + more)
+    if criteria:
+        yield Item("Cohort", "; ".join(criteria))
+    if variables:
+        yield Item("Variables", f"{', '.join(map(escape, variables))}. Read their definitions before you approve.")
+
+
+def _collect_warnings(sections: Mapping[str, Section]) -> Iterator[Item]:
+    """Yield the warnings of all sections."""
+    for key, section in sections.items():
+        if key in _SUMMARIZED:
+            yield from (item for item in section.items if item.tone)
+            continue
+
+        points = []
+        for item in section.items:
+            if item.text:
+                points.append(f"{item.label}: {item.text}")
+            points += item.points
+        yield Item(section.title, section.lead, tuple(points), tone=section.tone)
+
+
+def _describe_exposure(statement: Statement, facts: RunFacts, sections: Mapping[str, Section]) -> Iterator[Item]:
+    """Yield what the run's protections leave open, and what it costs."""
+    has_open_sums = bool(facts.risks and facts.risks.has_open_sums)
+    if has_open_sums:
+        contribution = "sums" if facts.is_query else "updates"
+        text = f"This site's own {contribution} are not hidden among those of other sites. Approving accepts that."
+        yield Item("Open sums", text, tone="open")
+
+    if facts.has_new_data and not statement.dp and "differencing" not in sections:
+        text = "A related run used another version. The two results can reveal who was added, changed or removed."
+        yield Item("Changed data", text, tone="open")
+
+    has_secure_sum = statement.protects and statement.visibility.startswith(phrases.HIDES_UPDATES)
+    if statement.denies_dp and not statement.dp and (has_secure_sum or has_open_sums):
+        yield Item("No differential privacy", _explain_exact_result(facts))
+    else:
+        guarantee = sections["guarantee"]
+        yield Item("Guarantee", guarantee.lead, tone=guarantee.tone)
+
+    budget = facts.budget
+    if budget is not None and (budget.cost is not None or budget.before):
+        yield Item("Budget", sections["cost"].lead, tone=sections["cost"].tone)
+    if facts.weaker_settings:
+        settings = ", ".join(f"{setting.name} = {setting.value}" for setting in facts.weaker_settings)
+        yield Item("Weaker settings", as_sentence(f"unlike a new node, this one has {settings}"))
+
+
+def _explain_exact_result(facts: RunFacts) -> str:
+    """Say what a result without noise can reveal."""
+    if not facts.is_query:
+        return "A model can reveal information about the people on whom it was trained."
+
+    text = "Together with other answers or outside knowledge, an answer can reveal one person's values."
+    if facts.risks and facts.risks.shows_small_counts:
+        text += " The server sees the small counts that the answer hides."
+    return text
