@@ -94,9 +94,9 @@ def check_officer(page: Page, link: str, home: Path, olga: Credentials) -> None:
     page.goto(link)
     page.get_by_role("link", name="Requests").click()
     expect(page.locator("article h3")).to_have_text(
-        ["Who asks", "Which data", "What leaves this site", "Who sees it", "The guarantee", "Cost and remaining budget",
-         "Weaker settings", "Changes", "Plan", "Your decision"]
-    )  # fmt: skip
+        ["Who asks", "Why", "Which data", "What leaves this site", "Remaining risk", "Your decision"]
+    )
+    expect(page.locator(".overview .open", has_text="Open sums")).to_contain_text("Approving accepts that")
     expect(page.locator(".decision")).to_contain_text(client.find_run(olga, first).digest)
     assert page.locator(".good").count() == 0
     page.get_by_role("button", name="Approve").click()

@@ -10,12 +10,16 @@ from msgspec.structs import replace
 
 import hansa as hs
 from hansa.console.member import Member
+from hansa.data.site.binding import Binding
 from hansa.deployment import client
 from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.guard.release.owner_messages import PendingRelease
 from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, DefinitionFacts
 from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.owner_messages import PendingList, PendingRun, Spent
+from hansa.deployment.node.refusals.messages import ProposedChange, RefusedRun
 from hansa.deployment.operations import status
 from hansa.deployment.outputs import preview
 from hansa.deployment.wire import api
@@ -73,13 +77,18 @@ def open_console(home, patch, name):
         definitions=DefinitionFacts(definitions, None, False),
     )
     request = PendingRun(name, name, name, name, f"# {name}", before="seed = 1", facts=facts)
-    declared = statement(hs.Plan(hs.FedAvg(rounds=1, cohort=4), hs.learners.Softmax()))
+    declared = statement(hs.Plan(hs.FedAvg(rounds=1, cohort=4), hs.learners.Softmax(), purpose=name))
     pending = PendingList(
         (replace(request, statement=declared), replace(request, text=name)), (Spent(name, 1.0, 4.0, name),)
     )
     patch.setattr(Member, "may_decide", True)
     patch.setattr(Member, "list_requests", lambda _: pending)
     patch.setattr(Member, "list_definitions", lambda _: [DefinitionApproval(name, definitions, RUN, name, 0.0)])
+
+    refused = RefusedRun(name, name, name, name, name, name, (name,), ProposedChange((name,), (name,), name))
+    settings = NodeSettings({"rows": Binding(f"csv:{name}", description=name)}, Policy(data=(name,)))
+    patch.setattr(Member, "list_refused", lambda _: [refused, replace(refused, hindrance=name)])
+    patch.setattr(Member, "read_node_settings", lambda _: settings)
 
     held = PendingRelease(HeldResult(RUN, name, name, name, name, "withheld"))
     patch.setattr(Member, "list_releases", lambda *_: [held])

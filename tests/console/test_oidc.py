@@ -283,7 +283,7 @@ def test_second_factor_counts_only_in_the_id_token() -> None:
         (HubSettings, {"roles": '{ approver = ["a"] }'}, "unknown role 'approver'"),
         (HubSettings, {"session": '"1d"'}, "session must be between"),
         (HubSettings, {"submitter_claim": '"name"'}, "submitter_claim"),
-        (NodeSettings, {}, "the roles here are approver, auditor"),
+        (NodeSettings, {}, "the roles here are administrator, approver, auditor"),
     ],
 )
 def test_invalid_settings_are_rejected(kind: type, change: dict[str, str], message: str) -> None:

@@ -42,7 +42,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from hansa.console import pages, routing, run_routes
-from hansa.console.approval import approved_definitions, release_page
+from hansa.console.approval import approved_definitions, refused_requests, release_page
 from hansa.console.approval import page as approval_page
 from hansa.console.audit import log_page, outflow_page
 from hansa.console.feed import Source
@@ -75,6 +75,7 @@ ROUTES: Final = (
     *run_controls.ROUTES,
     *approval_page.ROUTES,
     *approved_definitions.ROUTES,
+    *refused_requests.ROUTES,
     *release_page.ROUTES,
     *outflow_page.ROUTES,
     *log_page.ROUTES,

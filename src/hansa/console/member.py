@@ -15,7 +15,9 @@ if TYPE_CHECKING:
     from hansa.deployment.guard.release.owner_messages import PendingRelease
     from hansa.deployment.identity.credentials import Credentials
     from hansa.deployment.identity.oidc_users import OidcUser
+    from hansa.deployment.machine.settings import NodeSettings
     from hansa.deployment.node.owner_messages import PendingList
+    from hansa.deployment.node.refusals.messages import RefusedRun
     from hansa.deployment.wire.definitions import DefinitionApproval
 
 M = TypeVar("M", bound=Message)
@@ -28,7 +30,7 @@ class Member:
     - The **owner** started the console, and acts with the identity in its home.
     - A **guest** is another member, logged in at an operator's console. The hub applies the guest's own permissions.
     - An **officer** logged in at a node's console by single sign-on. Officers see the owner's pages, and those with the
-      role ``approver`` may also decide on runs.
+      role ``approver`` may also decide on runs. An ``administrator`` may also accept a change of the policy.
 
     Args:
         home: the console owner's home, which holds its identity.
@@ -76,7 +78,14 @@ class Member:
         """Whether the user may approve and reject runs."""
         if self._is_guest:
             return False
-        return self._officer is None or self._officer.role == "approver"
+        return self._officer is None or self._officer.role in ("administrator", "approver")
+
+    @property
+    def may_change_policy(self) -> bool:
+        """Whether the user may accept the change of ``node.toml`` that admits a refused request."""
+        if self._is_guest:
+            return False
+        return self._officer is None or self._officer.role == "administrator"
 
     def list_links(self, kind: str, *, owner: bool) -> Mapping[str, str]:
         """Return the URLs by label of the pages that a kind of member may open, as the console's owner or as a guest."""
@@ -203,6 +212,43 @@ class Member:
             owner_socket.ask(self._home, owner_messages.Approve(run), owner_messages.Approved)
         else:
             owner_socket.ask(self._home, owner_messages.Refuse(run, reason), api.Done)
+
+    def read_node_settings(self) -> NodeSettings | None:
+        """Return the content of the home's ``node.toml``; None unless this is a node's own console.
+
+        Raises:
+            HansaError: the file is missing or invalid.
+        """
+        from hansa.deployment.machine.settings import load_node
+
+        if self._is_guest or self.kind != "node":
+            return None
+        return load_node(self._home / "node.toml")
+
+    def list_refused(self) -> tuple[RefusedRun, ...]:
+        """Return the requests that the node has recently refused. Raises as :meth:`list_requests` does."""
+        from hansa.deployment.node import owner_socket
+        from hansa.deployment.node.refusals.messages import ListRefused, RefusedList
+
+        self._require_owner()
+        try:
+            return owner_socket.ask(self._home, ListRefused(), RefusedList).runs
+        except VersionMismatch:  # the node has not been restarted since an upgrade
+            return ()
+
+    def accept_change(self, run: str, digest: str) -> None:
+        """Have the node apply the change with this digest, which admits a refused run.
+
+        Raises:
+            HansaError: the user is no administrator, the change is outdated, or the node cannot apply it.
+        """
+        from hansa.deployment.node import owner_socket
+        from hansa.deployment.node.refusals.messages import AcceptChange
+        from hansa.deployment.wire import api
+
+        if not self.may_change_policy:
+            raise NotAuthorized("only a node's administrator may change its policy")
+        owner_socket.ask(self._home, AcceptChange(run, digest, self._officer), api.Done)
 
     def list_definitions(self) -> tuple[DefinitionApproval, ...]:
         """Return the definitions that are approved for later runs. Raises as :meth:`list_requests` does."""

@@ -37,7 +37,7 @@ class Principal:
 
     Args:
         name: the user's name; empty for the owner of a console that shows no federation.
-        role: the member kind whose permissions the user has, or ``approver`` or ``auditor`` at a node; empty without a federation.
+        role: the member kind whose permissions the user has, or a single sign-on role at a node; empty without a federation.
         method: how the user logged in: ``link`` (from the console's terminal), ``certificate`` or ``oidc``.
         certificate: the PEM certificate of the member as whom the hub authorizes the user's requests; empty unless
             the method is ``certificate``.

@@ -42,10 +42,17 @@ class FakeNode:
     def __init__(self) -> None:
         self.calls: list[tuple[str, ...]] = []
         self.signed = False
+        self.settle_settings = None
         self.database = self.offers = self.runs = self.definitions = self
 
     def list_standing(self) -> list[Any]:
         return []
+
+    def list_refused(self, since: float) -> list[str]:
+        return []
+
+    def clock(self) -> float:
+        return 0.0
 
     def commit(self) -> None:
         self.calls.append(("committed",))

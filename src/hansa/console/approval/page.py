@@ -12,6 +12,7 @@ from starlette.responses import Response
 
 from hansa.console.approval.code_review import render_code
 from hansa.console.approval.refusal_form import MAX_REASON_CHARS, read_reason
+from hansa.console.approval.refused_requests import render_refused
 from hansa.console.routing import Context, Route, redirect
 from hansa.presentation.templating import render, render_page
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 _OUTCOMES: Final = {
     "approve": "You approved the run.",
     "approve-definitions": "You approved the run, and its definitions for later runs.",
+    "change": "You changed the policy. The submitter can now ask again, with hansa resume or hansa submit.",
     "reject": "You rejected the run.",
     "revoke": "You revoked the approval of the definitions.",
 }
@@ -45,6 +47,7 @@ def _show_requests(context: Context) -> str:
         code=code,
         read_only=not member.may_decide,
         definitions=member.list_definitions(),
+        refused=render_refused(context),
     )
 
 
@@ -94,6 +97,7 @@ def render_requests(
     code: Mapping[str, str] = {},
     read_only: bool = False,
     definitions: Sequence[DefinitionApproval] = (),
+    refused: str = "",
 ) -> str:
     """Render the review of each pending run, and the node's privacy budgets.
 
@@ -105,6 +109,7 @@ def render_requests(
         code: the rendered code bundle of each run that has one.
         read_only: whether the user may not decide.
         definitions: the definitions that are approved for later runs.
+        refused: the rendered requests that the node has refused.
     """
     return render_page(
         "console/approval/requests.html",
@@ -116,6 +121,7 @@ def render_requests(
             _render_request(request, csrf_token, code.get(request.run, ""), read_only) for request in pending.runs
         ],
         definitions=definitions,
+        refused=refused,
         read_only=read_only,
     )
 

@@ -365,7 +365,7 @@ class ActiveRuns:
 
         # The record of a completed run is the only one without a reason, and a restore keeps only its states.
         reason = "" if is_completed else end.cause or end.status
-        self._runs.set_state(run, "ended", reason)
+        self._runs.set_state(run, "ended", reason, code=self._runs.get_refusal(run))
         self._audit.append("ended", run=run, status=end.status, cause=end.cause)
         self._log.info("run ended", run=run, status=end.status, cause=end.cause or None)
         self._drop(run)

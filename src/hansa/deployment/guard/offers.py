@@ -60,7 +60,7 @@ from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.node_runs import NodeRun
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import Answer, Offer, Standby
-from hansa.deployment.wire.reasons import AwaitingApproval, Busy, DataUnusable, LoadingData, OnStandby
+from hansa.deployment.wire.reasons import AwaitingApproval, Busy, DataUnusable, LoadingData, Obstacles, OnStandby
 from hansa.deployment.wire.releases import Hold
 from hansa.errors import ConfigError, HansaError, PolicyRefused
 from hansa.privacy.statement import Statement
@@ -467,6 +467,8 @@ class Offers:
             purpose = describe_purpose(self._runs.described(run))
             self._audit.append("judged", run=run, plan=offer.digest, refused=True, reason=str(refusal), **purpose)
             self._answer(offer, "refused", refusal)
+            if isinstance(refusal, str):  # only a code tells it from a rejection by the owner
+                self._set_state(run, "refused", Obstacles((refusal,)))
             return
 
         needs_approval = self._needs_approval(offer, settings)

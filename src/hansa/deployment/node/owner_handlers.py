@@ -37,6 +37,7 @@ from hansa.deployment.node.owner_messages import (
     Spent,
     Waiting,
 )
+from hansa.deployment.node.refusals.messages import AcceptChange, ListRefused
 from hansa.deployment.node.release_handlers import answer_release, list_releases
 from hansa.deployment.store.digests import list_results, list_states, require_intact
 from hansa.deployment.wire.api import Done, RecordBackup
@@ -68,6 +69,13 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
 
     if isinstance(request, AnswerRelease):
         return await answer_release(node, request)
+
+    if isinstance(request, ListRefused | AcceptChange):
+        from hansa.deployment.node.refusals import handlers  # only these requests need a TOML editor
+
+        if isinstance(request, ListRefused):
+            return await handlers.list_refused(node)
+        return await handlers.accept_change(node, request, by=_name_user(request.user))
 
     if isinstance(request, AskProgram):
         return ProgramAnswer(await node.owner_requests.ask(request.run, request.kind, request.frame))

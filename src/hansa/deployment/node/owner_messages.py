@@ -18,6 +18,7 @@ from hansa.deployment.guard.ledger.owner_messages import ConfirmBudget, ShowBudg
 from hansa.deployment.guard.release.owner_messages import AnswerRelease, ListReleases
 from hansa.deployment.guard.run_facts import RunFacts
 from hansa.deployment.identity.oidc_users import OidcUser
+from hansa.deployment.node.refusals.messages import AcceptChange, ListRefused
 from hansa.deployment.wire.api import RecordBackup
 from hansa.deployment.wire.worker_messages import Body
 from hansa.privacy.statement import Statement
@@ -220,5 +221,7 @@ OWNER_REQUESTS: Final = (
     ApproveDefinitions,
     ListDefinitions,
     RevokeDefinitions,
+    ListRefused,
+    AcceptChange,
 )
 """Every request that a node accepts from its owner."""

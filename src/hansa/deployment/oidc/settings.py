@@ -19,7 +19,7 @@ from hansa.errors import ConfigError, IdentityError
 
 HUB_ROLES: Final = ("operator", "observer", "submitter")
 """The roles at a hub's console, in order of precedence for a user who is in several groups."""
-NODE_ROLES: Final = ("approver", "auditor")
+NODE_ROLES: Final = ("administrator", "approver", "auditor")
 """The roles at a node's console, in the same kind of order."""
 CALLBACK_PATH: Final = "/login/oidc/callback"
 """The path of the redirect URI."""

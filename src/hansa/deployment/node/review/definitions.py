@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from hansa.core.escaping import printable, unmistakable
+from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
 from hansa.deployment.guard.run_facts import DefinitionFacts
-from hansa.deployment.node.review.model import Item, Section
+from hansa.deployment.node.review.model import Item, Section, escape
 from hansa.deployment.wire.definitions import Definition, DefinitionFindings
 
 _MAX_PROBLEM_CHARS: Final = 2000
@@ -26,9 +26,9 @@ def describe_definitions(facts: DefinitionFacts | None) -> list[Section]:
     definitions = facts.definitions
     items = list(_describe_items(definitions.items, facts.findings))
     if definitions.target:
-        items.append(Item("Target", names=(_escape(definitions.target),)))
+        items.append(Item("Target", names=(escape(definitions.target),)))
     if definitions.features:
-        items.append(Item("Features", names=tuple(map(_escape, definitions.features))))
+        items.append(Item("Features", names=tuple(map(escape, definitions.features))))
 
     if facts.findings and facts.findings.problems:
         points = tuple(printable(problem, _MAX_PROBLEM_CHARS) for problem in facts.findings.problems)
@@ -36,7 +36,7 @@ def describe_definitions(facts: DefinitionFacts | None) -> list[Section]:
 
     concerns = facts.findings.concerns if facts.findings else ()
     if concerns:
-        items.append(Item("Sets few people apart", points=tuple(_escape(each.text) for each in concerns), tone="open"))
+        items.append(Item("Sets few people apart", points=tuple(escape(each.text) for each in concerns), tone="open"))
         items.append(Item("Before you approve", _IF_APPROVED))
 
     if facts.is_approved:
@@ -53,17 +53,12 @@ def _describe_items(items: tuple[Definition, ...], findings: DefinitionFindings 
     """Yield each criterion and variable with the columns that it reads and, once the data is read, its rows."""
     remaining = findings.rows_read if findings else 0
     for index, item in enumerate(items):
-        points = [f"reads {', '.join(map(_escape, item.columns)) or 'no column'}"]
+        points = [f"reads {', '.join(map(escape, item.columns)) or 'no column'}"]
         if findings is not None and item.kind == "criterion":
             points.append(f"keeps {findings.rows[index]:,} of {format_count(remaining, 'row')}")
             remaining = findings.rows[index]
         elif findings is not None and item.kind == "variable":
             points.append(f"has a value in {findings.rows[index]:,} of {format_count(remaining, 'row')}")
 
-        label = f"{item.kind.capitalize()} '{_escape(item.name)}'"
-        yield Item(label, names=(_escape(item.text),), points=tuple(points))
-
-
-def _escape(text: str) -> str:
-    """Escape the submitter's text without shortening it, because the part that is cut off could be the harmful one."""
-    return unmistakable(text, len(text))
+        label = f"{item.kind.capitalize()} '{escape(item.name)}'"
+        yield Item(label, names=(escape(item.text),), points=tuple(points))

@@ -65,7 +65,7 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
         label = "This site's contribution" if contributor == "site" else "A device's contribution"
         items.append(Item(label, _name_aggregator(statement.visibility, facts)))
     if contributor == "device":
-        items.append(Item("Collusion", _FLEET_COLLUSION))
+        items.append(Item("Collusion", _FLEET_COLLUSION, tone="open"))
     items += _describe_threats(statement)
 
     # The statement's own table says which cryptographic constructions the plan uses, and where they are specified.

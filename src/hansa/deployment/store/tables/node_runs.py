@@ -24,7 +24,7 @@ from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion
 from hansa.deployment.wire.definitions import DefinitionFindings
 from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, OLDEST, STARTS, Offer, Start
-from hansa.deployment.wire.reasons import ANSWER_CODES
+from hansa.deployment.wire.reasons import ANSWER_CODES, DatasetNotBound, Obstacles, PolicyViolation
 from hansa.deployment.wire.worker_messages import Body, Described
 
 UNDER_WAY: Final = ("offered", "examined", "pending", "approved", "accepted", "started")
@@ -47,7 +47,7 @@ class NodeRun:
     """A run at its node.
 
     Its state is "offered", "examined", "pending", "approved", "accepted", "refused", "started" or "ended". ``code``
-    is the code of ``reason``, if it has one.
+    is the code of ``reason``, if it has one. A run that has ended keeps the code of its refusal instead.
     """
 
     run: str
@@ -264,6 +264,21 @@ class NodeRunTable:
             "SELECT run FROM node_runs WHERE began IS NOT NULL OR state IN ('approved', 'accepted') ORDER BY since DESC, run"
         )
         return (run for (run,) in rows if self.offer(run).data == data)
+
+    def list_refused(self, since: float) -> list[str]:
+        """Return the latest runs that were offered since a POSIX time and may have a refusal, the latest first."""
+        rows = self._db.read(
+            "SELECT run FROM node_runs WHERE state IN ('refused', 'ended') AND length(detail) > 0 AND since >= ?"
+            " ORDER BY since DESC, run LIMIT 100",
+            since,
+        )
+        return [str(run) for (run,) in rows]
+
+    def get_refusal(self, run: str) -> Code | None:
+        """Return why the node's checks refused a run's last offer; None if they did not."""
+        rows = self._db.read("SELECT detail FROM node_runs WHERE run = ? AND detail IS NOT NULL", run)
+        code = decode_code(rows[0][0], ANSWER_CODES) if rows else None
+        return code if isinstance(code, PolicyViolation | DatasetNotBound | Obstacles) else None
 
     def last_approved(self, data: str) -> Offer | None:
         """Return the latest offer on ``data`` that this node approved or started, or None. Release 0.2.0 made it public."""

@@ -1,0 +1,71 @@
+"""The first screen of a review states the plan's purpose, and has each warning of the review exactly once."""
+
+from dataclasses import replace
+
+import pytest
+from msgspec.structs import replace as replace_struct
+
+from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, RiskFacts
+from hansa.deployment.node.owner_messages import PendingRun
+from hansa.deployment.node.review.overview import split_review
+from hansa.errors import PlanError
+from hansa.privacy.statement import statement
+from tests.deployment.node.test_review import ANALYSIS, FEDAVG, SECURE, flatten, make_facts, parse
+
+BOOSTING = 'defaults = "0.5"\n[protocol]\nname = "boosting"\n[learner]\nname = "boosted_trees"\n'
+DATA = DataFacts("csv:table.csv", "", 200, ("age",), 0, {}, version="v1")
+USED_BEFORE = BudgetFacts(None, 0.0, 0.0, None, "", unbudgeted=3)
+
+
+def review(plan, data=DATA, budget=USED_BEFORE):
+    """Return the overview and the folded sections of a plan's review."""
+    declared = statement(plan)
+    risks = RiskFacts("The promise.", declared.shows_updates, shows_small_counts=True, related_version="v1")
+    facts = replace_struct(make_facts(data), risks=risks, budget=budget, bundle=plan.code)
+    return split_review(PendingRun("r", "trial", "ada", "hearts", "", statement=declared, facts=facts))
+
+
+def list_warnings(sections):
+    return [item.label for section in sections for item in section.items if item.tone]
+
+
+@pytest.mark.parametrize("text", [ANALYSIS, FEDAVG, BOOSTING])
+def test_ordinary_plan_warns_only_of_open_sums(tmp_path, text):
+    overview, folded = review(parse(tmp_path, text + SECURE))
+    everything = " ".join(flatten(section, details=True) for section in overview + folded)
+
+    assert overview[-1].lead == "The promise."
+    assert list_warnings(overview + folded) == []
+    assert [word for word in ("Cox", "bagging", "XGBoost", "20%") if word in everything] == []
+    assert list_warnings(review(parse(tmp_path, text))[0]) == ["Open sums"]
+
+
+def test_no_warning_is_folded_or_repeated(tmp_path):
+    data = replace_struct(DATA, problem="no such column", warnings=("7 values are clipped",), may_change=True)
+    budget = replace_struct(USED_BEFORE, differencing="the sums of west", gap="the home was restored")
+    overview, folded = review(parse(tmp_path, ANALYSIS + SECURE), data, budget)
+    everything = " ".join(flatten(section, details=True) for section in overview + folded)
+
+    for words in ("no such column", "7 values", "without another approval", "sums of west", "home was restored"):
+        assert words in flatten(overview[-1]) and everything.count(words) == 1
+
+
+def test_submitted_code_has_one_warning_and_no_promise_that_examples_stay(tmp_path):
+    (tmp_path / "train.py").write_text("import hansa\n")
+    script = 'code = "."\n' + FEDAVG.replace('"softmax"', '"script"\nentry = "train.py"')
+    plan = parse(tmp_path, script + SECURE)
+
+    assert len(list_warnings(review(plan)[0])) == 1
+    assert "never leave" not in " ".join(statement(plan).threats)
+    assert "Examples never leave" in " ".join(statement(parse(tmp_path, FEDAVG)).threats)
+
+
+def test_purpose_is_agreed_bounded_and_quoted(tmp_path):
+    plain = parse(tmp_path, FEDAVG)
+    stated = replace(plain, purpose='Größe: "x"\n\nREMAINING RISK\x1b[2J')
+
+    assert "purpose" not in plain.to_toml() and stated.digest != plain.digest
+    assert parse(tmp_path, stated.to_toml()) == stated
+    assert review(stated)[0][1].lead == "The submitter writes: \"Größe: 'x' REMAINING RISK\\x1b[2J\""
+    with pytest.raises(PlanError, match="purpose"):
+        replace(plain, purpose="x" * 501)
