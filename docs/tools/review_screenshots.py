@@ -35,13 +35,6 @@ def find_section(page: Page, title: str) -> Locator:
     return page.get_by_role("heading", name=title).locator("..")
 
 
-def show_usual_path(page: Page, folder: Path) -> None:
-    """Show the dataset's source where a site would keep it, since this script's homes are in a temporary folder."""
-    source = page.get_by_text(str(folder))
-    usual = source.inner_text().replace(str(folder), "/srv/hansa")
-    source.evaluate("(element, text) => { element.textContent = text; }", usual)
-
-
 def take_screenshots(page: Page, children: contextlib.ExitStack, folder: Path) -> None:
     """Approve one query and reject another at north, as the tutorial does."""
     ada = start_federation(children, folder)
@@ -52,18 +45,17 @@ def take_screenshots(page: Page, children: contextlib.ExitStack, folder: Path) -
     page.goto(node_link)
     page.get_by_role("link", name="Requests").click()
     page.get_by_role("button", name="Approve").wait_for()
-    show_usual_path(page, folder)
     save("request", page.screenshot())
-    save("guarantee", find_section(page, "The guarantee").screenshot())
-    save("cost", find_section(page, "Cost and remaining budget").screenshot())
+    cost = page.get_by_text("Cost and remaining budget")
+    cost.click()
+    save("cost", cost.locator("..").screenshot())
     page.get_by_role("button", name="Approve").click()
     client.watch(ada, approved, lambda _: None)
 
     submit(ada, north, EXACT_QUERY, "carriers", "registry")
     page.get_by_role("link", name="Requests").click()
     page.get_by_label("Reason").fill("The study protocol does not cover the registry.")
-    save("findings", find_section(page, "Findings in the data").screenshot())
-    save("weaker-settings", find_section(page, "Weaker settings").screenshot())
+    save("findings", find_section(page, "Remaining risk").screenshot())
     save("reject", find_section(page, "Your decision").screenshot())
 
     page.get_by_role("button", name="Reject").click()

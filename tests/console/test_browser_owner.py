@@ -140,9 +140,17 @@ def check_request(page, home, ada):
     run = submit(ada)
     wait_for_review(home)
     page.get_by_role("link", name="Requests").click()
+    page.set_viewport_size({"width": 1280, "height": 720})
     overview = page.locator(".overview")
     expect(overview).to_be_in_viewport(ratio=1)
-    for words in ("ada asks", PURPOSE, "age, ldl", "secure aggregation", "fewer than 5 people"):
+    for words in (
+        "ada asks",
+        "statistics, regression",
+        PURPOSE,
+        "age, ldl",
+        "secure aggregation",
+        "fewer than 5 people",
+    ):
         expect(overview).to_contain_text(words)
     assert page.locator("article :is(.open, .bad), details[open]").count() == 0
     assert "20%" not in page.locator("article").text_content()
@@ -162,7 +170,7 @@ def check_request(page, home, ada):
         wait_for_review(home)
         page.get_by_role("link", name="Requests").click()
         assert ("the data has changed" in page.get_by_text("The plan is identical").inner_text()) == is_changed
-        expect(page.locator(".overview :is(.open, .bad)")).to_have_count(int(is_changed))
+        assert bool(re.search("Changed data|Together with earlier", overview.inner_text())) == is_changed
         page.get_by_role("button", name="Reject").click()
         expect(page.locator(".refused")).to_have_count(0)
 
@@ -174,7 +182,7 @@ def browse(home, node, ada):
     expect.set_options(timeout=1000 * PATIENCE)
     with serving(home, node) as link, serving(ada.home, ada) as link_of_ada, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=CHROMIUM_ARGUMENTS)
-        page = browser.new_page(viewport={"width": 1280, "height": 720})
+        page = browser.new_page()
         page.set_default_timeout(1000 * PATIENCE)
 
         page.goto(link_of_ada)

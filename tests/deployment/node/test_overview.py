@@ -12,7 +12,9 @@ from hansa.errors import PlanError
 from hansa.privacy.statement import statement
 from tests.deployment.node.test_review import ANALYSIS, FEDAVG, SECURE, flatten, make_facts, parse
 
-BOOSTING = 'defaults = "0.5"\n[protocol]\nname = "boosting"\n[learner]\nname = "boosted_trees"\n'
+BOOSTING = (
+    'defaults = "0.5"\n[protocol]\nname = "boosting"\nreveal_histograms = true\n[learner]\nname = "boosted_trees"\n'
+)
 DATA = DataFacts("csv:table.csv", "", 200, ("age",), 0, {}, version="v1")
 USED_BEFORE = BudgetFacts(None, 0.0, 0.0, None, "", unbudgeted=3)
 
@@ -21,6 +23,8 @@ def review(plan, data=DATA, budget=USED_BEFORE):
     """Return the overview and the folded sections of a plan's review."""
     declared = statement(plan)
     risks = RiskFacts("The promise.", declared.shows_updates, shows_small_counts=True, related_version="v1")
+    if plan.code:
+        risks = replace_struct(risks, confinement="It has no network.")
     facts = replace_struct(make_facts(data), risks=risks, budget=budget, bundle=plan.code)
     return split_review(PendingRun("r", "trial", "ada", "hearts", "", statement=declared, facts=facts))
 
@@ -31,7 +35,7 @@ def list_warnings(sections):
 
 @pytest.mark.parametrize("text", [ANALYSIS, FEDAVG, BOOSTING])
 def test_ordinary_plan_warns_only_of_open_sums(tmp_path, text):
-    overview, folded = review(parse(tmp_path, text + SECURE))
+    overview, folded = review(parse(tmp_path, text.replace("reveal_histograms = true", "") + SECURE))
     everything = " ".join(flatten(section, details=True) for section in overview + folded)
 
     assert overview[-1].lead == "The promise."
@@ -52,10 +56,12 @@ def test_no_warning_is_folded_or_repeated(tmp_path):
 
 def test_submitted_code_has_one_warning_and_no_promise_that_examples_stay(tmp_path):
     (tmp_path / "train.py").write_text("import hansa\n")
-    script = 'code = "."\n' + FEDAVG.replace('"softmax"', '"script"\nentry = "train.py"')
+    script = 'code = "."\n' + FEDAVG.replace('"softmax"', '"script"\nprogram = "train.py"')
     plan = parse(tmp_path, script + SECURE)
 
-    assert len(list_warnings(review(plan)[0])) == 1
+    overview, _ = review(plan)
+
+    assert list_warnings(overview) == ["Submitted code"] and "no network" in flatten(overview[-1])
     assert "never leave" not in " ".join(statement(plan).threats)
     assert "Examples never leave" in " ".join(statement(parse(tmp_path, FEDAVG)).threats)
 

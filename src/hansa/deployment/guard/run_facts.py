@@ -12,7 +12,6 @@ from hansa.config.source_strings import redact, split_source
 from hansa.data.site.binding import Binding
 from hansa.deployment.guard.ledger.freezing import describe_gaps
 from hansa.deployment.guard.offer_checks import select_policy
-from hansa.deployment.guard.policy import Policy
 from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
 from hansa.deployment.guard.policy.profiles import describe_promise, has_open_sums
 from hansa.deployment.guard.privacy_ledger import DataBudgets
@@ -138,16 +137,18 @@ class RiskFacts(msgspec.Struct, frozen=True):
     """What protects the node's data in a run, and what does not.
 
     Args:
-        promise: the sentence of the policy's profile.
+        promise: the sentence of the policy's profile; empty if no party on this node owns data.
         has_open_sums: whether another party sees this site's own sums or updates, without noise.
         shows_small_counts: whether the server is trusted with the pooled counts that an answer hides.
         related_version: the version of the data in the related run; empty if there is none, or it is not known.
+        confinement: what the plan's code bundle can reach on this node; empty if it has none.
     """
 
     promise: str
     has_open_sums: bool
     shows_small_counts: bool
     related_version: str
+    confinement: str = ""
 
 
 class RunFacts(msgspec.Struct, frozen=True):
@@ -175,7 +176,7 @@ class RunFacts(msgspec.Struct, frozen=True):
         definitions: None if the plan has none, or no party on this node owns data.
         min_rows: the threshold of the policy for this run; 0 if unknown.
         requires_release: whether the result waits until this node's owner releases it.
-        risks: unset if no party on this node owns data, and for a node or a command of 0.4.0.
+        risks: unset for a node or a command of 0.4.0.
     """
 
     node: str
@@ -232,7 +233,17 @@ def collect_facts(
 
     policy = select_policy(settings, offer, plan)
     reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
+
     related = find_related(offer, plan, runs)
+    related_data = runs.data_versions.get(related.run) if related else None
+    risks = RiskFacts(
+        promise=describe_promise(policy, offer.data) if owns_data else "",
+        has_open_sums=owns_data and has_open_sums(plan),
+        shows_small_counts=policy.disclosure.scope != "site",
+        related_version=str(related_data.version) if related_data else "",
+        confinement=settings.bundles.describe_confinement() if plan.bundle else "",
+    )
+
     return RunFacts(
         node=node,
         digest=summary.digest,
@@ -256,19 +267,7 @@ def collect_facts(
         definitions=_describe_definitions(offer, summary.definitions, runs) if owns_data else None,
         min_rows=policy.min_rows,
         requires_release=policy.release == "manual" and owns_data,
-        risks=_describe_risks(policy, offer, plan, related, runs) if owns_data else msgspec.UNSET,
-    )
-
-
-def _describe_risks(
-    policy: Policy, offer: Offer, plan: Described, related: RelatedRun | None, runs: NodeRunTable
-) -> RiskFacts:
-    earlier = runs.data_versions.get(related.run) if related else None
-    return RiskFacts(
-        promise=describe_promise(policy, offer.data),
-        has_open_sums=has_open_sums(plan),
-        shows_small_counts=policy.disclosure.scope != "site",
-        related_version=str(earlier.version) if earlier else "",
+        risks=risks,
     )
 
 

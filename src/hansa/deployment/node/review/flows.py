@@ -25,8 +25,9 @@ _OTHER_CODE: Final = (
     "The plan runs code that is not Hansa's. That code decides what an update contains, and can open its own "
     "connections unless it is sandboxed."
 )
-
-
+_SUBMITTED_CODE: Final = (
+    "The code decides what its updates and metrics contain, and can put rows into them, so read it before you approve."
+)
 _TO_DEVICES: Final = (
     "Each round's public task, and the model if the run has one. The audit log does not list these downloads."
 )
@@ -57,7 +58,9 @@ def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
     """Describe what can leave this node, by receiver."""
     items: list[Item] = []
     imports_code = any(not reference.startswith(SCHEME) for reference in facts.code)
-    if facts.programs or facts.bundle or imports_code:
+    if facts.risks and facts.risks.confinement:
+        items.append(Item("Submitted code", f"{facts.risks.confinement} {_SUBMITTED_CODE}", tone="open"))
+    elif facts.programs or facts.bundle or imports_code:
         items.append(Item("Other code", _OTHER_CODE, tone="open"))
 
     texts_by_receiver: dict[str, list[str]] = {}

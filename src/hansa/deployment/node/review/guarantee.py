@@ -39,6 +39,9 @@ _SEMI_HONEST: Final = "Semi-honest means following the protocol, but studying ev
 def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
     """Describe the guarantee. It is marked as good only if its rating is strong."""
     warnings = (*statement.rating.warnings, *statement.warnings)
+    if facts is not None and facts.risks and facts.risks.confinement:
+        # The plan's warning about its bundle cannot know the launcher, so the one among the outflows replaces it.
+        warnings = tuple(text for text in warnings if facts.bundle not in text)
     items = [Item("Warning", as_sentence(text), tone="open") for text in warnings]
 
     # A model that builds on earlier runs has a further guarantee, for all of them together.

@@ -6,6 +6,7 @@ risk. What holds for any ordinary run is stated there without a tone, or owners 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Final
@@ -61,13 +62,17 @@ def quote_purpose(purpose: str) -> str:
 
 
 def _summarize_request(section: Section, statement: Statement) -> Section:
-    """Keep what the run computes and whose approval it has. A study's analyses are only named."""
+    """Keep what the run computes and whose approval it has. A study's analyses are only counted."""
     labels = ("Query", "Method", "Model", "Builds on", "Approved by", "Waits for")
     items = [item for item in section.items if item.label in labels]
 
-    study = format_study(statement.settings.get("protocol", {}).get("query") or {})
-    if study:
-        items.insert(0, Item("Study", ", ".join(map(escape, study))))
+    # The submitter names the analyses, so only their kinds say what they do.
+    query = statement.settings.get("protocol", {}).get("query") or {}
+    analyses = [text for name, text in format_study(query).items() if name in query["analyses"]]
+    kinds = Counter(escape(text.partition(":")[0]) for text in analyses)
+    if kinds:
+        counts = [kind if count == 1 else f"{kind} ({count})" for kind, count in kinds.most_common()]
+        items.insert(0, Item("Analyses", ", ".join(counts)))
     return replace(section, items=tuple(items))
 
 
@@ -126,7 +131,7 @@ def _describe_exposure(statement: Statement, facts: RunFacts, sections: Mapping[
 
     if facts.has_new_data and not statement.dp and "differencing" not in sections:
         text = "A related run used another version. The two results can reveal who was added, changed or removed."
-        yield Item("Changed data", text, tone="open")
+        yield Item("Changed data", text)
 
     has_secure_sum = statement.protects and statement.visibility.startswith(phrases.HIDES_UPDATES)
     if statement.denies_dp and not statement.dp and (has_secure_sum or has_open_sums):
