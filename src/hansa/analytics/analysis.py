@@ -44,7 +44,6 @@ from hansa.analytics.attrition import Attrition
 from hansa.analytics.compound.query import CompoundQuery
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.output_checks import POSITION, PublicState
-from hansa.analytics.disclosure.size import count_derived_terms
 from hansa.analytics.noise import Noise
 from hansa.analytics.query import Answer, Query, State, Sums
 from hansa.analytics.rounds import party, server
@@ -55,6 +54,7 @@ from hansa.analytics.rounds.messages import Question as Question  # noqa: PLC041
 from hansa.analytics.rounds.party import PartyRows, ReleasedVector
 from hansa.analytics.rounds.questions import PreparedQuestion, QuestionReader
 from hansa.analytics.rounds.setup import CHECKER_ROUNDS, DEFAULT_MAX_ABS_SUM, QuerySetup
+from hansa.analytics.rounds.size import count_derived_terms
 from hansa.analytics.scheduling import programs
 from hansa.analytics.scheduling.parts import list_plain_queries, walk_queries
 from hansa.analytics.scheduling.schedule import CompoundCheckpoint

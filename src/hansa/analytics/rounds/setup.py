@@ -17,9 +17,9 @@ from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.declarations import list_indicators
 from hansa.analytics.disclosure.leverage_checks import select_unflagged
 from hansa.analytics.disclosure.output_checks import CHECKER_SHAPES, PublicState
-from hansa.analytics.disclosure.size import add_derived_terms
 from hansa.analytics.disclosure.small_sites import ROLL_CALL, ROLL_CALL_SIZE
 from hansa.analytics.query import Query
+from hansa.analytics.rounds.size import add_derived_terms
 from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.table import Table
 from hansa.analytics.vectors import Shapes
@@ -56,7 +56,7 @@ class QuerySetup:
         is_secure: whether the aggregation hides each party's sums from the server.
         has_noise: whether the totals carry DP noise of any kind.
         has_row_noise: whether each party adds record-level DP noise to its own sums.
-        derived_terms: the result of :func:`~hansa.analytics.disclosure.size.count_derived_terms` for the whole plan.
+        derived_terms: the result of :func:`~hansa.analytics.rounds.size.count_derived_terms` for the whole plan.
         left_out: the variables that ``query`` already lacks; see :meth:`narrow`.
     """
 
