@@ -23,6 +23,7 @@ from hansa.core.study import Study
 from hansa.core.terms import Terms, share_of
 from hansa.data import FederatedData
 from hansa.data.forms import check_support
+from hansa.data.neighbours import list_public_sizes
 from hansa.errors import ConfigError, MissingExtra
 from hansa.plan import Plan
 from hansa.privacy.extra_tensors import find_payload
@@ -208,7 +209,7 @@ def _measure(plan: Plan) -> _Measurements:
         data = prepare_data(plan, loaded)
         measured.data = data
         measured.population = len(data)
-        measured.party_sizes = data.sizes.tolist()
+        measured.party_sizes = list_public_sizes(data) if plan.hides_rows else data.sizes.tolist()
 
         params = check(plan, data)
         measured.model_bytes = params.flat.nbytes or _measure_model_file(plan)

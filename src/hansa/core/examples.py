@@ -217,12 +217,16 @@ class Examples:
 
     @property
     def public_size(self) -> int:
-        """The number of examples from which DP-SGD derives its sampling rate, its steps and its divisor.
+        """The number of examples, or of their persons, from which DP-SGD derives its sampling rate, its steps and its divisor.
 
         The model reveals it. At a node, the true number depends on the values of the rows and on the plan, which decide
         what is skipped and what is held out. A node therefore sets one that follows from the size of its source alone.
         """
-        return len(self) if self._public_size is None else self._public_size
+        if self._public_size is not None:
+            return self._public_size
+
+        persons = self.persons
+        return len(self) if persons is None else len(np.unique(persons))
 
     def with_public_size(self, size: int) -> Self:
         """Return the same examples with this :attr:`public_size`."""

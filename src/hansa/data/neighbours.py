@@ -75,10 +75,17 @@ def split_for_unit(data: FederatedData, unit: str, *, secret: bytes = b"") -> Fe
     if not isinstance(packed, Packed) or not _needs_split(packed.origin, unit):
         return data
 
-    result = _split_packed(packed, unit, derive_key(packed.origin.seed, secret))
+    result = _split_packed(packed, unit, derive_key(packed.origin.seed, secret), is_site=bool(secret))
     if isinstance(data, Stored):
         return data.with_split(result, partial(split_for_unit, unit=unit))
     return result
+
+
+def list_public_sizes(data: FederatedData) -> list[int]:
+    """Return the number of training examples of each party as DP-SGD counts them: in people, if the data names them."""
+    if data.origin.persons is None:
+        return list(data.sizes.tolist())
+    return [data.shard(party).train.public_size for party in range(len(data))]
 
 
 def _needs_split(origin: Origin, unit: str) -> bool:
@@ -92,13 +99,25 @@ def _needs_split(origin: Origin, unit: str) -> bool:
     return unit == "client" and origin.natural and not is_split_for_a_unit
 
 
-def _split_packed(data: Packed, unit: str, key: bytes) -> Packed:
+def _split_packed(data: Packed, unit: str, key: bytes, *, is_site: bool) -> Packed:
     """Split every party's rows again by their keyed hashes; see :func:`split_for_unit`."""
     origin = data.origin
     rows, n_train = _choose_split(data, unit, key)
 
-    # Per-party moments come from the training rows, so they change with the split.
+    # Every party keeps a training row. At a site, a plan can choose a cohort so small that all of it is held out. Neither
+    # an error nor a held-out row may then take the place of the training rows, so that row is blank.
     x = data.x
+    if is_site and not n_train.all() and x.dtype.kind == "f":
+        x = x.copy()
+        x[rows[data.offsets[:-1][n_train == 0]]] = np.nan
+    elif origin.groups is not None and origin.split_by_row is None and not n_train.all():
+        raise DataError(
+            f"split_by=group holds out every group of party '{data.names[int(n_train.argmin())]}'; lower test, "
+            "or use split_by=column:COLUMN"
+        )
+    n_train = np.maximum(n_train, 1)
+
+    # Per-party moments come from the training rows, so they change with the split.
     central = data.predefined_test
     recipe = data.recipe
     if origin.unscaled is not None and data.standardize == "party":
@@ -144,13 +163,7 @@ def _choose_split(data: Packed, unit: str, key: bytes) -> tuple[Array, Array]:
     if unit != "example" and origin.groups is None:  # each party keeps its number of training rows
         return rows, data.train.astype(np.int64)
 
-    n_train = np.bincount(owner[~is_test], minlength=len(sizes))
-    if origin.groups is not None and origin.split_by_row is None and not n_train.all():
-        raise DataError(
-            f"split_by=group holds out every group of party '{data.names[int(n_train.argmin())]}'; lower test, "
-            "or use split_by=column:COLUMN"
-        )
-    return rows, np.maximum(n_train, 1)  # every party keeps a training row
+    return rows, np.bincount(owner[~is_test], minlength=len(sizes))
 
 
 def find_dependence(data: FederatedData, unit: str, *, trains: bool = True, counts_classes: bool = True) -> str:

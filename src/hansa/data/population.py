@@ -24,6 +24,7 @@ import numpy.typing as npt
 from hansa.config.aliases import accepts_spellings_of
 from hansa.config.spellings import TABLE_SOURCE
 from hansa.core import fitted_steps
+from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.rng import Key
 from hansa.core.study import Study
@@ -350,7 +351,9 @@ def _read_parties(
     if persons is not None:
         by_row = {name: forget_persons(each) if isinstance(each, Dataset) else each for name, each in parties.items()}
         split_by_row = partial(_read_parties, by_row, seed, test, classes, features, standardize, split_by, missing)
-        origin = replace(origin, groups=persons, split_by_row=split_by_row)
+        _, ranks = np.unique(persons, return_inverse=True)
+        numbers = np.where(persons == UNIDENTIFIED, UNIDENTIFIED, UNIDENTIFIED + 1 + ranks)
+        origin = replace(origin, groups=persons, persons=numbers, split_by_row=split_by_row)
 
     return Packed(
         x=x,

@@ -6,19 +6,23 @@ must therefore not be treated as public; see :attr:`hansa.core.examples.Examples
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, final
 
 
 @final
 @dataclass
 class SkippedRows:
-    """The number of rows that were left out so far, apart from those of a predefined test set."""
+    """The number of rows that were left out so far, apart from those of a predefined test set.
+
+    Under DP, ``persons`` has a hash of each person of the source, whether or not any of their rows remains.
+    """
 
     count: int = 0
+    persons: set[int] = field(default_factory=set)
 
 
 _ACTIVE: Final[ContextVar[SkippedRows | None]] = ContextVar("skipped rows", default=None)
@@ -40,3 +44,10 @@ def record_skipped_rows(count: int) -> None:
     skipped = _ACTIVE.get()
     if skipped is not None:
         skipped.count += count
+
+
+def record_persons(hashes: Iterable[int]) -> None:
+    """Tell :func:`count_skipped_rows`, if it is active, of the persons of a table from which no row is left out yet."""
+    skipped = _ACTIVE.get()
+    if skipped is not None:
+        skipped.persons.update(hashes)

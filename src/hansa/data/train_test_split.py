@@ -8,7 +8,7 @@ for data with temporal, spatial, hierarchical, or phylogenetic structure", Ecogr
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from itertools import pairwise
 from typing import Any, Final
@@ -213,15 +213,26 @@ def _parse_times(values: Array, column: str) -> Array:
         ) from None
 
 
+def read_test_flags(values: Iterable[object]) -> npt.NDArray[np.int64]:
+    """Return 1 for each value that marks a test row, 0 for a training row, and -1 for any other."""
+    spellings = dict.fromkeys(_TEST_FLAGS, 1) | dict.fromkeys(_TRAIN_FLAGS, 0)
+    return np.array([spellings.get(_normalize_flag(value), -1) for value in values], dtype=np.int64)
+
+
+def _normalize_flag(value: object) -> str:
+    return str(value).strip().lower().removesuffix(".0")
+
+
 def _parse_test_flags(values: Array, column: str) -> npt.NDArray[np.int64]:
     """Parse a train/test column into 1 for test rows and 0 for training rows."""
-    spellings = dict.fromkeys(_TEST_FLAGS, 1) | dict.fromkeys(_TRAIN_FLAGS, 0)
-    flags = [str(value).strip().lower().removesuffix(".0") for value in values.tolist()]
-    invalid = next((row for row, flag in enumerate(flags) if flag not in spellings), None)
-    if invalid is not None:
-        raise DataError(f"split_by=column:{column}: row {invalid} holds '{flags[invalid]}', expected train or test")
+    flags = read_test_flags(values.tolist())
+    if (flags < 0).any():
+        row = int(flags.argmin())
+        raise DataError(
+            f"split_by=column:{column}: row {row} holds '{_normalize_flag(values[row])}', expected train or test"
+        )
 
-    return np.array([spellings[flag] for flag in flags], dtype=np.int64)
+    return flags
 
 
 def _rank_groups(values: Array, column: str, key: Key) -> IntArray:

@@ -287,7 +287,7 @@ def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> li
     claim = DPClaim(
         unit="example",
         adjacency="add/remove",
-        mechanism="DP-SGD",
+        mechanism=phrases.DP_SGD,
         epsilon=None,
         delta=_DEFAULT_DELTA,
         rounds=terms.rounds,

@@ -4,7 +4,8 @@ With per-example gradients g_i, clip norm C, noise multiplier sigma and expected
 
     (sum_{i in batch} g_i / max(1, |g_i| / C) + N(0, sigma^2 C^2 I)) / L
 
-A learner's engine computes the clipped sum. This module supplies the sampling, the noise and the divisor.
+A learner's engine computes the clipped sum. This module supplies the sampling, the noise and the divisor. Unlike in the
+paper, examples that name their persons are sampled by person: a batch has one random row of each sampled person.
 
 Reference: Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang, "Deep Learning with Differential Privacy",
 CCS 2016.
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final, TypeAlias, final
@@ -33,6 +34,7 @@ from hansa.core.tensor import Array
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
 from hansa.privacy.calibration import noise_multiplier
+from hansa.privacy.persons import PersonRows
 
 Ints: TypeAlias = npt.NDArray[np.int64]
 
@@ -64,7 +66,8 @@ class DPSGDConfig:
 
     *Guarantees*: a party's updates satisfy example-level DP against every receiver, including the server. The event is
     :class:`~hansa.core.privacy.events.DPSGDEvent`. Batches are Poisson-sampled, and their sum is divided by the
-    expected batch size. Sampling and noise derive from the party's own secret.
+    expected batch size. Sampling and noise derive from the party's own secret. If the source names a ``person``
+    column, the guarantee holds for all rows of a person, and batches, epochs and the update's weight count people.
 
     *Not protected*: a party's number of examples, its inferred category and class names, and test metrics. The
     training loss is not sent. Because the number is public and fixes the sampling rate, the steps and the divisor, the
@@ -119,12 +122,19 @@ class PrivateSteps:
         examples: the party's public number of examples; see :attr:`~hansa.core.examples.Examples.public_size`.
         batch_size: the expected batch size; a smaller dataset is used in full.
         steps: the number of steps.
+        people: the rows of each person; None if each example is one person.
     """
 
     privacy: DPSGDConfig
     examples: int
     batch_size: int
     steps: int
+    people: PersonRows | None = field(default=None, kw_only=True)
+
+    def for_data(self, data: Examples) -> PrivateSteps:
+        """Return the steps that sample the people of ``data``, if it names them."""
+        persons = data.persons
+        return self if persons is None else replace(self, people=PersonRows(persons))
 
     @property
     def release(self) -> DPSGDEvent:
@@ -146,15 +156,23 @@ class PrivateSteps:
 
         ``rows`` is the true number of examples, if that is not the public one. Each is taken at the public rate.
         """
-        if rows is None:
-            rows = self.examples
+        if self.people is None:
+            return self._sample(key, step, self.examples if rows is None else rows)
+
+        from hansa.crypto.primitives.prg import subkey
+
+        sampled_people = self._sample(key, step, len(self.people))
+        return self.people.draw(sampled_people, subkey(key, "rows", step))
+
+    def _sample(self, key: bytes, step: int, units: int) -> Ints:
+        """Return a Poisson sample of this many examples or people."""
         if self.batch_size >= self.examples:
-            return np.arange(rows)
+            return np.arange(units)
 
         from hansa.crypto.primitives.prg import keystream, subkey
 
-        # Each example draws a uniform 64-bit integer, and is taken if that is below the rate's share of the range.
-        draws = np.frombuffer(keystream(subkey(key, "batch", step), 8 * rows), "<u8")
+        # Each unit draws a uniform 64-bit integer, and is taken if that is below the rate's share of the range.
+        draws = np.frombuffer(keystream(subkey(key, "batch", step), 8 * units), "<u8")
         threshold = np.uint64(self.batch_size / self.examples * 2.0**64)
         return np.flatnonzero(draws < threshold)
 

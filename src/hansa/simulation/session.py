@@ -52,6 +52,7 @@ from hansa.core.protocol import Progress, Role
 from hansa.core.rng import Key
 from hansa.core.threads import limit_threads
 from hansa.data import FederatedData
+from hansa.data.neighbours import list_public_sizes
 from hansa.errors import (
     ConfigError,
     HansaError,
@@ -338,8 +339,12 @@ class Session:
         owner_rosters = [self.scheduler.rosters[name] for name, role in self.scheduler.roles.items() if role.owns_data]
         n_parties = sum(map(len, owner_rosters))
 
-        needs_sizes = self.folder is not None or self.plan.hides_rows
-        sizes = tuple(self.data.sizes.tolist()) if needs_sizes else ()
+        sizes: tuple[int, ...] = ()
+        if self.plan.hides_rows:
+            sizes = tuple(list_public_sizes(self.data))
+        elif self.folder is not None:
+            sizes = tuple(self.data.sizes.tolist())
+
         fingerprints = fingerprint_data(self.plan, self.role_data.values())
         self.provenance = Provenance(
             ancestors=self.ancestors,

@@ -13,7 +13,6 @@ from hansa.deployment.wire.definitions import Definitions
 from hansa.deployment.wire.plan_summary import PlanSummary, Safeguards
 from hansa.deployment.wire.worker_messages import RowCounts
 from hansa.errors import PolicyRefused
-from hansa.privacy.phrases import COVERS_PERSON
 
 TERMS = hs.FedAvg(rounds=1, cohort=2).terms()
 COHORT = Safeguards(1.0, definitions=Definitions("", ()))
@@ -32,17 +31,15 @@ def find_refusal(summary, *claims, policy=None, train_rows=100, cohort_people=10
     return ""
 
 
-def test_noise_must_protect_the_person_with_the_most_rows():
-    # Epsilon 1 at delta 1e-6 is rho = 0.01747. For k rows it is k^2 rho, which is epsilon 8.98 at k = 8 and 10.3 at k = 9.
-    assert not find_refusal(QUERY, CLAIM, most_rows=8)
-    assert "10.3 for a person with 9 rows" in find_refusal(QUERY, CLAIM, most_rows=9)
+@pytest.mark.parametrize("plan", [QUERY, TRAINING])
+def test_no_count_of_rows_decides_a_run_with_strong_noise(plan):
+    assert not find_refusal(plan, CLAIM, most_rows=40, train_rows=1, policy=Policy(min_batch_size=16))
 
 
-def test_group_privacy_applies_only_to_row_noise_that_replaces_min_rows():
-    assert not find_refusal(TRAINING, CLAIM, most_rows=9)
-    assert not find_refusal(QUERY, CLAIM, most_rows=9, policy=Policy(min_rows=1))
-    assert not find_refusal(QUERY, replace(CLAIM, unit="client"), most_rows=9)
-    assert not find_refusal(QUERY, replace(CLAIM, note=COVERS_PERSON), most_rows=9)
+@pytest.mark.parametrize("weakness", [{"epsilon": 10.5}, {"unit": "client"}])
+def test_other_noise_leaves_min_batch_size_in_force(weakness):
+    policy = Policy(min_batch_size=16)
+    assert "min_batch_size" in find_refusal(TRAINING, replace(CLAIM, **weakness), train_rows=15, policy=policy)
 
 
 def test_training_cohort_needs_min_rows_people():

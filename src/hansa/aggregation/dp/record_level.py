@@ -27,7 +27,8 @@ class RecordLevelDP:
     """Record-level DP for each party's rows against all other parties, including the server.
 
     *Guarantee*: all sums that a party sends in a run are jointly (``epsilon``, ``delta``)-differentially private under
-    adding or removing one of its rows. This relies on no other party: each adds the full noise itself.
+    adding or removing one of its rows. This relies on no other party: each adds the full noise itself. Queries and boosted
+    trees let the k rows of a ``person`` count 1/k each, so there it also holds for all rows of one person.
 
     >>> round(RecordLevelDP(epsilon=1.0, delta=1e-6).deviation(reach=1.0, rounds=2), 1)
     7.6

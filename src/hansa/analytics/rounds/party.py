@@ -8,18 +8,21 @@ from functools import lru_cache
 from typing import Final, NewType, final
 
 import numpy as np
+from msgspec import structs
 
 from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.analytics import spelling_rules
 from hansa.analytics.disclosure.leverage_checks import select_designs, select_unflagged
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.disclosure.small_sites import ROLL_CALL, answer_roll_call
+from hansa.analytics.rounds.person_sums import sum_over_persons
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup, RoundSetup
 from hansa.analytics.table import SITE, Table
 from hansa.analytics.vectors import Shapes, count_elements, flatten
 from hansa.core.disclosure import REFUSALS, Criteria, DisclosureRefusal, OutputChecker
 from hansa.core.examples import Shard
 from hansa.core.party import Party
+from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array
 
 ReleasedSums = NewType("ReleasedSums", Mapping[str, Array])
@@ -104,6 +107,18 @@ def compute_tallies(setup: QuerySetup, data: PartyRows, state: PublicState) -> R
 
 def compute_sums(round: RoundSetup, data: PartyRows) -> ReleasedSums:
     """Return a party's sums as they may leave it. No other path leads from its rows to a query's sums."""
+    table = data.shard.table
+    if not round.setup.has_row_noise or table is None or table.persons is None:
+        return _sum_rows(round, data)
+
+    def sum_part(part: TypedTable) -> ReleasedSums:
+        return _sum_rows(round, replace(data, shard=structs.replace(data.shard, table=part)))
+
+    return ReleasedSums(sum_over_persons(table, sum_part))
+
+
+def _sum_rows(round: RoundSetup, data: PartyRows) -> ReleasedSums:
+    """Return the sums in which each row counts once."""
     setup = round.setup
     state = round.state
     table = open_table(setup, data, state)

@@ -31,6 +31,7 @@ from hansa.analytics.query import (
     State,
     Sums,
 )
+from hansa.analytics.rounds.person_sums import describe_bound
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup
 from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.vectors import snap_to_integers
@@ -198,6 +199,8 @@ def finish_round(
     result = result.with_remarks(*_describe_leverage(setup, state, total))
     if setup.has_noise:
         result = replace(result, remarks=[describe_noise(noise), *result.sentences])
+    if setup.has_row_noise:
+        result = result.with_remarks(describe_bound(state.peers_have_0_5))
 
     answer = _add_accounting(setup, state, result, accounting)
     if not state.partial_parties:

@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, final
 
@@ -21,12 +21,13 @@ from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.raw import skips_features
 from hansa.data.readers import categorical_columns, column_types
-from hansa.data.readers.cells.typed import DateCells, DurationCells, are_labels
+from hansa.data.readers.cells.typed import DateCells, DurationCells, NumberCells, are_labels
 from hansa.data.readers.detection.durations import may_be_ratio, parse_hours
 from hansa.data.readers.detection.majority import read_by_majority
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.value_format import ValueFormat
 
 Mask = npt.NDArray[np.bool_]
 _FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
@@ -75,6 +76,10 @@ def find_invalid_labels(targets: Array, screen: Screen) -> Mask:
 
 def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, screen: Screen) -> Mask:
     """Return the mask of the cells that the reader would reject, or that would change the column's encoding."""
+    # The text of a typed number does not have the decimal mark that the options declare for the file.
+    if isinstance(cells, NumberCells) and name not in options.spelling.parse_dates:
+        options = replace(options, spelling=ValueFormat(na_values=options.spelling.na_values))
+
     value_format = options.spelling
     codebook_entry = options.codebook.get(name, CodebookEntry())
     is_target = name == options.target

@@ -34,11 +34,12 @@ from hansa.data.readers.invalid_cells import (
     find_invalid_labels,
     find_nonfinite_rows,
 )
+from hansa.data.readers.persons import hash_persons
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table import list_feature_columns
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
-from hansa.data.skipped_rows import record_skipped_rows
+from hansa.data.skipped_rows import record_persons, record_skipped_rows
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError
 
@@ -69,6 +70,23 @@ def screen_rows(unit: str, classes: Sequence[str] = (), *, keeps_gaps: bool = Fa
 def is_screening() -> bool:
     """Return whether rows are screened, in which case no single row may decide how the others are read."""
     return _ACTIVE.get() is not None
+
+
+def get_declared_classes() -> tuple[str, ...]:
+    """Return the classes that were passed to :func:`screen_rows`."""
+    screen = _ACTIVE.get()
+    return () if screen is None else screen.classes
+
+
+def count_source_persons(tables: Sequence[RawTable], options: TableOptions) -> None:
+    """Within :func:`screen_rows`, record the persons of a source before any of its rows is skipped."""
+    if not options.person or not is_screening():
+        return
+
+    for table in tables:
+        matched = match_columns(table, list_named_columns(options))
+        if options.person in matched.columns:  # otherwise the reader reports the missing column
+            record_persons(hash_persons(matched, options).tolist())
 
 
 def screen_table(table: RawTable, options: TableOptions) -> RawTable:
@@ -109,6 +127,10 @@ def find_valid_rows(table: RawTable, options: TableOptions) -> Mask:
     screen = _ACTIVE.get()
     assert screen is not None
     _reject_outcomes(options)
+
+    # The encoder would drop the incomplete rows too, but it fails if none is left.
+    if options.missing == "drop":
+        options = replace(options, missing="error")
 
     invalid = _find_invalid(table, options, screen)
     _log_skipped_rows(invalid, len(table.origins), lambda row: table.origins[row])

@@ -28,6 +28,7 @@ from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.neighbours import find_dependence, require_independent_clients, split_for_unit
 from hansa.data.partitioners import IID
 from hansa.data.raw import Address
+from hansa.data.readers.derived.private_cohort import assume_task
 from hansa.data.readers.row_screening import screen_rows
 from hansa.data.site.binding import Binding
 from hansa.data.site.request import DataRequest
@@ -98,7 +99,9 @@ def read_site(binding: Binding, request: DataRequest, *, frame: Any = None) -> D
 
     # A partitioned source is shared, and every machine must assign the same rows, so none of them is skipped.
     keeps_gaps = request.handles_gaps and request.is_horizontal
-    with screen_rows(request.dp_unit if binding.partition is None else "", binding.classes, keeps_gaps=keeps_gaps):
+    unit = request.dp_unit if binding.partition is None else ""
+    task = "classification" if request.task and binding.classes else request.task
+    with screen_rows(unit, binding.classes, keeps_gaps=keeps_gaps), assume_task(task):
         read = partial(read_with_gaps, open_source, Address(binding.source, binding.options), request)
         source: Dataset | LocalDataset
         source = read_for_query(binding.source, binding.partition, read) if request.form == "table" else read()

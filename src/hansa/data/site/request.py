@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, final
 
 from hansa.core.held_out import HeldOut
-from hansa.core.learner import TreeLearner
+from hansa.core.learner import Learner, TreeLearner
 from hansa.core.study import Study
 from hansa.data.forms import Form, choose_form
 from hansa.data.lazy.choice import reads_lazily
@@ -35,6 +35,7 @@ class DataRequest:
         is_horizontal: whether a table with ids is split at its site. Vertical FL splits the intersection instead.
         handles_gaps: whether the learner needs no imputation.
         keeps_persons_together: whether the split does so.
+        task: the learner's task, or ``"auto"`` if it has both, for a plan with DP that chooses its rows; otherwise empty.
     """
 
     study: Study = field(default=Study())
@@ -49,6 +50,7 @@ class DataRequest:
     is_horizontal: bool = False
     handles_gaps: bool = False
     keeps_persons_together: bool = True
+    task: str = ""
 
     @staticmethod
     def of(plan: Plan) -> DataRequest:
@@ -68,13 +70,26 @@ class DataRequest:
 
         if not request.is_horizontal:
             return request
+        if plan.dp_unit and (plan.study.cohort or plan.study.variables or plan.preparation):
+            request = replace(request, task=_find_task(plan.learner))
         if not plan.preparation:
             return replace(request, fallbacks=get_stated_options(plan))
         return replace(request, study=plan.study.with_options(resolve_options(plan)), split=get_split_settings(plan))
 
     def as_before_0_5(self) -> DataRequest:
         """Return the request of a run that an earlier release began, which must keep its rows and columns."""
-        return replace(self, fallbacks={}, is_horizontal=False, keeps_persons_together=False)
+        return replace(self, fallbacks={}, is_horizontal=False, keeps_persons_together=False, task="")
+
+
+def _find_task(learner: Learner) -> str:
+    """Return the task that a learner's loss implies; ``"auto"`` if it adapts to the target, or is the user's own."""
+    loss = getattr(learner, "loss", "cross_entropy" if hasattr(learner, "classes") else "")
+    if isinstance(loss, Mapping):
+        loss = loss.get("name")
+
+    if loss in ("mse", "l1", "huber", "squared_error", "absolute_error", "poisson"):
+        return "regression"
+    return "classification" if loss in ("cross_entropy", "nll", "bce_with_logits") else "auto"
 
 
 AS_BOUND = DataRequest()

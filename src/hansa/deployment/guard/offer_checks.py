@@ -16,6 +16,7 @@ from typing import Final
 from hansa.deployment.bundles.admission import require_acceptable
 from hansa.deployment.guard.driver_runs import require_valid_coordinator
 from hansa.deployment.guard.policy import Policy, RunRequest, check_peers, list_obstacles
+from hansa.deployment.guard.policy.budget_checks import require_bounded_persons
 from hansa.deployment.guard.policy.refusal import collect_into, refuse_if_any
 from hansa.deployment.identity.coordinator_names import to_policy_name
 from hansa.deployment.identity.names import HUB, party_name
@@ -194,6 +195,11 @@ def list_offer_obstacles(settings: NodeSettings, offer: Offer, plan: Described, 
         require_bundle_allowed(settings, offer, plan)
     if find_data_owner(offer, plan, me):
         obstacles += _find_missing_bindings(settings, offer, plan)
+
+        if offer.data in settings.data and settings.data[offer.data].source_options.get("person"):
+            with collect_into(obstacles):
+                require_bounded_persons(settings.policy, plan.summary, plan.statement, offer.data)
+
     return obstacles
 
 

@@ -12,6 +12,7 @@ from hansa.config.source_strings import redact, split_source
 from hansa.data.site.binding import Binding
 from hansa.deployment.guard.ledger.freezing import describe_gaps
 from hansa.deployment.guard.offer_checks import select_policy
+from hansa.deployment.guard.policy.budget_checks import bounds_persons
 from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
 from hansa.deployment.guard.policy.profiles import describe_promise, has_open_sums
 from hansa.deployment.guard.privacy_ledger import DataBudgets
@@ -66,6 +67,7 @@ class DataFacts(msgspec.Struct, frozen=True):
         warnings: the values that the plan would clip, blank or leave out, and other doubts about the data.
         people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
         shared: the names of columns, categories and classes that an acceptance discloses, as lines.
+        bounds_persons: whether the plan's noise covers all rows of a person.
     """
 
     source: str
@@ -84,6 +86,7 @@ class DataFacts(msgspec.Struct, frozen=True):
     people: int = 0
     most_rows: int = 0
     shared: tuple[str, ...] = ()
+    bounds_persons: bool = False
 
 
 class BudgetFacts(msgspec.Struct, frozen=True):
@@ -229,6 +232,7 @@ def collect_facts(
     if owns_data and offer.data in settings.data:
         data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse(), runs.review(run.run))
         data = _add_version(data, runs.review(run.run), runs.data_versions.get(run.run))
+        data = msgspec.structs.replace(data, bounds_persons=bounds_persons(summary, plan.statement))
         budget = _describe_budget(budgets, offer, summary, settings.policy.limit_of(offer.data))
 
     policy = select_policy(settings, offer, plan)

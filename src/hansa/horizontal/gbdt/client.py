@@ -30,7 +30,7 @@ from hansa.horizontal.engine.client import evaluate
 from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, grow_local_trees
-from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_unanswered, require_unweighted
+from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, compute_shares, require_unanswered, require_unweighted
 from hansa.horizontal.gbdt.pooled_checks import make_notice
 from hansa.horizontal.gbdt.random_trees import RandomTrees
 from hansa.horizontal.gbdt.setup import count_for_binning
@@ -315,14 +315,20 @@ def _build_bounded_histograms(
 
     outputs = len(learner.trees(task.growing).start)
     classes = np.arange(max(outputs, 2))  # a binary classifier has one output
+    shares = compute_shares(data)
     if data.y.ndim == 1:
-        is_known = np.isin(data.y, classes)
-        if not is_known.all():
-            data = data.subset(np.flatnonzero(is_known))
-            codes = Tensor(state.codes.array[:, is_known])
-            state = replaced(state, codes=codes, scores=Tensor(state.scores.array[is_known]))
+        shares[~np.isin(data.y, classes)] = 0.0
+    if (shares == 1).all():
+        return build_histograms(learner, data, state, task, rng)
 
-    return build_histograms(learner, data, state, task, rng)
+    # Sample weights would not scale the counts, so the rows of each share get histograms of their own.
+    histograms = np.zeros((len(task.leaves.array), len(state.codes.array), learner.trees(task.growing).bins.count, 3))
+    for share in np.unique(shares[shares > 0]):
+        rows = np.flatnonzero(shares == share)
+        part = replaced(state, codes=Tensor(state.codes.array[:, rows]), scores=Tensor(state.scores.array[rows]))
+        histograms += share * build_histograms(learner, data.subset(rows), part, task, rng)
+
+    return histograms
 
 
 def _sum_risks(

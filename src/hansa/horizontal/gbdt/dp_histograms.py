@@ -6,7 +6,8 @@ tree, for any tree. Releases compose as in :class:`~hansa.aggregation.dp.record_
 
 Bin edges come from public ranges, because the quantile search would query every row many more times.
 
-A row whose label is outside the plan's classes is skipped, because a withdrawal would reveal it.
+A row whose label is outside the plan's classes is skipped, because a withdrawal would reveal it. The k rows of one
+person count 1/k each, so that the same bound holds for that person.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from hansa.horizontal.engine.evaluation import Evaluation
 from hansa.learners.boosting.binning import Bins, to_rounding_boundary
 from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.grower import PRECISION, Limits
+from hansa.privacy.persons import count_own_rows
 
 
 @final
@@ -153,6 +155,13 @@ def require_unanswered(round: int, answered: int, answers: int) -> None:
         raise MessageRefused(
             f"the server asks for sum {round} after {answered}, but the privacy budget covers {answers}, each once"
         )
+
+
+def compute_shares(data: Examples) -> Array:
+    """Return how much each row counts in a noisy sum, such that no person counts more than once."""
+    # A row without any value may stand in for an empty cohort, which must add nothing.
+    shares = np.where(np.isnan(data.x).all(axis=1), 0.0, 1.0)
+    return shares if data.persons is None else shares / count_own_rows(data.persons)
 
 
 def require_unweighted(data: Examples) -> None:

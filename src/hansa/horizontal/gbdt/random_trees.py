@@ -28,7 +28,7 @@ from hansa.core.examples import Examples
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
-from hansa.horizontal.gbdt.dp_histograms import require_unweighted
+from hansa.horizontal.gbdt.dp_histograms import compute_shares, require_unweighted
 from hansa.horizontal.gbdt.public_ranges import PublicRanges
 from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.gradient_boosting import Trees
@@ -98,9 +98,7 @@ class RandomTrees:
             norms = np.linalg.norm(vectors, axis=(1, 2), keepdims=True)
             vectors = np.nan_to_num(vectors / np.maximum(norms / _get_clip_norm(growing), 1.0))
 
-        if data.persons is not None:
-            _, persons, sizes = np.unique(data.persons, return_inverse=True, return_counts=True)
-            vectors /= sizes[persons, None, None]
+        vectors *= compute_shares(data)[:, None, None]
 
         sums = []
         for tree, terms in zip(growing.trees, vectors.swapaxes(0, 1), strict=True):

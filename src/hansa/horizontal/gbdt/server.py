@@ -252,7 +252,7 @@ class FederatedGBDT(Protocol):
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
-        note = "" if self.public_ranges is None else phrases.COVERS_PERSON
+        note = phrases.COVERS_PERSON
         return () if self.record_level_dp is None else (replaced(self.record_level_dp.claim, note=note),)
 
     @property

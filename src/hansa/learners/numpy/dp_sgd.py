@@ -62,7 +62,7 @@ def fit(
     scalars = []
     for index, (data, work, rng) in enumerate(zip(datas, works, rngs, strict=True)):
         key = training_key(name, starts[index], data, work, rng)
-        private_steps = _plan_steps(privacy, data.public_size, config.batch_size, config.epochs)
+        private_steps = _plan_steps(privacy, data.public_size, config.batch_size, config.epochs).for_data(data)
         pool = _pool_valid_examples(name, config.network, data)
         with np.errstate(over="ignore", invalid="ignore"):
             deltas[index] = _train_party(

@@ -40,7 +40,7 @@ from hansa.learners.torch.learner import Torch
 from hansa.learners.torch.loop.batches import choose_batch_size, open_batches
 from hansa.learners.torch.loop.context import open_context, read_context
 from hansa.learners.torch.loop.counted_batches import BatchCounter
-from hansa.learners.torch.loop.dp_sgd import make_private
+from hansa.learners.torch.loop.dp_sgd import draw_one_row_per_person, make_private
 from hansa.learners.torch.loop.local_module import (
     build_module,
     list_norm_layers,
@@ -216,6 +216,8 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
         params, work = apply_start_value(params, work)
         private_spec = add_dp_sgd(RoundSpec(), self, params, data, work, rng).dp_sgd
         private_round = None if private_spec is None else PrivateRound(private_spec)
+        if private_spec is not None:
+            data = draw_one_row_per_person(data, bytes.fromhex(private_spec.key))
 
         seed = seed_from(rng.child("torch"))
         batch_size = choose_batch_size(data, work, self.batch_size)

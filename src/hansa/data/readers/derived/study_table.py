@@ -27,6 +27,7 @@ from hansa.data.codebook import CodebookEntry
 from hansa.data.dataset import Dataset
 from hansa.data.raw import RawData, skips_features
 from hansa.data.readers.cells.typed import take_cells
+from hansa.data.readers.derived import private_cohort
 from hansa.data.readers.derived.cells import restrict_format, to_cells
 from hansa.data.readers.derived.plan_options import apply_plan_options, warn_of_misspelled_drops
 from hansa.data.readers.derived.variables import get_source_options, record_variables
@@ -77,11 +78,15 @@ def _build_dataset(
     warn_of_misspelled_drops(options.drop, features, extended)
 
     study_table = _assemble_columns(table, extended, [*features, target], options)
-    study_options = _adapt_options(options, study_table, extended, target)
+    study_options = private_cohort.settle_task(_adapt_options(options, study_table, extended, target), extended)
+    if is_screening():
+        study_table, study_options = private_cohort.settle_types(
+            study_table, study_options, extended, [*features, target]
+        )
 
     in_cohort = np.flatnonzero(find_exclusions(study.cohort, extended) == IN_COHORT)
     provenance = Provenance.of(table, source_options, held_out)
-    rows = _screen(study_table, study_options, in_cohort, provenance)
+    rows = _screen(study_table, study_options, extended, in_cohort, provenance)
     if study.options and not is_screening():
         rows = _select_labelled(study_table, study_options, rows, name)
     train_rows = rows[~provenance.is_test[rows]]
@@ -90,7 +95,7 @@ def _build_dataset(
     is_placeholder = is_screening() and not len(train_rows)
     if is_placeholder:
         rows = train_rows = np.zeros(1, np.intp)
-        cohort_table = _make_placeholder(study_table, study_options, [*features, target])
+        cohort_table = private_cohort.make_placeholder(study_table, study_options, extended, [*features, target])
     else:
         _require_rows(train_rows, provenance, study)
         cohort_table = _take_rows(study_table, rows)
@@ -202,7 +207,7 @@ def _add_missing_level(levels: tuple[str, ...]) -> tuple[str, ...]:
     return levels if MISSING_CATEGORY in levels else (*levels, MISSING_CATEGORY)
 
 
-def _screen(table: RawTable, options: TableOptions, rows: Array, provenance: Provenance) -> Array:
+def _screen(table: RawTable, options: TableOptions, source: Table, rows: Array, provenance: Provenance) -> Array:
     """Return those of the cohort's rows that row screening keeps, which are all of them without differential privacy."""
     if not is_screening():
         return rows
@@ -210,7 +215,8 @@ def _screen(table: RawTable, options: TableOptions, rows: Array, provenance: Pro
     is_test = provenance.is_test[rows]
     train_rows = rows[~is_test]
     valid_rows = train_rows[find_valid_rows(_take_rows(table, train_rows), options)]
-    return np.concatenate([valid_rows, rows[is_test]])
+    usable_rows = private_cohort.select_usable_rows(table, options, source, valid_rows)
+    return np.concatenate([usable_rows, rows[is_test]])
 
 
 def _select_labelled(table: RawTable, options: TableOptions, rows: Array, name: str) -> Array:
@@ -245,15 +251,6 @@ def _take_rows(table: RawTable, rows: Array) -> RawTable:
 
     columns = {name: take_cells(cells, rows) for name, cells in table.columns.items()}
     return replace(table, columns=columns, origins=table.origins.select(rows))
-
-
-def _make_placeholder(table: RawTable, options: TableOptions, names: Sequence[str]) -> RawTable:
-    """Return a table of one row, in which each of these columns holds its first declared category, or else zero."""
-    columns = {name: ["1"] for name in table.columns}
-    for name in names:
-        categories = options.codebook.get(name, CodebookEntry()).categories
-        columns[name] = [categories[0] if categories else "0"]
-    return replace(table, columns=columns, origins=table.origins.select(np.zeros(1, np.intp)))
 
 
 def _extend_recipe(

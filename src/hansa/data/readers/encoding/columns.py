@@ -76,7 +76,8 @@ def encode_column(column: Column, provenance: Provenance, options: TableOptions)
         return _encode_categories(column, provenance.origins, options)
 
     declared_entry = options.codebook.get(column.name)
-    if declared_entry is None:
+    is_screened = any(layout.is_screened for layout in options.spelling.evidence.layouts)
+    if declared_entry is None and not is_screened:  # under DP, one duplicate must not decide whether a run fails
         _reject_id_column(column.name, column.numbers, provenance)
     entry = declared_entry or CodebookEntry()
 

@@ -22,7 +22,7 @@ from hansa.data.readers.formats.files import adapt_options, expand_glob, name_pa
 from hansa.data.readers.formats.libsvm import LABEL
 from hansa.data.readers.formats.sql import build_query, read_database, resolve_connection
 from hansa.data.readers.raw_table import RawTable, concatenate_tables, describe_different_columns
-from hansa.data.readers.row_screening import screen_cells, screen_table
+from hansa.data.readers.row_screening import count_source_persons, screen_cells, screen_table
 from hansa.data.readers.shared_options import parse_table_options, takes_table_options
 from hansa.data.readers.table import build
 from hansa.data.readers.table_evidence import list_named_columns
@@ -293,6 +293,7 @@ def _build(
     # The rows of a study are screened later, once its variables are known.
     source_options = get_source_options(options)
     has_study = source_options is not options
+    count_source_persons(tables, source_options)
     screen = screen_cells if has_study else screen_table
     if not are_frames:
         tables[:] = [screen(table, source_options) for table in tables]

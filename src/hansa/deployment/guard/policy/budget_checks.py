@@ -7,13 +7,38 @@ holds under one neighbouring *relation*: a unit, example or client, and an adjac
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
+from hansa.config import registry
 from hansa.core.privacy.claim import format_scope
 from hansa.core.privacy.relation import Relation, count_steps
 from hansa.deployment.guard.policy.refusal import refuse
 from hansa.deployment.guard.policy.table import Policy
 from hansa.deployment.wire.plan_summary import PlanSummary
+from hansa.privacy import phrases
 from hansa.privacy.renyi_filter import RELATIONS, Expense, compose_deltas, find_relation, lifetime, list_charges
+from hansa.privacy.statement import Statement
+
+_LEARNERS_BY_PERSON: Final = ("linear", "softmax", "mlp", "pretrained", "torch", "torch_loop")
+_PROTOCOLS_BY_PERSON: Final = ("analysis", "boosting")
+"""These learners' DP-SGD, and these protocols' own noise, bound each person's contribution."""
+
+
+def bounds_persons(plan: PlanSummary, statement: Statement | None) -> bool:
+    """Return whether a plan's DP claims hold for all rows of a person. One for a whole site always does."""
+    learners = [registry.standard_name("learners", name) for name in (plan.learner, *plan.own_learners) if name]
+    by_learner = all(name in _LEARNERS_BY_PERSON for name in learners)
+    by_protocol = registry.standard_name("protocols", plan.protocol) in _PROTOCOLS_BY_PERSON
+
+    row_claims = [claim for claim in statement.dp if claim.unit != "client"] if statement else []
+    return all(by_learner if claim.mechanism == phrases.DP_SGD else by_protocol for claim in row_claims)
+
+
+def require_bounded_persons(policy: Policy, plan: PlanSummary, statement: Statement | None, data: str) -> None:
+    """Raise ``PolicyRefused`` if a dataset that names its persons has a budget, and the plan's noise covers only a row."""
+    if policy.limit_of(data) is not None and not bounds_persons(plan, statement):
+        remedy = f"use a built-in protocol, and for DP-SGD one of the learners {', '.join(_LEARNERS_BY_PERSON)}"
+        refuse(policy, "max_epsilon", f"is a budget per person, but the plan's noise covers only one row; {remedy}")
 
 
 def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[tuple[Expense, int]] = ()) -> None:

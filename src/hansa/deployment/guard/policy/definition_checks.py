@@ -54,12 +54,13 @@ def find_threshold(policy: Policy, plan: PlanSummary, claims: Sequence[DPClaim])
 
     # The policy has already refused a query whose noise is too weak; see `check_noise`.
     has_noisy_query = bool(plan.question and claims)
-    if has_noisy_query or any(_protects_rows(policy, claim) for claim in claims):
+    if has_noisy_query or any(protects_rows(policy, claim) for claim in claims):
         return 1
     return policy.min_rows
 
 
-def _protects_rows(policy: Policy, claim: DPClaim) -> bool:
+def protects_rows(policy: Policy, claim: DPClaim) -> bool:
+    """Return whether a claim is strong enough to stand in for the rules that count rows."""
     # The epsilon of DP-SGD depends on each party's number of examples, so only a budget bounds it in advance.
     epsilon = claim.budget if claim.epsilon is None else claim.epsilon
     is_strong = epsilon is not None and epsilon <= MAX_STRONG_EPSILON and claim.delta <= policy.max_delta

@@ -460,6 +460,8 @@ class Policy:
 
         if self.profile not in ("", "trusted", "checked", "private"):
             yield f'profile must be "trusted", "checked" or "private", not {self.profile!r}'
+        if self.profile == "private" and self.epsilon_unit == "client":
+            yield 'profile = "private" keeps its budget per person; remove epsilon_unit'
         if self.profile == "private" and (not self.max_epsilon or None in map(self.limit_of, self.data)):
             yield 'profile = "private" needs a budget for every dataset, such as max_epsilon = { "*" = 8.0 }'
 
@@ -589,10 +591,12 @@ class Policy:
     @property
     def relations(self) -> list[Relation]:
         """The neighbouring relations that a budget may keep, the strongest first."""
+        # One person can reverse a site's update, which costs twice the epsilon of adding or removing that site.
+        unit = "example" if self.profile == "private" else self.epsilon_unit
         return [
             relation
             for relation in RELATIONS
-            if self.epsilon_unit in ("auto", relation.unit) and self.epsilon_adjacency in ("auto", relation.adjacency)
+            if unit in ("auto", relation.unit) and self.epsilon_adjacency in ("auto", relation.adjacency)
         ]
 
 

@@ -77,6 +77,10 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
             items.append(Item(label.strip().capitalize(), text, is_detail=True))
 
     lead, tone = _summarize(statement, contributor)
+    data = None if facts is None else facts.data
+    if statement.dp and data is not None and data.most_rows > 1 and not data.bounds_persons:
+        lead = f"{lead} It does not cover a person with several rows."
+        tone = "open"
     if not covers_earlier_runs:
         lead = f"{lead} It does not cover the earlier runs that this one builds on."
         tone = "open"
@@ -149,11 +153,15 @@ def _explain_claim(claim: DPClaim, reports_metrics: bool, contributor: str) -> I
 
 
 def _explain_for_person(claim: DPClaim, facts: RunFacts | None) -> Iterator[Item]:
-    """Yield what a claim for one record means for a person with several rows, by group privacy."""
-    rows = 0 if facts is None or facts.data is None else facts.data.most_rows
-    if rows > 1 and claim.unit != "client" and claim.epsilon is not None and claim.note != phrases.COVERS_PERSON:
-        text = f"ε protects one row, but one person has up to {rows:,} rows. For that person, ε is {rows * claim.epsilon:.3g}"
-        yield Item("For one person", f"{text}, with a larger δ." if claim.delta else f"{text}.", tone="open")
+    """Yield what a claim for one record means for a person with several rows."""
+    data = None if facts is None else facts.data
+    if data is None or data.most_rows <= 1 or claim.unit == "client":
+        return
+
+    if data.bounds_persons:
+        yield Item("For one person", "Each person counts as one record, so the same ε covers all of their rows.")
+    else:
+        yield Item("For one person", f"ε protects one row, but a person has up to {data.most_rows:,}.", tone="open")
 
 
 def _explain_min_rows(facts: RunFacts) -> Iterator[Item]:

@@ -37,7 +37,8 @@ class BoundData:
         site: its own source, prepared for the plan.
         extras: its ``train`` and ``public`` sources, by the name of the setting.
         version: the version of all these; None if no version check was asked for.
-        source_rows: the number of rows of its source, including those that were skipped; None for lazy data.
+        source_rows: the number of rows of its source, including those that were skipped; None for lazy data. Under
+            DP, a source that names its persons counts those.
     """
 
     site: PreparedSite
@@ -101,6 +102,8 @@ def _read_sources(binding: Binding, request: DataRequest, order: Sequence[str]) 
     with digest_tables(order) as tables, count_skipped_rows() as skipped:
         own = read_site(binding, request)
     rows = None if isinstance(own, LocalDataset) else len(own) + skipped.count
+    if skipped.persons and isinstance(own, Dataset) and own.persons is not None:
+        rows = len(skipped.persons)
 
     scope: Scope
     if isinstance(own, LocalDataset):

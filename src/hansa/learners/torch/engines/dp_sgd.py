@@ -66,7 +66,7 @@ def fit_private(
         key = training_key("Torch", array_of(origin), data, work, rng)
         check_model(cached, origin, data)
         method = select_method(config.loss, cached, origin, data, use_loop)
-        private_steps = PrivateSteps(privacy, data.public_size, config.batch_size, schedule.steps)
+        private_steps = PrivateSteps(privacy, data.public_size, config.batch_size, schedule.steps).for_data(data)
         delta[:] = array_of(_train(config, cached, private_steps, origin, data, work, schedule, key, method) - origin)
 
     rows = Dense(deltas)

@@ -5,11 +5,14 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import Any
 
+import numpy as np
 from torch import nn
 
 from hansa.client.torch.private_round import PrivateRound
+from hansa.core.examples import Examples
 from hansa.errors import ConfigError
 from hansa.learners.torch.loop.counted_batches import BatchCounter
+from hansa.privacy.persons import PersonRows
 
 
 def make_private(
@@ -27,3 +30,14 @@ def make_private(
 
     private_optimizer, loader = prepare_training(model, optimizer, batches, lambda: round, loss_reduction)
     return private_optimizer, counter.wrap(loader)
+
+
+def draw_one_row_per_person(data: Examples, key: bytes) -> Examples:
+    """Return the examples of one round. The loop may wrap its dataset in any way, so it never sees a person's second row."""
+    if data.persons is None:
+        return data
+
+    people = PersonRows(data.persons)
+    drawn = data.subset(people.draw(np.arange(len(people)), key))
+    drawn.site = data.site
+    return drawn
