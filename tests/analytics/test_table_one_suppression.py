@@ -6,6 +6,7 @@ each suppressed count could have another value.
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 from scipy import optimize, stats
 
 from hansa.analytics import TableOne
@@ -139,11 +140,18 @@ def assert_tests_follow_from_shown_counts(answer):
             assert p_value == pytest.approx(stats.chi2_contingency(shown[shown.any(axis=1)], correction=False).pvalue)
 
 
+def drop_rounded(answer):
+    """Return the answer without its rounded numbers, which give the reader no equation."""
+    is_rounded = [[text.startswith("~") for text in answer.get_texts(name)] for name in answer.names]
+    return replace(answer, values=np.where(is_rounded, np.nan, answer.values).tolist(), texts={})
+
+
 def find_leaks(seed, at_nodes):
     rows = draw_rows(seed)
     query = TableOne((*LEVELS, "bmi"), "arm", levels=LEVELS, groups=tuple(rows.arm.unique()))
     min_rows = 10 if at_nodes else 5
     answer = ask(query, rows, secure=True, min_rows=min_rows, at_nodes=at_nodes)
+    answer = drop_rounded(answer)
     leaks = list_leaks(rows, answer, min_rows, shares_missing_rows=seed % 2)
     if not leaks:
         assert_tests_follow_from_shown_counts(answer)
@@ -226,12 +234,15 @@ def test_rare_level_or_small_cell_is_merged(with_grade_4, partner, label):
 
 
 @pytest.mark.parametrize("categorical", [("grade",), ("grade", "high")])
-def test_related_variable_costs_only_its_own_groups(categorical):
+def test_related_variable_is_rounded_and_leaves_the_others_exact(categorical):
     rows = make_trial()
     rows["high"] = 1 * (rows.grade > 1)
     rows.loc[:1, ["grade", "high"]] = 1
-    table = ask(TableOne(("high", "bmi"), "arm", categorical=categorical), rows, at_nodes=True).to_pandas()
+    query = TableOne(("high", "bmi"), "arm", categorical=categorical)
+    answer = ask(query, rows, at_nodes=True)
+    table, exact = answer.to_pandas(), ask(query, rows).to_pandas()
 
-    is_of_flag = table.index.str.startswith("high") & (table.index != "high missing")
-    assert table[~is_of_flag].notna().all(axis=None)
-    assert table.loc[is_of_flag, ["arm=a", "arm=b"]].isna().all(axis=None)
+    is_of_flag = table.index.str.startswith("high")
+    np.testing.assert_allclose(table[~is_of_flag], exact[~is_of_flag])
+    assert answer.tables["formatted"].get_texts("arm=a")[1].startswith("~")
+    assert np.isnan(answer.tables["tests"]["p_value"]["high"])

@@ -12,11 +12,12 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
+from hansa.analytics.descriptive.merged_lines import MergedLines, merge_lines
 from hansa.analytics.factors.labels import Label, format_level, normalize_labels
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.p_values import run_chi_squared_test
-from hansa.analytics.query import Answer, State, Sums, get_weights
+from hansa.analytics.query import FINDING, Answer, State, Sums, get_weights
 from hansa.analytics.table import Table
 from hansa.analytics.wide_sums import FLOAT_LIMBS, join_floats, split_floats
 from hansa.config.settings import coerce_fields
@@ -34,7 +35,8 @@ class Contingency(Groupable, Weightable, FactorQuery):
     """A contingency table of two columns, with Pearson's chi-squared test of independence.
 
     Empty categories are left out of the test. Weights count as frequencies. If a cell is suppressed, so are the empty
-    ones, and enough others that the totals of the rows and columns do not determine it.
+    ones, and enough others that the totals of the rows and columns do not determine it. The categories that lose a cell
+    are then merged in the table ``merged``, on which the test runs, if that leaves two rows and two columns.
 
     Args:
         rows, columns: the names of the two columns.
@@ -84,7 +86,8 @@ class Contingency(Groupable, Weightable, FactorQuery):
             covers_flat=("weight",),
             margins="both",
         )
-        return [replace(self._declare_rows(design), guards_inference=True), cells]
+        merged = MergedLines("merged", cells, is_pooled_since_0_5=True)
+        return [replace(self._declare_rows(design), guards_inference=True), cells, merged]
 
     def _find_cells(self, table: Table, design: Design) -> Array:
         """Return each row's cell, numbered row by row; -1 if the query does not cover it."""
@@ -111,12 +114,28 @@ class Contingency(Groupable, Weightable, FactorQuery):
         is_suppressed = np.isnan(total["count"])
         count = np.where(is_suppressed, np.nan, join_floats(total["weight"]).reshape(is_suppressed.shape))
         notes, remarks = run_independence_test(count, [*rows, *columns])
+
+        tables = {}
+        merged = merge_lines(count, total.get(FINDING + "merged"))
+        if merged is not None:
+            name = (self.rows, self.columns)[merged.axis]
+            levels = list(map(format_level, design.levels[name]))
+            labels = [rows, columns]
+            labels[merged.axis] = [f"{name} {level}" for level in merged.label_lines(levels)]
+
+            tables["merged"] = Answer.of(labels[0], dict(zip(labels[1], merged.count.T.tolist(), strict=True)))
+            notes, remarks = run_independence_test(merged.count, [*labels[0], *labels[1]])
+            remarks.append(
+                "Cells with fewer than min_rows rows are suppressed, with others that would reveal them. The test is that of"
+                f" the table 'merged', which merges their categories of {name}."
+            )
+
         some_party_has_weights = total["weighted"] > 0.5
         if some_party_has_weights:
             remarks.append("Weights count as frequencies, also in the test.")
 
         table = dict(zip(columns, count.T.tolist(), strict=True))
-        return Answer.of(rows, table, notes, remarks=[*design.remarks, *remarks])
+        return Answer.of(rows, table, notes, remarks=[*design.remarks, *remarks], tables=tables)
 
 
 def _name_categories(design: Design, column: str) -> list[str]:

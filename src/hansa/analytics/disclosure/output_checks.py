@@ -19,6 +19,7 @@ from hansa.analytics.disclosure.study_checks import declare_study
 from hansa.analytics.query import (
     CHECKS_COMPLEMENTS,
     CHECKS_INFERENCE,
+    FINDING,
     HIDES_EMPTY_CELLS,
     MIN_ROWS,
     PARTIES_HAVE_0_5,
@@ -45,7 +46,6 @@ PARTIAL: Final = "@partial"
 CHECKER_SHAPES: Final[Shapes] = {FLAGS: (FLAG_COUNT,), PARTIAL: ()}
 """The sums that accompany those of a checked query."""
 
-_FINDING: Final = "@finding/"
 _REQUEST: Final = "@tally/"
 _SPELLING_RULES: Final = "@spelling rules"
 _LEFT_OUT: Final = "@left out"
@@ -99,7 +99,7 @@ class PublicState:
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the state as a message holds it."""
         arrays = dict(self.query)
-        arrays.update({_FINDING + name: finding for name, finding in self.findings.items()})
+        arrays.update({FINDING + name: finding for name, finding in self.findings.items()})
         arrays.update({_REQUEST + name: np.array(True) for name in self.requested})
         if self.partial_parties:
             arrays[PARTIAL] = np.array(self.partial_parties)
@@ -123,8 +123,8 @@ class PublicState:
         spelling_rules = None
         left_out: tuple[str, ...] = ()
         for name, tensor in tensors.items():
-            if name.startswith(_FINDING):
-                findings[name.removeprefix(_FINDING)] = tensor.array
+            if name.startswith(FINDING):
+                findings[name.removeprefix(FINDING)] = tensor.array
             elif name.startswith(_REQUEST):
                 requested.append(name.removeprefix(_REQUEST))
             elif name == PARTIAL:
@@ -200,6 +200,8 @@ def suppress(
     for name, finding in state.findings.items():
         if finding.dtype == bool:
             sums[SUPPRESSED + name] = finding
+        else:
+            sums[FINDING + name] = finding
 
     requests = (
         (CHECKS_INFERENCE, criteria.check_inference),

@@ -29,18 +29,29 @@ from hansa.analytics import wide_sums
 from hansa.analytics.factors.labels import Label, format_level, format_number, normalize_labels
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
 from hansa.analytics.inference import event_times, events, kaplan_meier, log_rank
+from hansa.analytics.inference.curve_thinning import CurvePoints, list_table_times
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.inference.follow_up import FollowUp, FollowUpColumns, normalize_strata
 from hansa.analytics.inference.follow_up_checks import CoveredRows, declare_events, declare_follow_up
 from hansa.analytics.inference.kaplan_meier import AT_TIMES, LifeTable
-from hansa.analytics.inference.survival_answer import CurveReport, arrange_columns
+from hansa.analytics.inference.survival_answer import CurveReport, arrange_columns, mark_rounded
 from hansa.analytics.options import Weightable
-from hansa.analytics.query import Answer, State, Sums, get_suppressed, require_finite
+from hansa.analytics.query import (
+    CHECKS_INFERENCE,
+    SUPPRESSED,
+    Answer,
+    State,
+    Sums,
+    get_min_rows,
+    get_suppressed,
+    require_finite,
+)
 from hansa.analytics.table import TARGET, Table
 from hansa.config import validation
 from hansa.config.sequences import Times
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Steps, Support
+from hansa.core.disclosure.tallies import tally_cells
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
@@ -80,7 +91,8 @@ class Survival(Weightable, FactorQuery):
     including that time. The table ``summary`` has each group's median with its interval, and its restricted mean.
 
     A curve ends at its group's last follow-up, and is suppressed where too few rows are at risk. A step reveals the
-    number of events between two times, so nodes show a curve only at times that are ``min_rows`` events apart.
+    number of events between two times, so nodes show a curve only at times that are ``min_rows`` events apart. They
+    keep its start, its end and the times of the risk table first.
 
     Args:
         time: the column with the time to the event or to censoring.
@@ -251,6 +263,13 @@ class Survival(Weightable, FactorQuery):
 
         reported = self.report_at or self.grid
         shape = (len(groups), len(reported))
+        count_steps = partial(self._count_steps, design, reported)
+        points = CurvePoints(
+            "points", reported, len(groups), count_steps, is_fixed=True, guards_inference=True, is_pooled_since_0_5=True
+        )
+        supports.append(points)
+
+        # These thin each series on its own, from its start. They decide where the support above does not apply.
         find_event_steps = partial(self._find_steps, design, reported, "event")
         supports.append(Steps("steps", shape, find_event_steps, is_fixed=True, guards_inference=True))
         for name, transition in _COUNT_STEPS.items():
@@ -262,6 +281,22 @@ class Survival(Weightable, FactorQuery):
             find_early_events = partial(self._find_steps, design, (math.nextafter(self.horizon, 0),), "event")
             supports.append(Cells("events before the horizon", (len(groups),), find_early_events, is_fixed=True))
         return supports
+
+    def _count_steps(self, design: Design, times: Sequence[float], table: Table) -> Array:
+        """Return a party's tally of :class:`CurvePoints`."""
+        _, rows, groups = self._read_rows(table, design)
+        counts = np.zeros((1 + len(_COUNT_STEPS), len(self._name_groups(design)), len(times)))
+        for group, at_risk in enumerate(counts[0]):
+            in_group = groups == group
+            entered = in_group.sum() if self.entry is None else np.searchsorted(np.sort(rows.entry[in_group]), times)
+            at_risk[:] = entered - np.searchsorted(np.sort(rows.time[in_group]), times)
+
+        for steps, transition in zip(counts[1:], _COUNT_STEPS.values(), strict=True):
+            if transition != "entry" or self.entry is not None:
+                members = self._find_steps(design, times, transition, table)
+                people, _, _ = tally_cells(members, steps.size, table.persons, None)
+                steps[:] = people.reshape(steps.shape)
+        return counts
 
     def _find_steps(self, design: Design, times: Sequence[float], transition: _Transition, table: Table) -> Array:
         """Return each row's index into the groups by ``times``: the first time by which it has had the transition, or -1."""
@@ -405,9 +440,19 @@ class Survival(Weightable, FactorQuery):
         )
 
         listed = self._list_reported_times(state, total)
-        shape = (len(groups), len(listed))
-        has_small_step = np.any([get_suppressed(total, name, shape) for name in _COUNT_STEPS], axis=0)
-        series, remarks_on_gaps = report.list_series(listed, get_suppressed(total, "steps", shape), has_small_step)
+        is_thinned, has_small_step = _read_thinning(total, (len(groups), len(listed)))
+        series, remarks_on_gaps = report.list_series(listed, is_thinned, has_small_step)
+
+        texts = {}
+        if is_thinned.any():
+            table_times = list_table_times(self.report_at or self.grid)
+            step = get_min_rows(total) * max(1.0, float(state["unit"]))
+            is_rounded = report.fill_risk_table(series["at_risk"], listed, table_times, step)
+            if is_rounded.any():
+                texts = mark_rounded(groups, series["at_risk"], is_rounded)
+                remarks_on_gaps.append(
+                    f"Where the curve is omitted, a number at risk is rounded to a multiple of {step:g} (~)."
+                )
 
         # The tests and the medians rest on the whole curves, also where these are thinned.
         notes, remarks_on_tests = self._run_tests(state, total, by_stratum) if len(groups) > 1 else ({}, [])
@@ -428,7 +473,9 @@ class Survival(Weightable, FactorQuery):
         format_time = format_level if self.report_at or self.grid else format_number
         labels = [format_time(time) for time in axis[listed].tolist()]
         columns = arrange_columns(groups, series)
-        return Answer.of(labels, columns, notes, remarks=remarks, kind="survival", tables={"summary": summary})
+        return Answer.of(
+            labels, columns, notes, remarks=remarks, texts=texts, kind="survival", tables={"summary": summary}
+        )
 
     def _list_reported_times(self, state: State, total: Sums) -> Array:
         """Return the indices in the axis of the times that get a row."""
@@ -463,6 +510,15 @@ class Survival(Weightable, FactorQuery):
         elif np.isnan(list(notes.values())).any():
             remarks.append("A log-rank test is undefined, because no two groups are at risk at the time of an event.")
         return notes, remarks
+
+
+def _read_thinning(total: Sums, shape: tuple[int, int]) -> Array:
+    """Return the masks of the points at which the curves are omitted, and of those at which their counts are."""
+    if CHECKS_INFERENCE in total and SUPPRESSED + "points" in total:
+        return total[SUPPRESSED + "points"]
+
+    has_small_step = np.any([get_suppressed(total, name, shape) for name in _COUNT_STEPS], axis=0)
+    return np.array([get_suppressed(total, "steps", shape), has_small_step])
 
 
 def _read_life_table(total: Sums, unit: float) -> LifeTable:

@@ -13,6 +13,7 @@ from hansa.analytics.inference import kaplan_meier
 from hansa.analytics.inference.kaplan_meier import AT_TIMES, BEFORE_TIMES, LifeTable
 from hansa.analytics.query import Answer
 from hansa.core.tensor import Array
+from hansa.presentation.rounded_numbers import MARK
 
 
 @final
@@ -83,6 +84,25 @@ class CurveReport:
             remarks.append("The counts of events and censored rows are shown only in steps of at least min_rows.")
         return series, remarks
 
+    def fill_risk_table(self, at_risk: Array, listed: Array, table_times: Sequence[int], step: float) -> Array:
+        """Fill the gaps that thinning has left in the risk table, and return the mask of the numbers that are rounded.
+
+        Without censoring, exact numbers at risk would count the events that the curve omits.
+
+        Args:
+            at_risk: the series of :meth:`list_series`, which this method updates.
+            listed: the indices of its times.
+            table_times: the positions of the risk table's times among those.
+            step: the unit of rounding, which is about the weight of ``min_rows`` rows.
+        """
+        exact = self.table.at_risk[AT_TIMES][:, listed]
+        is_gap = np.isnan(at_risk) & ~self.is_suppressed[:, listed] & np.isin(range(len(listed)), table_times)
+        is_group_size = (self.axis[listed] <= 0) & (exact == self.table.remaining[:, :1])
+        is_rounded: Array = is_gap & ~is_group_size & (exact > 0)
+
+        at_risk[is_gap] = np.where(is_rounded, np.rint(exact / step) * step, exact)[is_gap]
+        return is_rounded
+
     def summarize(self, labels: Sequence[str], horizon: float | None, has_few_events: Array) -> Answer:
         """Return each group's size and median and, up to a ``horizon``, its restricted mean.
 
@@ -148,3 +168,9 @@ def arrange_columns(prefixes: Sequence[str], series: Mapping[str, Array]) -> dic
         for name, values in series.items():
             columns[f"{prefix}{name}"] = values[index].tolist()
     return columns
+
+
+def mark_rounded(prefixes: Sequence[str], at_risk: Array, is_rounded: Array) -> dict[str, list[str]]:
+    """Return the texts of each group's column of numbers at risk."""
+    texts = np.where(is_rounded, np.char.mod(f"{MARK}%.0f", at_risk), "")
+    return {f"{prefix}at_risk": column.tolist() for prefix, column in zip(prefixes, texts, strict=True)}

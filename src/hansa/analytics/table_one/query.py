@@ -16,7 +16,6 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
-from itertools import compress
 from typing import ClassVar, Final, Literal, final
 
 import msgspec
@@ -51,7 +50,7 @@ from hansa.analytics.ranks.statistics import format_bound, run_kruskal_wallis_te
 from hansa.analytics.row_selection import RowFilter, RowSelection, describe_missing
 from hansa.analytics.table import Table
 from hansa.analytics.table_one.summaries import QUARTILES, Summary, summarize_levels, summarize_values
-from hansa.analytics.table_one.suppression import MISSING, JointCells, Layout, RelatedVariables, Rows
+from hansa.analytics.table_one.suppression import JointCells, Layout, RelatedVariables, Rows
 from hansa.analytics.table_one.tables import build_answer
 from hansa.analytics.wide_sums import (
     FLOAT_LIMBS,
@@ -382,11 +381,6 @@ class TableOne(Weightable, FactorQuery):
 
         if progress.stage == "cells":
             progress = replace(progress, summaries=self._summarize(design, progress, total))
-            for name in compress(self.columns, self._find_related(total)):
-                design = design.add_remarks(
-                    f"{name} is not shown by group, because other variables determine it in all but fewer than min_rows rows."
-                )
-
             if progress.continuous:
                 first_bins = search.start(len(progress.continuous), progress.weight_unit)
                 return replace(progress, stage="ranks").to_state(design, first_bins)
@@ -431,21 +425,11 @@ class TableOne(Weightable, FactorQuery):
         )
         return progress.to_state(design)
 
-    def _find_related(self, total: Sums) -> Array:
-        """Return the mask of the variables that give way to nearly equal ones."""
-        return get_suppressed(total, "related", (len(self.columns),))
-
     def _summarize(self, design: Design, progress: _Progress, total: Sums) -> list[Summary]:
         """Return each variable's summary from the sums of the stage cells."""
         layout = self._make_layout(design, progress)
         finding = get_suppressed(total, "cells", (layout.n_categories + len(layout.continuous), layout.n_columns))
-        hidden_counts, hidden_moments = np.split(finding.copy(), [layout.n_categories])
-
-        is_related = self._find_related(total)
-        hidden_moments[is_related[list(layout.continuous)], 1:] = True
-        for lines in compress(layout.lines, is_related):
-            hidden_counts[lines][:MISSING, 1:] = True
-
+        hidden_counts, hidden_moments = np.split(finding, [layout.n_categories])
         sizes = np.array(progress.sizes)
         counts = np.where(hidden_counts, np.nan, join_floats(np.moveaxis(total["counts"], -1, 0)))
 
@@ -459,6 +443,10 @@ class TableOne(Weightable, FactorQuery):
             index = self._list_continuous(design).index(name)
             summary = summarize_values(name, counts[lines], total["moments"][index], hidden_moments[index])
             summaries.append(replace(summary, is_date=name in progress.dates))
+
+        # The digits of a test would undo the rounding of a related variable.
+        for position in np.flatnonzero(get_suppressed(total, "related", (len(self.columns),))).tolist():
+            summaries[position] = replace(summaries[position], is_related=True, tests={}, remarks=[])
         return summaries
 
     def _build_answer(self, design: Design, progress: _Progress) -> Answer:

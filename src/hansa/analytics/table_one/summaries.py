@@ -40,6 +40,7 @@ class Summary(msgspec.Struct, frozen=True):
         hides_other_values: whether the rare and unlisted values are a small cell. Otherwise they count as missing.
         means, deviations: those of a continuous variable.
         quartiles: for each column, the three of a continuous variable.
+        is_related: whether other variables nearly determine it, so that it is rounded and has no tests.
         is_date: whether the values are days since 1970.
         tests: the p-values and the standardized difference that there are.
         remarks: sentences on the tests.
@@ -55,6 +56,7 @@ class Summary(msgspec.Struct, frozen=True):
     quartiles: list[list[float]] = []
     merged: list[str] = []
     hides_other_values: bool = False
+    is_related: bool = False
     is_date: bool = False
     tests: dict[str, float] = {}
     remarks: list[str] = []
@@ -72,9 +74,10 @@ def summarize_levels(
     lines = list(zip(levels, by_level, strict=True))
     is_whole = ~np.isnan(by_level).any(axis=1)
     merged = list(compress(levels, ~is_whole))
-    is_comparable = not merged or bool(is_whole.any() and not np.isnan(missing).any())
+    parts = [*merged, "other"] if hides_other_values else merged
+    is_comparable = not merged or bool(len(parts) > 1 and is_whole.any() and not np.isnan(missing).any())
     if merged and is_comparable:
-        label = " or ".join([*merged, "other"] if hides_other_values else merged)
+        label = " or ".join(parts)
         remainder = sizes - missing - by_level[is_whole].sum(axis=0)
         lines.insert(levels.index(merged[-1]) + 1, (label, remainder))
 

@@ -183,7 +183,7 @@ class JointCells(Support[Table]):
 @final
 @dataclass(frozen=True)
 class RelatedVariables(Support[Table]):
-    """Variables that differ in a few people, whose groups their counts would tell. The finding marks those that give way.
+    """Variables that differ in a few people, whose groups their counts would tell. The finding marks those to round.
 
     Args:
         layout: the table's lines and columns.

@@ -54,6 +54,11 @@ def build_answer(labels: Sequence[str], sizes: Array, summaries: Sequence[Summar
     all_remarks = [*remarks, *_describe_suppression(summaries, has_groups)]
     answer = Answer.of(list(lines), columns, remarks=all_remarks, texts=texts, kind="table_one", tables=tables)
 
+    related = [summary.name for summary in summaries if summary.is_related]
+    if related:
+        reason = "other variables determine them in all but fewer than min_rows rows, which also rules out their tests"
+        answer = round_answer(answer, reason, lines=related)
+
     revealing = [summary.name for summary in summaries if _reveals_missing(summary)]
     if not revealing:
         return answer

@@ -18,7 +18,8 @@ from hansa.presentation.plots.chart import (
     make_label,
     write_below,
 )
-from hansa.presentation.svg_charts import STYLES, estimate_width, is_plottable, number, ticks
+from hansa.presentation.risk_table import choose_columns, lay_out_axis
+from hansa.presentation.svg_charts import STYLES, estimate_width, is_plottable, number
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -27,8 +28,6 @@ _TITLE: Final = "Kaplan-Meier estimate with 95% confidence band"
 _PLOT_WIDTH: Final = 400
 _PLOT_HEIGHT: Final = 220
 _ROW_HEIGHT: Final = 15
-_MIN_COLUMN_GAP: Final = 38
-"""The least distance between two columns of the table of numbers at risk."""
 _MAX_NAME_LENGTH: Final = 28
 _MAX_MARKERS: Final = 25
 
@@ -80,14 +79,12 @@ def _draw_numbers_at_risk(
     axes: Axes, times: Sequence[float], table: Sequence[tuple[str, Sequence[float]]], note: str
 ) -> None:
     """Draw the time axis, and the table below it."""
-    round_times = ticks(min(0.0, *times), max(times), 6)
+    round_times, end = lay_out_axis(times)
     start = round_times[0]
-    end = max(times) if max(times) > start else round_times[-1]
-    round_times = [time for time in round_times if time <= end]
     positions = [_PLOT_WIDTH * (time - start) / (end - start) for time in times]
 
     # The answer has the numbers at risk only at its own times. They are the ticks if they suit; otherwise the table names them.
-    columns = _choose_columns(positions, times, round_times)
+    columns = choose_columns(times)
     tick_times = [times[column] for column in columns]
     are_columns_ticks = len(columns) > 1 and (len(columns) == len(times) or set(tick_times) <= set(round_times))
     if not are_columns_ticks:
@@ -107,25 +104,6 @@ def _draw_numbers_at_risk(
 
     if note:
         write_below(axes, left, depth + _ROW_HEIGHT + 4, note, color=FAINT)
-
-
-def _choose_columns(positions: Sequence[float], times: Sequence[float], round_times: Sequence[float]) -> list[int]:
-    """Return the indices of the times in the table of numbers at risk: all if they fit, or else those nearest to the ticks."""
-
-    def keep_apart(candidates: Sequence[int]) -> list[int]:
-        columns: list[int] = []
-        for index in candidates:
-            if not columns or positions[index] - positions[columns[-1]] >= _MIN_COLUMN_GAP:
-                columns.append(index)
-        return columns
-
-    def find_nearest(tick: float) -> int:
-        return min(range(len(times)), key=lambda index: abs(times[index] - tick))
-
-    all_columns = keep_apart(range(len(times)))
-    if len(all_columns) == len(times):
-        return all_columns
-    return keep_apart([find_nearest(tick) for tick in round_times])
 
 
 def _has_events_only_at_its_times(answer: AnswerView, prefix: str) -> bool:
