@@ -43,6 +43,8 @@ from hansa.aggregation.statistics.exact_sum import ExactSum, find_clip_norm, is_
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.compound.query import CompoundQuery
 from hansa.analytics.disclosure import output_checks
+from hansa.analytics.disclosure.footprints import Footprint, derive_key
+from hansa.analytics.disclosure.near_sums import Outcome, round_near_sums
 from hansa.analytics.disclosure.output_checks import POSITION, PublicState
 from hansa.analytics.noise import Noise
 from hansa.analytics.query import Answer, Query, State, Sums
@@ -386,7 +388,8 @@ class Analysis(Protocol):
         self._require_compatible(aggregation)
 
         async def server(me: Party) -> Answer:
-            return await self._run_server(aggregation, me)
+            outcome = await self.run_server(aggregation, me)
+            return outcome.answer
 
         reader = QuestionReader(partial(self._make_setup, aggregation), aggregation)
 
@@ -413,24 +416,29 @@ class Analysis(Protocol):
         }
         return aggregation.roles(roles, "client", "server")
 
-    async def _run_server(self, aggregation: Aggregation[Any, Any], me: Party) -> Answer:
+    async def run_server(
+        self, aggregation: Aggregation[Any, Any], me: Party, *, earlier: Sequence[Footprint] | None = None
+    ) -> Outcome:
+        """Run the server's program. If the approval covers other queries, ``earlier`` has the footprints of their answers."""
         clients = me.roster["client"]
         aggregation.admit(clients)
-        setup = self._make_setup(aggregation)
+        setup = dataclasses.replace(self._make_setup(aggregation), has_siblings=earlier is not None)
         quorum = share_of(len(clients), self.quorum)
 
         if self.is_compound:
             max_exchanges = programs.EXCHANGES_PER_ROUND * self._count_allowed_rounds(setup)
-            answer, parties = await programs.run_server(
+            outcome, parties = await programs.run_server(
                 me, setup, aggregation, deadline=self.deadline, quorum=quorum, max_exchanges=max_exchanges
             )
         else:
-            answer, parties = await self._run_rounds(aggregation, me, setup, quorum)
-        return _qualify_answer(answer, aggregation, dropouts=len(clients) - len(parties))
+            outcome, parties = await self._run_rounds(aggregation, me, setup, quorum)
+
+        answer, footprints = round_near_sums(outcome, self.min_rows, earlier or ())
+        return Outcome(_qualify_answer(answer, aggregation, dropouts=len(clients) - len(parties)), footprints)
 
     async def _run_rounds(
         self, aggregation: Aggregation[Any, Any], me: Party, setup: QuerySetup, quorum: int
-    ) -> tuple[Answer, list[str]]:
+    ) -> tuple[Outcome, list[str]]:
         """Run a plain query, with a checkpoint after each round, and return its answer and the parties that it covers."""
         initial_state = self._make_initial_state(setup, me)
         checkpoint = await self._start_or_resume(aggregation, me, initial_state.to_tensors())
@@ -444,6 +452,7 @@ class Analysis(Protocol):
             contributors = exchange.contributors
 
             result: server.NextRound | Answer
+            footprints = checkpoint.footprints
             if len(contributors) < len(checkpoint.parties):
                 note = f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} parties"
                 first_state = setup.make_first_state(
@@ -458,10 +467,11 @@ class Analysis(Protocol):
                 result = server.finish_round(
                     setup, state, checkpoint.accounting, total, sites=contributors, quorum=quorum, noise=noise
                 )
+                footprints = server.update_footprints(setup, state, total, result, footprints)
 
             if isinstance(result, Answer):
                 await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}))
-                return result, contributors
+                return Outcome(result, footprints), contributors
 
             await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}, note=result.note))
             checkpoint = Inquiry(
@@ -472,6 +482,7 @@ class Analysis(Protocol):
                 agreement=me.agreement,
                 layout=_LAYOUT,
                 accounting=result.accounting,
+                footprints=footprints,
             )
             await me.save(checkpoint)
 
@@ -694,8 +705,9 @@ async def _compute_vector(
         tallies = await me.compute(party.compute_tallies, setup, PartyRows(me.data, me.name), state)
         return party.make_vector([(tallies, shapes)])
 
+    key = await derive_key(me) if setup.plan_footprints(state) else None
     with conceal_failure(aggregation, me):
-        data = PartyRows(me.data, me.name, _find_position(me, question, state))
+        data = PartyRows(me.data, me.name, _find_position(me, question, state), key=key)
         sums = await me.compute(party.compute_sums, prepared.round, data)
         return party.make_vector([(sums, shapes)])
 

@@ -24,7 +24,7 @@ import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Any, ClassVar, Final, TypeAlias
+from typing import Any, ClassVar, Final, Literal, TypeAlias
 
 import numpy as np
 
@@ -39,6 +39,8 @@ State: TypeAlias = Mapping[str, Array]
 """A round's public state, such as bin edges, coefficients or centroids. All parties see it."""
 Sums: TypeAlias = Mapping[str, Array]
 """Sums over rows, float64, by name."""
+Reveals: TypeAlias = Literal["estimates", "lines", "counts", "group sizes", "no sums"]
+"""The values of :attr:`Query.reveals`."""
 NOISY: Final = "noisy"
 """An entry of the totals of a query with :meth:`Query.optional_shapes`, present if they carry DP noise."""
 NOISE_STD: Final = "@noise_std"
@@ -119,6 +121,9 @@ class Query(ABC):
         dynamic_range: if positive, secure aggregation encodes the sums from 2^-dynamic_range to 2^dynamic_range, so
             that they need not suit ``Analysis.max_abs_sum``. Messages grow in proportion.
         has_optional_columns: whether the query is of use without some entries of its setting ``columns``.
+        reveals: how the answer gives away sums of the columns that the query names, which decides what is rounded if
+            another answer has nearly the same rows: as ``"estimates"`` or ``"counts"`` that are rounded together, as
+            ``"lines"`` for each column, as ``"group sizes"`` that stay exact, or not at all.
     """
 
     cells: ClassVar[frozenset[str]] = frozenset()
@@ -128,6 +133,7 @@ class Query(ABC):
     supports_weights: ClassVar[bool] = False
     dynamic_range: ClassVar[int] = 0
     has_optional_columns: ClassVar[bool] = False
+    reveals: ClassVar[Reveals] = "estimates"
 
     @property
     def rounds(self) -> int:

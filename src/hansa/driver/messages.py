@@ -7,7 +7,9 @@ Training and queries use the messages of their own protocols. The field ``round`
 from __future__ import annotations
 
 import numpy as np
+from msgspec import UNSET, UnsetType
 
+from hansa.analytics.disclosure.footprints import Footprint
 from hansa.analytics.query import Answer
 from hansa.core.disclosure import Released
 from hansa.core.message import Message
@@ -118,7 +120,7 @@ class CoordinatorState(Message, frozen=True):
         record: the latest round's record. It is reported when the next round begins, since the driver may add to it.
         params: the final model; empty until the driver has returned one.
         calls, rounds, evaluations, samples: the numbers of all calls so far, and of those of each kind.
-        answers: the answers to the queries so far.
+        answers, footprints: the answers to the queries so far, and the footprints of their exact numbers.
         checkpoint, checkpoint_call: the bytes of the driver's last checkpoint, and the number of the call that stored it.
         counted, memory: as in :class:`~hansa.horizontal.engine.round.RoundState`.
         is_finished: whether the driver has returned.
@@ -142,6 +144,7 @@ class CoordinatorState(Message, frozen=True):
     counted: dict[str, int] = {}
     memory: dict[str, Tensor] = {}
     is_finished: bool = False
+    footprints: list[Footprint] | UnsetType = UNSET
 
     @property
     def round(self) -> int:

@@ -57,11 +57,12 @@ class AnswerView(msgspec.Struct, frozen=True):
 
     @property
     def marked_notes(self) -> dict[str, float]:
-        """The notes, which have no texts of their own. They are rounded whenever a cell is."""
+        """The notes, which have no texts of their own. Beside rounded cells, those with few digits are rounded too."""
         notes = dict(self.notes)
         if any(text.startswith(MARK) for column in self.texts.values() for text in column):
             for name, value in notes.items():
-                if math.isfinite(value) and not stays_exact(name, value):
+                has_few_digits = math.isfinite(value) and (value % 10 == 0 or value == float(f"{value:.2g}"))
+                if has_few_digits and not stays_exact(name, value):
                     notes[name] = Rounded.of(value, f"{MARK}{value:.12g}")
         return notes
 

@@ -11,11 +11,10 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.analytics.accounting.census import withhold_counts
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.factors.labels import Label, encode_levels, format_level
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
-from hansa.analytics.query import Answer, Query, State, Sums
+from hansa.analytics.query import Answer, Query, Reveals, State, Sums
 from hansa.analytics.table import SITE, Table
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
@@ -78,6 +77,7 @@ class Levels(FactorQuery):
 
     column: str
 
+    reveals: ClassVar[Reveals] = "group sizes"
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "level rows"})
 
     @property
@@ -181,13 +181,6 @@ def _combine_groups(groups: Sequence[Group], outcomes: Outcomes) -> Answer:
     labels = [group.label for group in groups]
     tables = outcomes.collect(labels)
     sizes = [count_rows_used(table) for table in tables.values()]
-
-    # Each group's accounting counts the rows of the others as excluded, which would give a withheld size away.
-    if any(map(math.isnan, sizes)):
-        for label, table in tables.items():
-            if table.accounting:
-                tables[label] = replace(table, accounting=withhold_counts(table.accounting))
-
     return Answer.of(labels, {"rows": sizes}, kind="groups", tables=tables, remarks=outcomes.describe_failures(labels))
 
 

@@ -17,7 +17,7 @@ from hansa.analytics.factors.labels import Label, format_level, normalize_labels
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.p_values import run_chi_squared_test
-from hansa.analytics.query import FINDING, Answer, State, Sums, get_weights
+from hansa.analytics.query import FINDING, Answer, Reveals, State, Sums, get_weights
 from hansa.analytics.table import Table
 from hansa.analytics.wide_sums import FLOAT_LIMBS, join_floats, split_floats
 from hansa.config.settings import coerce_fields
@@ -48,6 +48,7 @@ class Contingency(Groupable, Weightable, FactorQuery):
     row_values: tuple[Label, ...] = ()
     column_values: tuple[Label, ...] = ()
 
+    reveals: ClassVar[Reveals] = "counts"
     cells: ClassVar[frozenset[str]] = frozenset({"count", "level rows"})
     divided: ClassVar[frozenset[str]] = frozenset({"count"})
     _counts_levels: ClassVar[bool] = False

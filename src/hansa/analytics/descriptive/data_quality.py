@@ -22,6 +22,7 @@ from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import (
     HIDES_EMPTY_CELLS,
     Answer,
+    Reveals,
     State,
     Sums,
     declare_table,
@@ -66,6 +67,7 @@ class DataQuality(Groupable, Weightable):
     high: tuple[float, ...] = ()
 
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "below", "above", "possible"})
+    reveals: ClassVar[Reveals] = "no sums"
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 64
 

@@ -39,6 +39,7 @@ from hansa.analytics.query import (
     NOISY,
     WEIGHTED,
     Answer,
+    Reveals,
     State,
     Sums,
     declare_table,
@@ -110,6 +111,7 @@ class Statistics(Groupable, Weightable):
     high: tuple[float, ...] = ()
     bins: int = 0
 
+    reveals: ClassVar[Reveals] = "lines"
     cells: ClassVar[frozenset[str]] = frozenset({"count", "bins"})
     has_optional_columns: ClassVar[bool] = True
     divided: ClassVar[frozenset[str]] = frozenset({"bins"})

@@ -38,6 +38,7 @@ from hansa.analytics.query import (
     NOISY,
     Answer,
     Query,
+    Reveals,
     State,
     Sums,
     declare_table,
@@ -104,6 +105,7 @@ class Quantiles(Groupable, Weightable):
     low: tuple[float, ...] = field(default=(), kw_only=True)
     high: tuple[float, ...] = field(default=(), kw_only=True)
 
+    reveals: ClassVar[Reveals] = "no sums"
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "below", "above"})
     has_optional_columns: ClassVar[bool] = True
     searches: ClassVar[bool] = True

@@ -50,6 +50,7 @@ _REQUEST: Final = "@tally/"
 _SPELLING_RULES: Final = "@spelling rules"
 _LEFT_OUT: Final = "@left out"
 _COUNTS_ROWS: Final = "@counts rows"
+_SENDS_FOOTPRINTS: Final = "@sends footprints"
 POSITION: Final = "@position"
 """The entry of a question's state that gives its recipient's index among the parties. It is no part of the public state."""
 
@@ -69,6 +70,7 @@ class PublicState:
         counts_rows: whether the sums of the answer's accounting accompany the query's in this round.
         peers_have_0_5: whether no machine has a release before 0.5.0. Otherwise all sums keep the layout of 0.4.0.
         left_out: the variables without which the query goes on, because they single out a few people.
+        sends_footprints: whether :mod:`~hansa.analytics.disclosure.footprints` accompany the sums of the accounting.
     """
 
     query: State
@@ -79,6 +81,7 @@ class PublicState:
     counts_rows: bool = False
     peers_have_0_5: bool = False
     left_out: tuple[str, ...] = ()
+    sends_footprints: bool = False
 
     @property
     def are_peers_current(self) -> bool:
@@ -93,7 +96,11 @@ class PublicState:
     def with_query(self, query: State) -> PublicState:
         """Return a state for another exchange, which keeps only what holds throughout a run."""
         return PublicState(
-            query, spelling_rules=self.spelling_rules, peers_have_0_5=self.peers_have_0_5, left_out=self.left_out
+            query,
+            spelling_rules=self.spelling_rules,
+            peers_have_0_5=self.peers_have_0_5,
+            left_out=self.left_out,
+            sends_footprints=self.sends_footprints,
         )
 
     def to_tensors(self) -> dict[str, Tensor]:
@@ -111,6 +118,8 @@ class PublicState:
             arrays[PARTIES_HAVE_0_5] = np.array(True)
         if self.left_out:
             arrays[_LEFT_OUT] = np.frombuffer(msgspec.json.encode(self.left_out), np.uint8)
+        if self.sends_footprints:
+            arrays[_SENDS_FOOTPRINTS] = np.array(True)
         return {name: Tensor(np.asarray(value)) for name, value in arrays.items()}
 
     @staticmethod
@@ -133,7 +142,7 @@ class PublicState:
                 spelling_rules = tuple(map(SpellingRule, tensor.array.tolist()))
             elif name == _LEFT_OUT:
                 left_out = msgspec.json.decode(tensor.array.tobytes(), type=tuple[str, ...])
-            elif name not in (_COUNTS_ROWS, PARTIES_HAVE_0_5, POSITION):
+            elif name not in (_COUNTS_ROWS, _SENDS_FOOTPRINTS, PARTIES_HAVE_0_5, POSITION):
                 query[name] = tensor.array
 
         return PublicState(
@@ -145,6 +154,7 @@ class PublicState:
             counts_rows=_COUNTS_ROWS in tensors,
             peers_have_0_5=PARTIES_HAVE_0_5 in tensors,
             left_out=left_out,
+            sends_footprints=_SENDS_FOOTPRINTS in tensors,
         )
 
 

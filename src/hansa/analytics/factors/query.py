@@ -151,6 +151,10 @@ class FactorQuery(Query):
     def list_labels(self) -> Sequence[tuple[str, Label]]:
         return [(name, level) for name, levels in self._declare_levels().items() for level in levels]
 
+    def get_levels(self, state: State) -> Mapping[str, Sequence[Label]]:
+        """Return each categorical column's levels, as far as they are settled."""
+        return self._read_design(state).levels
+
     def list_hashed_columns(self) -> Sequence[str]:
         return [name for name in self._list_candidates() if not self._declare_levels().get(name)]
 

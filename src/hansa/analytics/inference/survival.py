@@ -40,6 +40,7 @@ from hansa.analytics.query import (
     CHECKS_INFERENCE,
     SUPPRESSED,
     Answer,
+    Reveals,
     State,
     Sums,
     get_min_rows,
@@ -128,6 +129,7 @@ class Survival(Weightable, FactorQuery):
     strata: tuple[str, ...] | str = ()
     robust: bool = False
 
+    reveals: ClassVar[Reveals] = "counts"
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "at risk", "level rows"})
     searches: ClassVar[bool] = True
 

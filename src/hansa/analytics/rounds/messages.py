@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import UNSET, UnsetType, field
 
+from hansa.analytics.disclosure.footprints import Footprint
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
 from hansa.presentation.accounting import Accounting
@@ -42,7 +43,7 @@ class Inquiry(Message, frozen=True, omit_defaults=True):
         memory: the state of the aggregation stages.
         agreement: identifies the run and the attempt.
         layout: the version of the queries' states; unset in a checkpoint of 0.2.0, whose query restarts.
-        accounting: that of the answer, once a round has counted the rows.
+        accounting, footprints: those of the answer, once a round has counted the rows.
     """
 
     tag = "hansa.inquiry/1"
@@ -56,6 +57,7 @@ class Inquiry(Message, frozen=True, omit_defaults=True):
     agreement: bytes = field(default_factory=lambda: b"")
     layout: int | UnsetType = UNSET
     accounting: Accounting | UnsetType = UNSET
+    footprints: list[Footprint] = []
 
 
 class LastAnswer(Message, frozen=True):

@@ -45,12 +45,14 @@ class PartyRows:
         site: the party's name.
         position: its index among the parties.
         columns_read: the columns that were read to make the view.
+        key: the party's key for footprints, if the exchange has any.
     """
 
     shard: Shard
     site: str
     position: int = 0
     columns_read: frozenset[str] = frozenset()
+    key: bytes | None = None
 
     def list_columns_read(self, table: Table) -> frozenset[str]:
         """Return the columns behind what has been read from ``table``, other than those that need no permission."""
@@ -128,6 +130,7 @@ def _sum_rows(round: RoundSetup, data: PartyRows) -> ReleasedSums:
 
     sums = _compute_query_sums(round, data, table)
 
+    sums |= _compute_footprints(round, data, table, sums)
     if state.asks_for_spellings:
         columns = map(table.read_column, setup.query.list_hashed_columns())
         sums[SPELLING_FLAGS] = np.array([spelling_rules.flag_spellings(column) for column in columns])
@@ -237,6 +240,25 @@ def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dic
     if setup.has_roll_call(state):
         release.sums[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
     return {**release.sums, FLAGS: checker.criteria.to_flags(), PARTIAL: np.array(float(release.is_partial))}
+
+
+def _compute_footprints(
+    round: RoundSetup, data: PartyRows, table: Table, sums: Mapping[str, Array]
+) -> dict[str, Array]:
+    """Return the footprints of the rows behind a party's released ``sums``; nothing if the round has none."""
+    setup = round.setup
+    layout = setup.plan_footprints(round.state)
+    if layout is None:
+        return {}
+
+    has_withheld_all = sums[PARTIAL] and not any(np.any(sums[name]) for name in setup.query.shapes(round.state.query))
+    if has_withheld_all:
+        return {name: np.zeros(shape) for name, shape in layout.shapes.items()}
+
+    checker = get_checker(data.shard, setup.min_rows)
+    trusts_server = checker.rules.scope == "pooled"
+    min_people = 1 if trusts_server and setup.is_secure else checker.min_rows
+    return layout.compute_sums(table, data.key if trusts_server else None, min_people)
 
 
 def _check_columns(setup: QuerySetup, data: PartyRows, table: Table) -> OutputChecker:

@@ -15,6 +15,7 @@ from hansa.analytics.accounting.absent_labels import describe_absent_labels
 from hansa.analytics.accounting.census import withhold_counts, withhold_totals
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.disclosure import output_checks
+from hansa.analytics.disclosure.footprints import Footprint, FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import judge_flags, select_designs
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.disclosure.small_sites import describe_small_sites, require_enough_sites
@@ -209,6 +210,21 @@ def finish_round(
         f"The answer is incomplete: {_describe_withholding(state.partial_parties)}. Counts may be too low, and other values"
         " cover only the remaining rows."
     )
+
+
+def update_footprints(
+    setup: QuerySetup, state: PublicState, total: Sums, result: NextRound | Answer, known: list[Footprint]
+) -> list[Footprint]:
+    """Return a query's footprints after a round with this total and result, given those of the earlier rounds."""
+    if not _read_criteria(setup, total).check_inference:
+        return known
+
+    layout = setup.plan_footprints(state)
+    if layout is not None:
+        return layout.read(total)
+    if isinstance(result, Answer) and setup.compares_sums and not state.sends_footprints:
+        return FootprintLayout(setup.query, state.query, setup.min_rows).estimate(result)
+    return known
 
 
 def _settle_spelling_rules(state: PublicState, total: Sums) -> tuple[tuple[SpellingRule, ...] | None, bool]:

@@ -14,7 +14,8 @@ from hansa.analytics.accounting.census import Census
 from hansa.analytics.accounting.row_counts import RowFlow
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.disclosure import output_checks
-from hansa.analytics.disclosure.declarations import list_indicators
+from hansa.analytics.disclosure.declarations import list_indicators, list_named_columns
+from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import select_unflagged
 from hansa.analytics.disclosure.output_checks import CHECKER_SHAPES, PublicState
 from hansa.analytics.disclosure.small_sites import ROLL_CALL, ROLL_CALL_SIZE
@@ -58,6 +59,7 @@ class QuerySetup:
         has_row_noise: whether each party adds record-level DP noise to its own sums.
         derived_terms: the result of :func:`~hansa.analytics.rounds.size.count_derived_terms` for the whole plan.
         left_out: the variables that ``query`` already lacks; see :meth:`narrow`.
+        has_siblings: whether the same approval covers other queries. Only the server needs to know.
     """
 
     query: Query
@@ -69,6 +71,7 @@ class QuerySetup:
     has_row_noise: bool
     derived_terms: Mapping[str, int] = field(default_factory=dict, hash=False)
     left_out: tuple[str, ...] = ()
+    has_siblings: bool = False
 
     @property
     def checks_outputs(self) -> bool:
@@ -79,6 +82,13 @@ class QuerySetup:
     def pools_tallies(self) -> bool:
         """Whether a round may begin with an exchange of tallies."""
         return self.checks_outputs and self.is_secure
+
+    @property
+    def compares_sums(self) -> bool:
+        """Whether the query's sums may nearly equal those of another query, or those of another of its own columns."""
+        has_several_lines = self.query.reveals == "lines" and len(list_named_columns(self.query)) > 1
+        has_variants = has_several_lines and self.study.has_expressions
+        return self.checks_outputs and (self.has_siblings or has_variants)
 
     @property
     def counts_by_site(self) -> bool:
@@ -114,7 +124,13 @@ class QuerySetup:
         """Return the state of the query's first round; ``is_extended`` says whether further sums may accompany its own."""
         undecided = (SpellingRule.UNDECIDED,) * len(self.query.list_hashed_columns())
         rules = undecided if is_extended else None
-        return PublicState(self.query.first(), spelling_rules=rules, peers_have_0_5=is_extended and peers_have_0_5)
+        peers_have_0_5 = is_extended and peers_have_0_5
+        return PublicState(
+            self.query.first(),
+            spelling_rules=rules,
+            peers_have_0_5=peers_have_0_5,
+            sends_footprints=peers_have_0_5 and self.compares_sums,
+        )
 
     def list_supports(self, state: PublicState) -> list[Support[Table]]:
         """Return the sets of rows behind a round's sums."""
@@ -136,6 +152,12 @@ class QuerySetup:
 
         sums = [*self.query.shapes(state.query), *self.query.optional_shapes(state.query)]
         return outline_round(self.list_supports(state), sums, searches=self.query.searches)
+
+    def plan_footprints(self, state: PublicState) -> FootprintLayout | None:
+        """Return the footprints that accompany a round's sums; None if the round has none."""
+        if state.sends_footprints and state.counts_rows and self.checks_outputs:
+            return FootprintLayout(self.query, state.query, self.min_rows)
+        return None
 
     def plan_census(self, state: PublicState, parties: int) -> Census | None:
         """Return the count of rows that accompanies a round's sums; None if the round has none.
@@ -175,6 +197,9 @@ class QuerySetup:
 
         if state.asks_for_spellings:
             shapes[SPELLING_FLAGS] = (len(self.query.list_hashed_columns()), spelling_rules.FLAG_COUNT)
+        footprints = self.plan_footprints(state)
+        if footprints is not None:
+            shapes.update(footprints.shapes)
         census = self.plan_census(state, parties)
         if census is not None:
             shapes.update(census.shapes)

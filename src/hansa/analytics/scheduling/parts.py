@@ -46,7 +46,9 @@ def resolve_part(parent: QuerySetup, step: PartName) -> ResolvedPart:
     if part.columns or part.weights is not None:
         study = dataclasses.replace(study, has_expressions=True)
 
-    return ResolvedPart(part, dataclasses.replace(parent, query=part.query.resolve(), study=study))
+    has_siblings = parent.has_siblings or parent.query.has_independent_parts
+    setup = dataclasses.replace(parent, query=part.query.resolve(), study=study, has_siblings=has_siblings)
+    return ResolvedPart(part, setup)
 
 
 def resolve_path(root: QuerySetup, path: Sequence[PartName]) -> list[ResolvedPart]:

@@ -6,8 +6,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from hansa.analytics.disclosure.footprints import derive_key
+from hansa.analytics.disclosure.near_sums import Outcome
 from hansa.analytics.disclosure.output_checks import POSITION
-from hansa.analytics.query import Answer
 from hansa.analytics.rounds.exchange import ask_and_sum, make_sum
 from hansa.analytics.rounds.messages import Question
 from hansa.analytics.rounds.party import PartyRows, send_vector
@@ -31,7 +32,7 @@ async def run_server(
     deadline: float,
     quorum: int,
     max_exchanges: int,
-) -> tuple[Answer, list[str]]:
+) -> tuple[Outcome, list[str]]:
     """Run exchanges until the query has its answer, and return that with the parties that it covers.
 
     Args:
@@ -55,7 +56,7 @@ async def run_server(
         if checkpoint.run.failure is not None:
             raise checkpoint.run.failure.to_error()
         if checkpoint.run.answer is not None:
-            return checkpoint.run.answer, parties
+            return Outcome(checkpoint.run.answer, checkpoint.run.footprints), parties
 
         number = checkpoint.round + 1
         if number > max_exchanges:
@@ -102,7 +103,9 @@ async def answer_question(
     if any(request.state.requested for request in requests) and not setup.pools_tallies:
         raise MessageRefused("the server asks for tallies, which only a secure sum without noise may carry")
 
-    data = PartyRows(me.data, me.name, position)
+    has_footprints = any(request.setup.plan_footprints(request.state) for request in requests)
+    key = await derive_key(me) if has_footprints else None
+    data = PartyRows(me.data, me.name, position, key=key)
     vector = await me.compute(batch.compute_vector, setup, data, requests, question.parties)
     summation = make_sum(aggregation, question, len(vector), batch.choose_range(requests))
     await send_vector(me, server, summation, vector)

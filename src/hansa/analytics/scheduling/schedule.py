@@ -15,6 +15,8 @@ import numpy as np
 from msgspec import UNSET, UnsetType
 
 from hansa.analytics.compound.query import CompoundQuery, Outcomes
+from hansa.analytics.disclosure.footprints import Footprint
+from hansa.analytics.disclosure.near_sums import add_to_path, merge_groups
 from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.query import Answer, Sums
 from hansa.analytics.rounds import server
@@ -55,6 +57,7 @@ class PartRun(msgspec.Struct, omit_defaults=True):
         parts: for a compound query, those that have started.
         phase, state, accounting: for a plain query, its next exchange, and what it carries from round to round.
         answer, failure: its outcome, once it has finished.
+        footprints: those of the sums that its answer gives away.
         peers_have_0_5: for the whole query, as in :class:`~hansa.analytics.disclosure.output_checks.PublicState`.
     """
 
@@ -66,6 +69,7 @@ class PartRun(msgspec.Struct, omit_defaults=True):
     answer: Answer | None = None
     failure: Failure | None = None
     peers_have_0_5: bool = False
+    footprints: list[Footprint] = []
 
     @property
     def is_finished(self) -> bool:
@@ -159,6 +163,7 @@ class Schedule:
                     break
 
             if all(part.is_finished for part in run.parts):
+                run.footprints = _collect_footprints(run, setup, query)
                 run.finish(query.combine(self._list_outcomes(run)))
         except RunError as error:
             run.finish(error)
@@ -203,6 +208,7 @@ class Schedule:
 
     def _finish_round(self, run: PartRun, setup: QuerySetup, state: PublicState, total: Sums) -> None:
         result = server.finish_round(setup, state, run.accounting, total, sites=self.sites, quorum=self.quorum)
+        run.footprints = server.update_footprints(setup, state, total, result, run.footprints)
         if isinstance(result, Answer):
             run.finish(result)
             return
@@ -210,6 +216,23 @@ class Schedule:
         run.accounting = result.accounting
         setup = setup.narrow(result.state.left_out)
         _prepare_exchange(run, setup, server.begin_round(setup, result.state, result.accounting))
+
+
+def _collect_footprints(run: PartRun, setup: QuerySetup, query: CompoundQuery) -> list[Footprint]:
+    """Return the footprints of those parts of a compound query that have an answer."""
+    footprints = []
+    groups = {}
+    for part in run.parts:
+        if part.answer is None or not part.footprints:
+            continue
+
+        if query.has_independent_parts:
+            footprints += add_to_path(part.step.name, part.footprints)
+        elif resolve_part(setup, part.step).part.rows is None:
+            footprints += part.footprints
+        else:
+            groups[part.step.name] = part.footprints
+    return footprints + merge_groups(groups)
 
 
 def _require_consent(total: Sums, sites: int) -> None:

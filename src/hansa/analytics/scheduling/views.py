@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from functools import partial
 
@@ -37,8 +38,8 @@ def _read(data: PartyRows, compute: Callable[[Table], Array], study: StudyOutlin
     """Return what a function computes from the table, and the data with the record of the columns that it has read."""
     table = Table(data.shard, position=data.position, study=study, site=data.site)
     values = compute(table)
-    return values, PartyRows(data.shard, data.site, data.position, data.list_columns_read(table))
+    return values, dataclasses.replace(data, columns_read=data.list_columns_read(table))
 
 
 def _replace_table(data: PartyRows, table: TypedTable) -> PartyRows:
-    return PartyRows(replace(data.shard, table=table), data.site, data.position, data.columns_read)
+    return dataclasses.replace(data, shard=replace(data.shard, table=table))

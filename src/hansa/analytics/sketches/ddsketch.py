@@ -33,6 +33,7 @@ from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.query import (
     NOISY,
     Answer,
+    Reveals,
     State,
     Sums,
     declare_table,
@@ -85,6 +86,7 @@ class QuantileSketch(Groupable, Weightable):
     min_value: float = 1e-6
     max_value: float = 1e9
 
+    reveals: ClassVar[Reveals] = "no sums"
     cells: ClassVar[frozenset[str]] = frozenset({"below", "above"})
     searches: ClassVar[bool] = True
     supports_weights: ClassVar[bool] = True

@@ -18,7 +18,7 @@ import numpy as np
 
 from hansa.analytics.noise import DOMINATED, Noise
 from hansa.analytics.options import Groupable, Weightable
-from hansa.analytics.query import Answer, State, Sums, get_weights, require_columns
+from hansa.analytics.query import Answer, Reveals, State, Sums, get_weights, require_columns
 from hansa.analytics.row_selection import RowSelection, find_values, require_all_columns
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import encode_values
@@ -54,6 +54,7 @@ class DistinctValues(Groupable, Weightable):
     size: int = 1 << 14
     seed: int = 0
 
+    reveals: ClassVar[Reveals] = "no sums"
     searches: ClassVar[bool] = True
     supports_weights: ClassVar[bool] = True  # only a weight of 0 matters
 

@@ -27,8 +27,9 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.errors import ConfigError, DataError, RunError, nearest
 
 THREAT_MODEL: Final = ThreatModel(
-    "Each analysis of a study passes the output checker on its own, so two of them are as open to differencing as two"
-    " separate queries. The parties receive the coefficients of every model that a variable uses."
+    "Each analysis of a study passes the output checker on its own. If the sums of two differ in fewer than ``min_rows``"
+    " people, the server rounds one of them, but it sees the exact sums itself. The parties receive the exact coefficients"
+    " of every model that a variable uses."
 )
 
 _NO_ROBUST_ERRORS: Final = (

@@ -37,6 +37,7 @@ from hansa.analytics.query import (
     CHECKS_INFERENCE,
     PARTIES_HAVE_0_5,
     Answer,
+    Reveals,
     State,
     Sums,
     declare_table,
@@ -147,6 +148,7 @@ class TableOne(Weightable, FactorQuery):
     levels: Mapping[str, tuple[Label, ...]] = field(default_factory=dict, hash=False)
     groups: tuple[Label, ...] = ()
 
+    reveals: ClassVar[Reveals] = "lines"
     cells: ClassVar[frozenset[str]] = frozenset({"level rows", "group rows"})
     has_optional_columns: ClassVar[bool] = True
     searches: ClassVar[bool] = True

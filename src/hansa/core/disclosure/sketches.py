@@ -36,12 +36,12 @@ class Sketcher:
     def __init__(self, rows: int, persons: Array | None) -> None:
         self._buckets = (np.arange(rows) if persons is None else persons) % _MAX_BUCKETS
         self._size = int(self._buckets.max(initial=0)) + 1
-        self._row_hashes = _mix(np.arange(1, rows + 1, dtype=np.uint64))
+        self._row_hashes = mix_bits(np.arange(1, rows + 1, dtype=np.uint64))
 
     def sketch_values(self, values: Array) -> Array:
         """Return the sketch of a column of floats. A missing value, NaN, adds nothing to it."""
         bits = (values.astype(np.float64) + 0.0).view(np.uint64)  # -0.0 becomes 0.0
-        checksums = _mix(_mix(bits) ^ self._row_hashes) >> np.uint64(32)  # float64 adds 32-bit numbers exactly
+        checksums = mix_bits(mix_bits(bits) ^ self._row_hashes) >> np.uint64(32)  # float64 adds 32-bit numbers exactly
         return np.bincount(self._buckets, np.where(np.isnan(values), 0.0, checksums + 1.0), self._size)
 
     def sketch_rows(self, mask: Array) -> Array:
@@ -57,7 +57,7 @@ def count_differences(sketch: Array, others: Array | float) -> Array:
     return np.asarray(np.count_nonzero(sketch != others, axis=-1))
 
 
-def _mix(numbers: Array) -> Array:
+def mix_bits(numbers: Array) -> Array:
     """Hash unsigned 64-bit integers."""
     mixed: Array = (numbers ^ (numbers >> np.uint64(32))) * _HASH_FACTOR
     return mixed ^ (mixed >> np.uint64(29))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from hansa.aggregation.statistics.exact_sum import make_summation
+from hansa.analytics.disclosure.near_sums import add_to_path
 from hansa.analytics.query import Answer
 from hansa.driver.coordinator import Coordinator
 from hansa.driver.nested_party import NestedParty
@@ -19,9 +20,15 @@ async def query(coordinator: Coordinator, name: str) -> Answer:
 
     if name not in coordinator.state.answers:
         analysis = limits.analyses[name]
-        role = analysis.roles(limits.learner, make_summation(limits.aggregation, analysis.terms()))["server"]
         numbers = limits.query_numbers[name, not coordinator.me.may_have_peers_before_0_5]
-        answer = await role.program(NestedParty(coordinator.me, offset=numbers.start - 1))
-        coordinator.update(answers={**coordinator.state.answers, name: answer})
+        summation = make_summation(limits.aggregation, analysis.terms())
+        me = NestedParty(coordinator.me, offset=numbers.start - 1)
+
+        earlier = list(coordinator.state.footprints or ())
+        has_siblings = len(limits.analyses) > 1
+        answer, footprints = await analysis.run_server(summation, me, earlier=earlier if has_siblings else None)
+        coordinator.update(
+            answers={**coordinator.state.answers, name: answer}, footprints=earlier + add_to_path(name, footprints)
+        )
 
     return coordinator.state.answers[name]

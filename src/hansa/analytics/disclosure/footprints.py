@@ -1,0 +1,271 @@
+"""Footprints: checksums that tell the server whether two sums of one run differ in only a few people.
+
+An answer gives away sums, such as that of a column over the rows that it uses, or over one of its groups. For each, a site hashes
+every row's value and weight under a secret key, and adds the hashes up in a few buckets, one for each person. These sketches add
+up over sites and over groups. Two differ in at most as many buckets as their sums differ in people, so a large difference may be
+taken for a small one. :mod:`hansa.analytics.disclosure.near_sums` compares them.
+
+They accompany the counts of the accounting, and only if the run has something to compare.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, cached_property, partial
+from hashlib import shake_256
+from typing import Final, NamedTuple, final
+
+import msgspec
+import numpy as np
+
+from hansa.analytics.disclosure.declarations import list_named_columns
+from hansa.analytics.factors.labels import encode_levels, factorize
+from hansa.analytics.factors.query import FactorQuery
+from hansa.analytics.query import Answer, Query, State, Sums, get_weights
+from hansa.analytics.table import SITE, Label, Table
+from hansa.analytics.vectors import Shapes
+from hansa.core.disclosure.sketches import mix_bits
+from hansa.core.disclosure.tallies import count_people
+from hansa.core.party import Party
+from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.tensor import Array
+
+THREAT_MODEL: Final = ThreatModel(
+    "The server learns how many people are behind each sum of a run, and in about how many two of them differ. In a set of"
+    " very few people it can see that someone is also in another set, or has equal values in two columns. Without a site's"
+    " key it can neither locate a row nor test a guess of a value. A site with the site scope sends no checksums."
+)
+
+MODULUS: Final = 2**16
+"""That of a checksum. It travels divided by :data:`_SCALE`, so that it is no larger than an ordinary count."""
+_SCALE: Final = 2**12
+_CHECKSUMS: Final = "@checksums"
+_SIZES: Final = "@checksum sizes"
+_ABSTENTIONS: Final = "@without checksums"
+
+GROUPED_TABLE: Final = 0
+GROUP_SIZES: Final = 1
+OTHER: Final = 2
+"""The ranks of sums. A table that compares groups loses most by rounding, and the sizes of groups are never rounded."""
+
+
+class Footprint(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What the server knows of the people behind one sum.
+
+    Args:
+        column: the column that is summed.
+        rank: of two nearly equal sums, that with the lower rank stays exact.
+        people: their number, in which a person counts with the share of their rows that is summed; NaN if it is unknown.
+        checksums: one for each bucket; none if a site sent none.
+        within: names the group or the covariate to which the sum is limited; empty for a total.
+        has_own_line: whether the answer has a line for the column, which can be rounded alone.
+        is_derived: whether the plan defines the column.
+        path: the names of the analyses that lead to the answer.
+    """
+
+    column: str
+    rank: int
+    people: float
+    checksums: list[int] = []
+    within: str = ""
+    has_own_line: bool = False
+    is_derived: bool = False
+    path: tuple[str, ...] = ()
+
+
+class _Sum(NamedTuple):
+    """The sum of a column: over all used rows, over those with one level of a factor, or times a covariate."""
+
+    column: str
+    other: str = ""
+    level: int | None = None
+
+
+async def derive_key(me: Party) -> bytes:
+    """Return a party's key for a whole run. It is a signature that never leaves the party, and those are deterministic."""
+    return await me.sign("footprints", b"")
+
+
+@final
+@dataclass(frozen=True)
+class FootprintLayout:
+    """The sums that a query's answer gives away, in a state in which it knows its rows."""
+
+    query: Query
+    state: State
+    min_rows: int
+
+    @cached_property
+    def _levels(self) -> Mapping[str, Sequence[Label]]:
+        return self.query.get_levels(self.state) if isinstance(self.query, FactorQuery) else {}
+
+    @property
+    def _grouping(self) -> str | None:
+        """The column whose groups the query itself compares."""
+        return getattr(self.query, "by", None) or getattr(self.query, "treatment", None)
+
+    @cached_property
+    def _sums(self) -> list[_Sum]:
+        query = self.query
+        if query.reveals == "no sums":
+            return []
+
+        named = [name for name in dict.fromkeys(list_named_columns(query)) if name != SITE]
+        columns = [name for name in named if name != self._grouping]
+        sums = [_Sum(name) for name in (named if query.reveals == "lines" else columns)]
+
+        others = [self._grouping] if self._grouping else list(self._levels)
+        if hasattr(query, "list_covariates"):
+            # Only a linear or a saturated model can be solved for the products of its outcome with its covariates.
+            covariates = query.list_covariates()
+            is_solvable = getattr(query, "family", "") == "linear" or len(covariates) == 1
+            columns = [name for name in columns if name not in covariates]
+            others = covariates if is_solvable else []
+
+        for other in others:
+            levels: Sequence[int | None] = range(len(self._levels[other])) if other in self._levels else [None]
+            sums += [_Sum(name, other, level) for name in columns if name != other for level in levels]
+        return sums
+
+    @property
+    def _buckets(self) -> int:
+        return 24 + 2 * self.min_rows
+
+    @property
+    def shapes(self) -> Shapes:
+        """The shapes of what a site sends."""
+        return {_CHECKSUMS: (len(self._sums), self._buckets), _SIZES: (len(self._sums), 3), _ABSTENTIONS: ()}
+
+    def compute_sums(self, table: Table, key: bytes | None, min_people: int) -> dict[str, Array]:
+        """Return a site's sketches.
+
+        Args:
+            table: its rows, which the query has already read.
+            key: the result of :func:`derive_key`; None to send only the numbers of people.
+            min_people: the site leaves out a sum over fewer of its own people.
+        """
+        sent = {name: np.zeros(shape) for name, shape in self.shapes.items()}
+        sent[_ABSTENTIONS] += key is None
+        selection = self.query.select_rows(self.state)
+        if selection is None or not self._sums:
+            return sent
+
+        weights = get_weights(table)
+        for row_filter in selection.filters:
+            weights = weights * row_filter.keeps(table)
+
+        persons = table.persons
+        row_secrets, person_secrets, shares = _identify_rows(table, key or b"")
+        buckets = (person_secrets % np.uint64(self._buckets)).astype(np.intp)
+        read_values = cache(partial(_read_values, table))
+        read_levels = cache(lambda name: encode_levels(table, name, self._levels[name]))
+
+        for index, (column, other, level) in enumerate(self._sums):
+            factors = weights
+            if other and not _was_read(table, other):
+                continue
+            if other:
+                factors = weights * (read_values(other) if level is None else read_levels(other) == level)
+
+            values = read_values(column)
+            is_summed = (np.abs(factors) > 0) & ~np.isnan(values)
+            people = count_people(persons, is_summed)
+            if people < min_people:
+                continue
+
+            sent[_SIZES][index] = people, shares[is_summed].sum(), table.is_variable(column)
+            if key is not None:
+                hashes = _hash_rows(row_secrets[is_summed], values[is_summed], factors[is_summed])
+                sent[_CHECKSUMS][index] = np.bincount(buckets[is_summed], hashes, self._buckets) % MODULUS / _SCALE
+        return sent
+
+    def read(self, total: Sums) -> list[Footprint]:
+        """Return the footprints in the sites' total, other than those of sums that are too small to be released."""
+        all_checksums = np.rint(total[_CHECKSUMS] * _SCALE).astype(np.int64) % MODULUS
+        has_checksums = total[_ABSTENTIONS] < 0.5
+
+        footprints = []
+        for term, checksums, sizes in zip(self._sums, all_checksums.tolist(), total[_SIZES].tolist(), strict=True):
+            people, shares, deriving_sites = sizes
+            if round(people) >= self.min_rows:
+                footprints.append(
+                    self._describe(term, shares, checksums if has_checksums else [], deriving_sites > 0.5)
+                )
+        return footprints
+
+    def estimate(self, answer: Answer) -> list[Footprint]:
+        """Return footprints with only the numbers of rows that an answer states, since a site of 0.4.0 sends none."""
+        rows_used = answer.accounting.rows_used if answer.accounting else None
+        rows = answer.notes.get("rows", math.nan) if rows_used is None else rows_used
+        first_column = answer[answer.names[0]] if self.query.reveals == "lines" else {}
+
+        footprints = []
+        for term in self._sums:
+            # Statistics gives each column's number of values, and a Table 1 that of its missing ones.
+            with_values = first_column.get(term.column, rows - first_column.get(f"{term.column} missing", 0))
+            if not term.other:
+                footprints.append(self._describe(term, with_values, [], is_derived=False))
+        return footprints
+
+    def _describe(self, term: _Sum, people: float, checksums: list[int], is_derived: bool) -> Footprint:
+        reveals = self.query.reveals
+        rank = OTHER
+        if reveals == "group sizes" or term.column == self._grouping:
+            rank = GROUP_SIZES
+        elif (reveals == "lines" and self._grouping) or (reveals == "counts" and self._levels):
+            rank = GROUPED_TABLE
+
+        within = term.other if term.level is None else f"{term.other}={self._levels[term.other][term.level]}"
+        return Footprint(term.column, rank, round(people, 6), checksums, within, reveals == "lines", is_derived)
+
+
+def _identify_rows(table: Table, key: bytes) -> tuple[Array, Array, Array]:
+    """Return for each row 64 secret bits, those of its person, and its share of that person's rows at the site."""
+    rows = table.to_typed().source_rows
+    persons = table.persons
+    all_persons = table.before_criteria().persons
+    if persons is None or all_persons is None:
+        return _draw_secrets(b"row" + key, rows), _draw_secrets(b"person" + key, rows), np.ones(len(rows))
+
+    shares = 1 / np.bincount(all_persons)[persons]
+    return _draw_secrets(b"row" + key, rows), _draw_secrets(b"person" + key, persons), shares
+
+
+def _draw_secrets(key: bytes, indices: Array) -> Array:
+    stream = shake_256(key).digest(8 * (int(indices.max(initial=0)) + 1))
+    return np.frombuffer(stream, "<u8")[indices]
+
+
+def _hash_rows(secrets: Array, values: Array, factors: Array) -> Array:
+    """Return a hash of each row's value and factor. None is zero, so that a single further row always changes a checksum."""
+    hashes = secrets
+    for numbers in (values, factors):
+        bits = (numbers.astype(np.float64) + 0.0).view(np.uint64)  # -0.0 becomes 0.0
+        hashes = mix_bits(mix_bits(hashes ^ bits) + secrets)
+    return np.asarray(hashes % np.uint64(MODULUS - 1) + 1.0)
+
+
+def _was_read(table: Table, name: str) -> bool:
+    """Return whether the query has read a column, and so the policy allows it. Another setting may name no column at all."""
+    return table.has_read(SITE if table.is_site(name) else _remove_category(table, name))
+
+
+def _remove_category(table: Table, name: str) -> str:
+    return name.partition("=")[0] if table.is_indicator(name) else name
+
+
+def _read_values(table: Table, name: str) -> Array:
+    """Return a number that identifies each row's value, and NaN for none. An indicator stands for its whole column."""
+    if table.is_site(name) or not _was_read(table, name):
+        return np.full(len(table), np.nan)
+
+    column = table.read_column(_remove_category(table, name))
+    if column.kind != "string":
+        numbers = column.to_float64()
+        return np.where(np.isfinite(numbers), numbers, np.nan)
+
+    labels, codes = factorize(column)
+    hashes = [int.from_bytes(shake_256(label.encode(errors="replace")).digest(6)) for label in labels]
+    return np.array([*hashes, np.nan])[codes]  # the code -1 of a missing value selects the last entry
