@@ -67,7 +67,6 @@ class DataFacts(msgspec.Struct, frozen=True):
         warnings: the values that the plan would clip, blank or leave out, and other doubts about the data.
         people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
         shared: the names of columns, categories and classes that an acceptance discloses, as lines.
-        bounds_persons: whether the plan's noise covers all rows of a person.
     """
 
     source: str
@@ -86,7 +85,6 @@ class DataFacts(msgspec.Struct, frozen=True):
     people: int = 0
     most_rows: int = 0
     shared: tuple[str, ...] = ()
-    bounds_persons: bool = False
 
 
 class BudgetFacts(msgspec.Struct, frozen=True):
@@ -145,6 +143,7 @@ class RiskFacts(msgspec.Struct, frozen=True):
         shows_small_counts: whether the server is trusted with the pooled counts that an answer hides.
         related_version: the version of the data in the related run; empty if there is none, or it is not known.
         confinement: what the plan's code bundle can reach on this node; empty if it has none.
+        bounds_persons: whether the plan's noise covers all rows of a person.
     """
 
     promise: str
@@ -152,6 +151,7 @@ class RiskFacts(msgspec.Struct, frozen=True):
     shows_small_counts: bool
     related_version: str
     confinement: str = ""
+    bounds_persons: bool = False
 
 
 class RunFacts(msgspec.Struct, frozen=True):
@@ -232,7 +232,6 @@ def collect_facts(
     if owns_data and offer.data in settings.data:
         data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse(), runs.review(run.run))
         data = _add_version(data, runs.review(run.run), runs.data_versions.get(run.run))
-        data = msgspec.structs.replace(data, bounds_persons=bounds_persons(summary, plan.statement))
         budget = _describe_budget(budgets, offer, summary, settings.policy.limit_of(offer.data))
 
     policy = select_policy(settings, offer, plan)
@@ -246,6 +245,7 @@ def collect_facts(
         shows_small_counts=policy.disclosure.scope != "site",
         related_version=str(related_data.version) if related_data else "",
         confinement=settings.bundles.describe_confinement() if plan.bundle else "",
+        bounds_persons=bounds_persons(summary, plan.statement),
     )
 
     return RunFacts(

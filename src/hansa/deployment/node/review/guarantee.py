@@ -78,7 +78,7 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
 
     lead, tone = _summarize(statement, contributor)
     data = None if facts is None else facts.data
-    if statement.dp and data is not None and data.most_rows > 1 and not data.bounds_persons:
+    if statement.dp and data is not None and data.most_rows > 1 and not _bounds_persons(facts):
         lead = f"{lead} It does not cover a person with several rows."
         tone = "open"
     if not covers_earlier_runs:
@@ -158,10 +158,14 @@ def _explain_for_person(claim: DPClaim, facts: RunFacts | None) -> Iterator[Item
     if data is None or data.most_rows <= 1 or claim.unit == "client":
         return
 
-    if data.bounds_persons:
+    if _bounds_persons(facts):
         yield Item("For one person", "Each person counts as one record, so the same ε covers all of their rows.")
     else:
         yield Item("For one person", f"ε protects one row, but a person has up to {data.most_rows:,}.", tone="open")
+
+
+def _bounds_persons(facts: RunFacts | None) -> bool:
+    return bool(facts and facts.risks and facts.risks.bounds_persons)
 
 
 def _explain_min_rows(facts: RunFacts) -> Iterator[Item]:
