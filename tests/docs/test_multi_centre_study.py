@@ -13,6 +13,7 @@ import hansa as hs
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import File, read_steps
 from hansa.deployment.guard.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy.query_checks import count_queries
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.review.sections import review_run
 from hansa.deployment.worker.data import binding
@@ -86,7 +87,7 @@ def test_one_owner_can_withhold_the_meta_analysis(folder, monkeypatch):
 
     assert all(f"{name} (" in reviews["va"] for name in plan.protocol.query.analyses)
     assert "gets none" in reviews["va"] and "this site's share on its own" in reviews["cleveland"]
-    assert len(history) == len(plan.protocol.query.analyses)
+    assert count_queries(history) == len(plan.protocol.query.analyses)
 
     assert answer.tables["sites"].kind == "withheld"
     assert "at 1 of 4 sites, the policy's per_site_output" in answer.sentences[0]

@@ -215,6 +215,7 @@ def budgets(tmp_path):
 def begin(budgets, run, plan, parties=FOUR):
     offer = make_offer(run, parties)
     budgets.begin(offer, Start(run, 1, offer.roles), summary_of(plan))
+    budgets.query_history.release(run)
 
 
 def test_max_queries_counts_each_query_and_no_further_attempt(budgets):
@@ -230,14 +231,13 @@ def test_max_queries_counts_each_query_and_no_further_attempt(budgets):
 
 @pytest.mark.parametrize("name", QUERIES)
 @pytest.mark.parametrize("is_driver_first", [True, False])
-def test_differencing_between_a_driver_and_an_analysis_is_refused(budgets, name, is_driver_first):
+def test_differencing_between_a_driver_and_an_analysis_goes_to_the_owner(budgets, name, is_driver_first):
     analysis = hs.Plan(Analysis(query=QUERIES[name]), aggregation=SECURE)
     first, second = (make_plan(), analysis) if is_driver_first else (analysis, make_plan())
 
     begin(budgets, "1", first)
-    with pytest.raises(PolicyRefused, match="the sum over 1 of them"):
-        begin(budgets, "2", second, FOUR[:3])
-    begin(budgets, "3", second)
+    assert budgets.query_history.update_request(make_offer("2", FOUR[:3]), summary_of(second))
+    assert not budgets.query_history.update_request(make_offer("3"), summary_of(second))
 
 
 def test_lost_database_refunds_no_query(tmp_path):
@@ -247,7 +247,7 @@ def test_lost_database_refunds_no_query(tmp_path):
     with AuditLog(tmp_path / "audit", float) as audit, closing(Database(tmp_path / "new.db")) as database:
         ledger = Ledger(database, audit)
         ledger.merge_copies(frozenset())
-        assert [query.columns for _, query in ledger.queries.about("hearts")] == [("age",), ("dose",)]
+        assert [query.columns for _, query in ledger.queries.about("hearts") if query.question] == [("age",), ("dose",)]
 
 
 @pytest.mark.parametrize("setting", ["max_queries", "min_parties"])
@@ -302,7 +302,7 @@ def test_nodes_show_answer_and_record_each_query(tmp_path, answers, rounds):
             assert view.status == "completed", view.cause
 
             history = node.budgets.ledger.queries.about(DATA)
-            assert [query.columns for _, query in history] == [("dose",), ("sick", "target")]
+            assert [query.columns for _, query in history if query.question] == [("dose",), ("sick", "target")]
 
             if rounds:
                 fedavg = hs.Plan(hs.FedAvg(rounds=rounds, cohort=4, quorum=1.0), Softmax())

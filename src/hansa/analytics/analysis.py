@@ -40,6 +40,7 @@ from msgspec.structs import replace
 from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import ExactSum, find_clip_norm, is_noisy, require_linear
+from hansa.analytics import planned_rows
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.compound.query import CompoundQuery
 from hansa.analytics.disclosure import output_checks
@@ -68,6 +69,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements
 from hansa.core.disclosure import DisclosureRefusal, Outline
+from hansa.core.disclosure.row_sets import RowSet
 from hansa.core.examples import Shard
 from hansa.core.learner import Learner
 from hansa.core.party import Party
@@ -75,6 +77,7 @@ from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.table import Reading
+from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.errors import ConfigError, DataError, MessageRefused, PolicyRefused, RunError
@@ -284,6 +287,10 @@ class Analysis(Protocol):
         checker.require_allowed_columns(PartyRows(shard, site="").list_columns_read(table) - {SITE})
         checker.require_allowed(self._outline_first_round(aggregation))
         return table.reading
+
+    def list_row_sets(self, shard: Shard) -> tuple[TypedTable, list[RowSet]]:
+        """Return a party's cohort and the rows of it that the query will use, for a node's history of queries."""
+        return Table(shard).to_typed(), list(planned_rows.list_row_sets(self.query, shard))
 
     def _require_support_for_weights(self, aggregation: Aggregation[Any, Any]) -> None:
         """Raise ``ConfigError`` if a query or the noise would ignore the source's sample weights."""

@@ -20,6 +20,7 @@ from unittest import mock
 
 from hansa.deployment import daemon
 from hansa.deployment.client import ADDRESS, credentials_at
+from hansa.deployment.guard.policy.query_checks import count_queries
 from hansa.deployment.identity.files import write_private
 from hansa.deployment.machine import supervisor
 from hansa.deployment.machine.settings import HubSettings, NodeLimits
@@ -280,7 +281,7 @@ async def fetch(fed: Federation, machine: str, run: str) -> dict[str, str]:
 def read_budget(fed: Federation) -> tuple[float, int]:
     """Return the epsilon that the node has spent, and the number of queries that it has answered."""
     budgets = fed.nodes[NODE].budgets
-    return budgets.spent(DATA), len(budgets.ledger.queries.about(DATA))
+    return budgets.spent(DATA), count_queries(budgets.ledger.queries.about(DATA))
 
 
 def diagnose(home: Path) -> list[doctor.Diagnostic]:

@@ -97,6 +97,12 @@ def read_section(fed, run):
     return [" | ".join((item.label, *item.names, *item.points)) for item in section.items]
 
 
+def read_warning(fed, run):
+    """Return what a pending run's screen says about earlier queries."""
+    (offer,) = (offer for offer in fed.nodes[NODE].offers.pending() if offer.run == run)
+    return " ".join(section.lead for section in review_run(offer) if section.key == "differencing")
+
+
 def check_plan(policy, plan):
     check(policy, plan, RunRequest("run", plan.digest, "ada", DATA, ("a", "b")))
 
@@ -270,7 +276,7 @@ def test_history_holds_back_a_cohort_that_differs_from_an_earlier_one_in_few_peo
             # The difference is eight rows, but only four people.
             run, status = await submit(fed, from_age(49))
             assert status == "pending"
-            assert any("earlier query" in line and "age >= 45" in line for line in read_section(fed, run))
+            assert "cd4 of fewer than 5" in read_warning(fed, run)
             assert count_queries(node.budgets.ledger.queries.about(DATA)) == 3
 
             node.offers.approve(run)
@@ -295,7 +301,7 @@ def test_approval_covers_only_the_concerns_that_the_owner_saw(tmp_path):
             offers = fed.nodes[NODE].offers
             first, _ = await submit(fed, from_age(40))
             second, _ = await submit(fed, from_age(41))
-            assert not any("few people" in line for line in read_section(fed, second))
+            assert not read_warning(fed, second)
 
             # Both are reviewed at the same time, before either is in the history.
             offers.approve_with_definitions(first)
@@ -325,7 +331,9 @@ def test_definitions_dodge_neither_max_queries_nor_the_check_of_parties(tmp_path
             assert (await submit(fed, securely(make_query()), nodes))[1] == "completed"
 
             run, _ = await submit(fed, alias, nodes[:3])
-            assert "differencing the answers" in (await fed.end(run)).cause
+            assert "at node-3" in read_warning(fed, run)
+            fed.nodes[NODE].offers.refuse(run, "")
+            await fed.end(run)
 
             assert (await submit(fed, alias, nodes))[1] == "completed"
             run, _ = await submit(fed, securely(from_age(50)), nodes)

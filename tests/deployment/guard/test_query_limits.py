@@ -13,7 +13,7 @@ import hansa as hs
 from hansa.analytics import Analysis, Histogram, RecordLevelDP, Statistics
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.policy import Policy, RunRequest, check
-from hansa.deployment.guard.policy.query_checks import find_differencing, refuse_differencing, require_query_left
+from hansa.deployment.guard.policy.query_checks import find_differencing, require_query_left
 from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.store import Database, QuestionTable
 from hansa.deployment.wire.packets import Offer, Start
@@ -29,15 +29,9 @@ def query_summary(quorum: float = 1.0, column: str = "age") -> PlanSummary:
     return summary_of(hs.Plan(Analysis(query=Statistics((column,)), quorum=quorum), seed=3))
 
 
-def check_question(
-    policy: Policy, plan: PlanSummary, data: str, run: str, parties: Any, answered: list[tuple[str, Answered]]
-) -> None:
-    """Apply both checks of a query, as a node does while the members stay the same."""
-    require_query_left(policy, data, run, answered)
+def asks_owner(policy: Policy, plan: PlanSummary, run: str, parties: Any, answered: list[tuple[str, Answered]]) -> bool:
     query = Answered(plan.question, tuple(parties), True, plan.columns)
-    finding = find_differencing(policy, query, run, answered, tolerates_dropouts=plan.terms.quorum < 1)
-    if finding is not None:
-        refuse_differencing(policy, finding)
+    return find_differencing(policy, query, run, answered, tolerates_dropouts=plan.terms.quorum < 1) is not None
 
 
 def past_answer(*parties: str, whole: bool = True) -> Answered:
@@ -45,7 +39,7 @@ def past_answer(*parties: str, whole: bool = True) -> Answered:
 
 
 @pytest.mark.parametrize(
-    ("parties", "earlier", "refused"),
+    ("parties", "earlier", "is_asked"),
     [
         (FOUR, [], False),
         (FOUR, [past_answer(*FOUR), OTHER], False),  # the same answer again
@@ -63,22 +57,15 @@ def past_answer(*parties: str, whole: bool = True) -> Answered:
         (FOUR, [past_answer(*FOUR, whole=False)], True),  # any party may have dropped out
     ],
 )
-def test_differencing_attack_is_refused(parties: tuple[str, ...], earlier: list[Answered], refused: bool) -> None:
-    def check(plan: PlanSummary) -> None:
-        check_question(Policy(min_parties=2), plan, DATA, "new", parties, [("old", record) for record in earlier])
+def test_differencing_goes_to_the_owner(parties: tuple[str, ...], earlier: list[Answered], is_asked: bool) -> None:
+    def check(plan: PlanSummary, min_parties: int = 2) -> bool:
+        return asks_owner(Policy(min_parties=min_parties), plan, "new", parties, [("old", each) for each in earlier])
 
-    if refused:
-        with pytest.raises(PolicyRefused, match="min_parties = 2 does not allow repeating this query"):
-            check(query_summary())
-    else:
-        check(query_summary())
-    check(query_summary(column="dose"))
-    check_question(
-        Policy(min_parties=1), query_summary(), DATA, "new", parties, [("old", record) for record in earlier]
-    )
+    assert check(query_summary()) == is_asked
+    assert not check(query_summary(column="dose"))
+    assert not check(query_summary(), min_parties=1)
     if any(record.question == query_summary().question for record in earlier):
-        with pytest.raises(PolicyRefused, match="min_parties"):
-            check(query_summary(quorum=0.5))
+        assert check(query_summary(quorum=0.5))
 
 
 @pytest.mark.parametrize(
@@ -105,11 +92,10 @@ def test_queries_on_overlapping_columns_count_as_same() -> None:
     )
     assert first.question != other.question
     before = [("old", Answered(first.question, FOUR, True, first.columns))]
-    check_question(Policy(), other, DATA, "new", FOUR, before)
-    check_question(Policy(), other, DATA, "new", (*FOUR, "e", "f"), before)
-    check_question(Policy(), query_summary(column="time"), DATA, "new", FOUR[:3], before)
-    with pytest.raises(PolicyRefused, match="the sum over 1 of them"):
-        check_question(Policy(), other, DATA, "new", FOUR[:3], before)
+    assert not asks_owner(Policy(), other, "new", FOUR, before)
+    assert not asks_owner(Policy(), other, "new", (*FOUR, "e", "f"), before)
+    assert not asks_owner(Policy(), query_summary(column="time"), "new", FOUR[:3], before)
+    assert asks_owner(Policy(), other, "new", FOUR[:3], before)
 
 
 def test_query_digest_depends_only_on_query() -> None:
@@ -118,28 +104,26 @@ def test_query_digest_depends_only_on_query() -> None:
 
 
 def test_retry_is_not_new_query_unless_party_is_missing(tmp_path: Path) -> None:
-    table, policy = QuestionTable(Database(tmp_path / "node.db")), Policy(min_parties=2, max_queries={DATA: 1})
+    table, policy = QuestionTable(Database(tmp_path / "node.db")), Policy(min_parties=2)
     for record in (past_answer(*FOUR, whole=False), past_answer(*FOUR, whole=False)):
         table.add("first", DATA, record)
     table.add("second", "other data", OTHER)
     assert table.about(DATA) == [("first", past_answer(*FOUR, whole=False))]
-    check_question(policy, query_summary(quorum=0.5), DATA, "first", FOUR, table.about(DATA))
-    with pytest.raises(PolicyRefused, match="min_parties"):
-        check_question(policy, query_summary(quorum=0.5), DATA, "first", FOUR[:3], table.about(DATA))
-    with pytest.raises(PolicyRefused, match="max_queries = 1"):
-        check_question(policy, query_summary(column="dose"), DATA, "third", FOUR, table.about(DATA))
+    assert not asks_owner(policy, query_summary(quorum=0.5), "first", FOUR, table.about(DATA))
+    assert asks_owner(policy, query_summary(quorum=0.5), "first", FOUR[:3], table.about(DATA))
 
 
-def test_query_with_unnamed_parties_is_answered_once(tmp_path: Path) -> None:
+def test_repeat_with_unnamed_parties_goes_to_the_owner(tmp_path: Path) -> None:
     """With ``mean()``, a node learns the number of other parties, but not whether one was replaced."""
     database = Database(tmp_path / "node.db")
     with AuditLog(tmp_path / "audit", float) as audit:
         budgets = DataBudgets(database, lambda: Policy(min_parties=2), audit, float)
-        for run, refused in (("1", False), ("1", False), ("2", True)):
+        for run, is_asked in (("1", False), ("1", False), ("2", True)):
             offer = Offer(run, 1, "", "", "", "ada", DATA, {"client": ("a",)}, {}, {}, 1.0, others={"client": 3})
             start = Start(run, 1, offer.roles, others=offer.others)
-            with pytest.raises(PolicyRefused, match="repeating this query") if refused else nullcontext():
-                budgets.begin(offer, start, query_summary())
+            assert budgets.query_history.update_request(offer, query_summary()) == is_asked
+            budgets.begin(offer, start, query_summary())
+            budgets.query_history.release(run)
     database.close()
 
 
@@ -164,22 +148,21 @@ def test_node_enforces_query_policy(tmp_path: Path) -> None:
         policy = replace(ANYTHING, min_parties=2, max_queries={DATA: 3})
         async with federation(tmp_path, start=names, policy=policy) as fed:
             ends = []
-            for parties in (names, names[:3], names, names, names):
+            for parties in (names, names, names, names):
                 view = await fed.end(await fed.submit(PLAN, parties=parties))
                 ends.append("" if view.status == "completed" else f"{view.cause}")
-            assert [bool(cause) for cause in ends] == [False, True, False, False, True]
-            assert "would reveal the sum over 1" in ends[1] and "max_queries = 3" in ends[4]
+            assert [bool(cause) for cause in ends] == [False, False, False, True]
+            assert "max_queries = 3" in ends[3]
 
     drive(scenario())
 
 
-def test_max_queries_counts_other_runs_whatever_their_ids() -> None:
+def test_max_queries_leaves_room_for_all_queries_of_a_run() -> None:
     policy = Policy(max_queries={DATA: 4})
-    answered = [("a", OTHER), ("z", OTHER)]
 
-    require_query_left(policy, DATA, "m", answered, needed=2)
+    require_query_left(policy, DATA, 2, needed=2)
     with pytest.raises(PolicyRefused, match="max_queries = 4"):
-        require_query_left(policy, DATA, "m", answered, needed=3)
+        require_query_left(policy, DATA, 2, needed=3)
 
 
 @pytest.mark.parametrize(

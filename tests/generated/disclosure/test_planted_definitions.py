@@ -6,20 +6,16 @@ is tried at unattended nodes, where a concern holds the run back.
 
 import dataclasses
 import re
-from functools import cache
 from itertools import cycle
 
 import numpy as np
 import pandas as pd
 import pytest
 
-import hansa as hs
 from hansa.analytics import Answer, GroupComparison, Regression, Statistics
-from hansa.deployment.wire.definitions import Comparison
-from hansa.deployment.wire.plan_summary import summary_of
-from hansa.deployment.worker.review.definition_review import review_definitions
+from tests.deployment.guard.histories import History
 from tests.generated.disclosure.definition_attempts import PAIRS, QUESTIONS, SINGLES, Request, in_cohort, of_variable
-from tests.generated.disclosure.hospitals import MIN_ROWS, POLICY, ask, change_rules, make_plan, make_tables
+from tests.generated.disclosure.hospitals import POLICY, ask, change_rules, make_tables
 from tests.generated.disclosure.test_planted_patient import REFUSALS, WORLDS, find_leak, observe
 from tests.generated.sampling import sample
 
@@ -42,30 +38,23 @@ def ask_approved(request, world=0, secrets=0, layout="plain", aggregation="secur
     return ask(request.query, world, secrets, layout, aggregation != "mean", policy, **request.study)
 
 
-@cache
-def read_tables(world, secrets, layout):
-    options = {"person": "mrn"} if layout == "visits" else {}
-    frames = make_tables(world, secrets, layout).values()
-    return [hs.data.load(frame, target="died", **options).raw.get_table() for frame in frames]
-
-
 def has_concern(request, earlier, world, secrets, layout):
-    """Return whether the data review of any site has a concern, after the ``earlier`` requests were answered."""
-    plan = make_plan(request.query, **request.study)
-    if not plan.study:
-        return False
-
-    summaries = [summary_of(make_plan(each.query, **each.study)) for each in earlier]
-    history = tuple(summary.definitions.to_history() for summary in summaries if summary.definitions)
-    tables = read_tables(world, secrets, layout)
-    return any(review_definitions(plan.study, table, Comparison(MIN_ROWS, history)).concerns for table in tables)
+    """Return whether any site holds a request for its owner, after the ``earlier`` requests were answered."""
+    options = {"person": "mrn"} if layout == "visits" else {}
+    for frame in make_tables(world, secrets, layout).values():
+        with History(frame, POLICY, **options) as history:
+            for each in (*earlier, request):
+                history.ask(each.query, **each.study)
+            if history.was_held:
+                return True
+    return False
 
 
 def ask_in_turn(requests, world, secrets, layout, *, checks_history=True):
     """Return what unattended nodes give for several requests: the sums behind all their means, or the first refusal."""
     sums = []
     for index, request in enumerate(requests):
-        if checks_history and has_concern(request, requests[:index], world, secrets, layout):
+        if checks_history and index and has_concern(request, requests[:index], world, secrets, layout):
             return HELD
 
         outcome = ask_approved(request, world, secrets, layout)

@@ -169,6 +169,18 @@ class FactorQuery(Query):
             filters.append(RowFilter(reason, lambda table: self._select_rows(table, design)[0], tests_labels=True))
         return RowSelection(filters)
 
+    def preview_rows(self, table: Table) -> tuple[Array, tuple[str, ...]]:
+        """Return the mask of the rows that the query uses if no level is rare, and its categorical columns."""
+        declared = self._declare_levels()
+        factors = (*declared, *(name for name in self._list_undeclared() if self._holds_text(table, name)))
+        labels = {name: declared.get(name) or _list_frequent_labels(table, name) for name in factors}
+        design = Design(stage="query", levels={name: list(map(_to_plain, labels[name])) for name in factors})
+
+        selection = self.select_rows(design.to_state())
+        if selection is None or not selection.filters:
+            return self._select_rows(table, design)[0], factors
+        return np.all([row_filter.keeps(table) for row_filter in selection.filters], axis=0), factors
+
     def _describe_incomplete_rows(self) -> str:
         """Return the reason for leaving out the rows that :meth:`_find_complete_rows` does not find."""
         return describe_missing(self._name_incomplete_columns())
@@ -486,6 +498,13 @@ class FactorQuery(Query):
         # The rows of a small cell also leave the levels of the other columns, which may become small cells in turn.
         recount = has_small_cell and len(design.levels) > 1
         return replace(design, stage="count" if recount else "query", levels=kept).add_remarks(*remarks)
+
+
+def _list_frequent_labels(table: Table, name: str, limit: int = 256) -> list[str]:
+    """Return a party's most frequent values of a column. Each level costs a pass over the rows, hence the limit."""
+    labels, codes = factorize(table.read_column(name))
+    counts = np.bincount(codes[codes >= 0])
+    return [labels[index] for index in np.argsort(-counts, kind="stable")[:limit]]
 
 
 def _count_most_levels(design: Design) -> int:

@@ -56,7 +56,7 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "differencing": ("The owner is asked, because the query and earlier ones would reveal {reveals}",),
     "definitions-approved": ("{by} approved the definitions {definitions:.12} for all runs on {data}: {expressions}",),
     "definitions-revoked": ("{by} revoked the approval of the definitions {definitions:.12} on {data}",),
-    "definitions-held": ("The owner is asked, because the run's definitions set a few people apart",),
+    "definitions-held": ("The owner is asked, because the run could set a few people or sites apart",),
     "failed": ("The program of {party} failed with {error}",),
     "result": ("The result of {party} was stored, with the digest {sha256:.12}",),
     "release-signed": ("{by} signed the release of the result {sha256:.12} with the key {key}",),

@@ -8,7 +8,7 @@ submitter's choice about the rows. The review therefore sends nothing. It stores
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, final
 
@@ -31,8 +31,10 @@ from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.node_runs import DataReview
 from hansa.deployment.wire import versions
 from hansa.deployment.wire.data_shape import DataShape
-from hansa.deployment.wire.definitions import Comparison
+from hansa.deployment.wire.definitions import Concern
 from hansa.deployment.wire.packets import Offer
+from hansa.deployment.wire.plan_summary import Answered
+from hansa.deployment.wire.row_sketches import EarlierQuery, SketchRequest
 from hansa.deployment.wire.worker_messages import Described, Measured
 from hansa.deployment.worker.data import output_checks
 from hansa.deployment.worker.data.binding import (
@@ -58,7 +60,7 @@ class DataReviewer:
         hub_version: returns the hub's version, once the node is connected.
         home: the node's home, which holds the model signatures of earlier runs.
         data_guard: has the key of the data's version.
-        query_history: has the definitions of earlier queries.
+        query_history: has the sketches of earlier queries.
     """
 
     def __init__(
@@ -98,7 +100,11 @@ class DataReviewer:
         earlier = self._runs.review(offer.run)
         earlier_shape = self._runs.shape(offer.run)
 
-        comparison = self._plan_comparison(offer, described, policy)
+        threshold = find_threshold(policy, described.summary, described.statement.dp if described.statement else ())
+        needs_sketches = bool(described.summary.queries) and threshold > 1
+        unsketched = self._query_history.list_unsketched(offer.data) if needs_sketches else {}
+        earlier_queries = tuple(dict.fromkeys(map(_to_earlier_query, unsketched.values())))
+        comparison = SketchRequest(threshold, earlier_queries) if needs_sketches else None
 
         try:
             binding = self._build_binding(offer, described, settings, policy)
@@ -110,6 +116,15 @@ class DataReviewer:
         shape = await self._adapt_to_hub(measured.shape)
         self._runs.keep_shape(offer.run, shape)
         self._runs.keep_described(offer.run, replace(described, data_use=measured.use))
+
+        # Nothing is awaited from here until the run is accepted, so no other run can pass it unseen.
+        concerns: tuple[Concern, ...] = ()
+        if measured.sketches:
+            own, *of_earlier = measured.sketches
+            by_query = dict(zip(earlier_queries, of_earlier, strict=True))
+            for run, queries in unsketched.items():
+                self._query_history.rows.add(run, offer.data, queries, by_query[_to_earlier_query(queries)])
+            concerns = self._query_history.rows.compare(offer, policy, own)
 
         problem = _find_problem(policy, offer, described, measured)
         self._record(
@@ -123,7 +138,8 @@ class DataReviewer:
                 people=measured.people,
                 most_rows=measured.most_rows,
                 definitions=measured.definitions or None,
-                compared=tuple(definitions.digest for definitions in comparison.earlier),
+                concerns=concerns,
+                accepted=earlier.accepted if earlier else (),
             ),
             shape,
         )
@@ -131,28 +147,6 @@ class DataReviewer:
         if earlier is None and earlier_shape is not None:  # a release without data versions examined the run
             return _matches_former_review(described, earlier_shape, measured)
         return self._is_covered(offer, earlier, has_same_shape=shape == earlier_shape)
-
-    def is_outdated(self, offer: Offer) -> bool:
-        """Return whether the node has accepted a query with other definitions since it began a run's review."""
-        review = self._runs.review(offer.run)
-        described = self._runs.described(offer.run)
-        if review is None or described is None:
-            return False
-
-        comparison = self._plan_comparison(offer, described, select_policy(self._settings(), offer, described))
-        return any(definitions.digest not in review.compared for definitions in comparison.earlier)
-
-    def _plan_comparison(self, offer: Offer, described: Described, policy: Policy) -> Comparison:
-        """Return the threshold for a run's definitions, and the earlier ones with which they must be compared."""
-        definitions = described.summary.definitions
-        threshold = find_threshold(policy, described.summary, described.statement.dp if described.statement else ())
-        if definitions is None or threshold <= 1:
-            return Comparison()
-
-        history = self._query_history.list_definitions(offer.data)
-        if not history and not self._query_history.has_answered(offer.data):
-            return Comparison()  # the output checker covers a single approval
-        return Comparison(threshold, tuple(each for each in history if each.digest != definitions.digest))
 
     def _is_covered(self, offer: Offer, earlier: DataReview | None, *, has_same_shape: bool) -> bool:
         """Return whether an approval of the ``earlier`` review covers the one that was just stored, and audit any change."""
@@ -232,6 +226,13 @@ class DataReviewer:
             **describe_data_use(self._runs.described(offer.run), self._settings().data.get(offer.data)),
             **describe_sharing(None if review.problem else review.shared),
         )
+
+
+def _to_earlier_query(queries: Sequence[Answered]) -> EarlierQuery:
+    """Return what a worker needs to sketch the queries of one run, which share their definitions."""
+    definitions = queries[0].definitions
+    columns = sorted({column for query in queries for column in query.columns})
+    return EarlierQuery(definitions.encoded if definitions else "", tuple(columns))
 
 
 def _matches_former_review(described: Described, shape: DataShape, measured: Measured) -> bool:

@@ -49,7 +49,6 @@ class Examiner:
         attested_hub: verifies the hub's attestation for each plan.
         budgets: the privacy budgets of the node's datasets.
         hub_version: returns the hub's version, once the node is connected.
-        have_members_changed: asks the hub whether a node has joined or was revoked since a POSIX time.
     """
 
     def __init__(
@@ -62,9 +61,7 @@ class Examiner:
         attested_hub: AttestedHub,
         budgets: DataBudgets,
         hub_version: Callable[[], Awaitable[versions.Peer]],
-        have_members_changed: Callable[[float], Awaitable[bool]],
     ) -> None:
-        self._have_members_changed = have_members_changed
         self._name = name
         self._settings = settings
         self._workers = workers
@@ -101,8 +98,8 @@ class Examiner:
         await self._attested_hub.verify_plan(offer.run, offer.digest)
 
         if owns_data:
-            await self._budgets.query_history.examine(offer, described.summary, self._have_members_changed)
             self._budgets.require_budget(offer, described.summary)
+            self._budgets.query_history.examine(offer, described.summary)
 
     async def _list_obstacles(self, offer: Offer, described: Described) -> list[Obstacle]:
         """Return all that the node's settings have against an offer, as far as its submitter may know it."""

@@ -7,7 +7,7 @@ therefore has three phases:
    is sent at once: a refusal with its reason, or "pending" if the owner must approve.
 2. The *data review* (``data_review.py``) loads the dataset. It sends nothing, and only the owner sees what it finds.
 3. Once the run is approved and its data is reviewed, the node accepts it, or sends one fixed refusal that counts as a query.
-   If the plan's cohort or variables set a few people apart, and the owner has not seen that, the run is pending again
+   If a query's rows or parties nearly equal earlier ones, and the owner has not seen that, the run is pending again
    instead, which counts as a query too.
 
 A run passes through these states at its node. Those marked with ``*`` occupy one of the node's run *slots*, of which
@@ -273,7 +273,7 @@ class Offers:
         offer = self._runs.offer(run)
         if not self._policy_for(offer).approvers:
             self._audit.append("approved", run=run, by=by)
-            self._mark_approved(run, by)
+            self._mark_approved(run)
             return ()
 
         if self._needs_review(run):
@@ -287,7 +287,7 @@ class Offers:
             "approved", run=run, plan=offer.digest, by=approval.name, key=approval.key, missing=list(missing)
         )
         if not missing:
-            self._mark_approved(run, approval.name)
+            self._mark_approved(run)
 
         return missing
 
@@ -352,10 +352,13 @@ class Offers:
         hint = end_reasons.get(run) or "see: hansa pending"
         raise ConfigError(f"no run {run!r} is awaiting approval; {hint}")
 
-    def _mark_approved(self, run: str, by: str) -> None:
+    def _mark_approved(self, run: str) -> None:
         """Record that a run has all its approvals. It is accepted as soon as a slot is free."""
         admission.record_approval(self._runs.bundles, self._runs.offer(run), self._runs.described(run))
-        self._definitions.approve_for_run(self._runs.offer(run), by)
+        review = self._runs.review(run)
+        if review is not None and review.concerns:
+            self._runs.keep_review(run, structs.replace(review, accepted=review.differences))
+
         self._runs.set_state(run, "approved")
         if run in self._reviews:  # the hub no longer waits for a person
             self._report_loading(run)
@@ -590,9 +593,10 @@ class Offers:
         review = self._runs.review(offer.run)
         if review is not None and review.problem:
             refusal = self._charge_answer(offer) or DataUnusable(offer.data)
-        elif self._reviewer.is_outdated(offer):
-            return  # the run stays approved, and so is reviewed again
-        elif self._definitions.list_unseen(offer, self._policy_for(offer)):
+        elif self._has_unseen_parties(offer):
+            self._hold_for_owner(offer)
+            return
+        elif self._budgets.query_history.rows.has_unseen(offer, self._policy_for(offer)):
             refusal = self._charge_answer(offer)
             if not refusal:
                 self._hold_for_owner(offer)
@@ -607,8 +611,15 @@ class Offers:
             admission.record_baseline(self._runs.bundles, offer, self._clock())
             self._answer(offer, "accepted", "")
 
+    def _has_unseen_parties(self, offer: Offer) -> bool:
+        """Return whether a query over other parties has come to light since an offer was examined."""
+        described = self._runs.described(offer.run)
+        if described is None or not self._uses_data(offer.run):
+            return False
+        return self._budgets.query_history.update_request(offer, described.summary)
+
     def _hold_for_owner(self, offer: Offer) -> None:
-        """Make an approved run pending again, because its review has a concern that the owner has not seen."""
+        """Make an approved run pending again, because it allows differencing that the owner has not seen."""
         self._audit.append("definitions-held", run=offer.run, data=offer.data)
         self._runs.discard_approvals(offer.run)
         self._answer(offer, "pending", AwaitingApproval(offer.run))

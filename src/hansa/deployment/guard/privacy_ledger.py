@@ -160,16 +160,16 @@ class DataBudgets:
         """
         self.require_thawed(offer, plan)
         check_privacy(self._policy(), plan, offer.data, self._table.of(offer.data, but=offer.run))
-        self.query_history.admit(offer, offer, plan)
+        self.query_history.require_queries_left(offer, plan)
 
     def begin(self, offer: Offer, start: Start, plan: PlanSummary) -> None:
-        """Charge a starting run, and record its queries with the actual parties, which may be fewer than were offered.
+        """Charge a starting run, and check its queries with the actual parties, which may be fewer than were offered.
 
         Raises:
             PolicyRefused: the dataset is frozen or, combined with earlier answers, this one would reveal too much.
         """
         self.require_thawed(offer, plan)
-        queries = self.query_history.admit(offer, start, plan)
+        queries = self.query_history.begin(offer, start, plan)
         self.ledger.charge(offer.run, make_charge(offer.data, plan, start).with_queries(queries))
 
         if plan.terms.rows_a_day is not None:

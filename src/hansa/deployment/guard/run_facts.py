@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
@@ -98,7 +97,7 @@ class BudgetFacts(msgspec.Struct, frozen=True):
         unbudgeted: the number of runs that used the dataset without a budget.
         weakness: why ``after`` protects little or nothing; empty if it is strong.
         gap: why the ledger may lack runs, so that ``before`` may be too low; empty if it is complete.
-        differencing: what the query would reveal together with earlier ones, if the owner must decide on that.
+        differencing: what the query would reveal together with earlier ones, in one line for each cause.
     """
 
     cost: float | None
@@ -281,7 +280,11 @@ def _describe_definitions(offer: Offer, definitions: Definitions | None, runs: N
 
     review = runs.review(offer.run)
     is_approved = runs.definitions.get_standing(offer.data, definitions.digest) is not None
-    return DefinitionFacts(definitions, None if review is None else review.definitions, is_approved)
+    if review is None or review.definitions is None:
+        return DefinitionFacts(definitions, None, is_approved)
+    return DefinitionFacts(
+        definitions, msgspec.structs.replace(review.definitions, concerns=review.concerns), is_approved
+    )
 
 
 def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRun | None:
@@ -291,11 +294,14 @@ def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRu
     """
     best = None
     best_score = (False, False)
-    for run in islice(runs.list_approved(offer.data), _MAX_CANDIDATES):
+    for run in runs.list_approved(offer.data, among=_MAX_CANDIDATES):
         earlier = runs.offer(run)
+        same_name = earlier.name == offer.name
+        if (True, same_name) <= best_score:  # it cannot be better, whatever its protocol
+            continue
+
         described = runs.described(run)
         same_protocol = described is not None and described.summary.protocol == plan.summary.protocol
-        same_name = earlier.name == offer.name
         score = (same_protocol, same_name)  # the protocol counts for more than the name
         if score > best_score:
             best = RelatedRun(run, earlier.name, earlier.submitter)
@@ -321,7 +327,6 @@ def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, l
     """Return the state of the dataset's privacy budget without the offered run, and with it."""
     before, after, cost = budgets.forecast(offer, summary)
     gaps = budgets.ledger.gaps.list_open(offer.data)
-    finding = budgets.query_history.get_request(offer)
 
     # A frame that holds an int for a float is not canonical, and would be rejected.
     return BudgetFacts(
@@ -333,7 +338,7 @@ def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, l
         unbudgeted=after.unbudgeted,
         weakness=after.weakness,
         gap=describe_gaps(gaps) if gaps else "",
-        differencing="" if finding is None else finding.describe(),
+        differencing=budgets.query_history.describe_differences(offer),
     )
 
 

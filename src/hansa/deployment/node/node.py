@@ -70,7 +70,6 @@ from hansa.deployment.transport.leader_discovery import find_leader
 from hansa.deployment.transport.link import Link
 from hansa.deployment.transport.reachability import diagnose_member
 from hansa.deployment.wire import api, packets, versions
-from hansa.deployment.wire.charges import HISTORY_PROTOCOL, History, ReadHistory
 from hansa.deployment.wire.packets import (
     Absences,
     End,
@@ -239,6 +238,7 @@ class Node:
             memory=limits.memory,
             cpu=limits.max_cpu_time * limits.threads,
             count=self.budgets.count,
+            before_send=self.budgets.query_history.note_sending,
             spans=None if add_span is None else ProgramSpans(add_span),
         )
 
@@ -292,7 +292,6 @@ class Node:
             attested_hub=self.attested_hub,
             budgets=self.budgets,
             hub_version=self._hub_version,
-            have_members_changed=self._have_members_changed,
         )
         data_guard = DataGuard(
             self.runs.data_versions,
@@ -633,18 +632,6 @@ class Node:
             self._control(End(run, self.runs.attempt(run), "failed", "this home was set back to an older copy"))
 
         await self.ledger_recovery.compare_with_hub(hub, welcome.epoch, end_run)
-
-    async def _have_members_changed(self, since: float) -> bool:
-        """Ask the hub whether a node has joined or was revoked since a POSIX time; True if the hub cannot tell."""
-        if (await self._hub_version()).protocol < HISTORY_PROTOCOL:
-            return True
-
-        try:
-            async with self.attested_hub.calling(self.credentials, self.dialled) as hub:
-                history = await hub.ask(ReadHistory(), History)
-        except HansaError:
-            return True
-        return history.members_changed >= since
 
     async def _hub_version(self) -> versions.Peer:
         """Wait until the node is connected, and return the hub's version."""

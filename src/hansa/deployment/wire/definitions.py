@@ -110,26 +110,13 @@ def summarize_study(study: Study, formula_expressions: Mapping[str, Sequence[str
 
 
 @final
-class Comparison(msgspec.Struct, frozen=True):
-    """What a node asks of the worker that reviews a plan's definitions.
-
-    Args:
-        min_rows: fewer people than this are few; with 1, the worker looks for no concerns.
-        earlier: the other definitions under which the node has answered exact queries on the dataset.
-    """
-
-    min_rows: int = 1
-    earlier: tuple[EncodedDefinitions, ...] = ()
-
-
-@final
 class Concern(msgspec.Struct, frozen=True):
-    """A way in which definitions set a few of this site's people apart. A run goes on only if the owner has seen it.
+    """One cause for which a query's rows differ from those of earlier queries in a few of this site's people.
 
     Args:
-        key: identifies it across runs and versions of the data.
-        text: a sentence for the owner.
-        is_indirect: whether it concerns only a part of an expression, and not the cohort or a variable as a whole.
+        key: the keys of these differences, separated by spaces.
+        text: what subtracting the answers could reveal, and why.
+        is_indirect: true only in records of 0.4.0, for a concern about a part of an expression.
     """
 
     key: str
@@ -145,7 +132,7 @@ class DefinitionFindings(msgspec.Struct, frozen=True):
         rows_read: the site's rows before any criterion.
         rows: for each criterion and variable in :attr:`Definitions.items`, the rows that remain after the criterion, or the cohort's rows in which
             the variable has a value.
-        concerns: the ways in which the definitions set a few people apart.
+        concerns: how the rows nearly equal those of earlier queries.
         problems: the values that an expression silently turns into NULL, or never matches.
     """
 

@@ -13,7 +13,7 @@ from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.audit_fields import describe_definitions
 from hansa.deployment.guard.policy import Policy
 from hansa.deployment.store import NodeRunTable
-from hansa.deployment.wire.definitions import Concern, DefinitionApproval, Definitions
+from hansa.deployment.wire.definitions import DefinitionApproval, Definitions
 from hansa.deployment.wire.packets import Offer
 from hansa.errors import ConfigError
 
@@ -46,22 +46,6 @@ class DefinitionApprovals:
             return False
         return self._table.get_standing(offer.data, definitions.digest) is None
 
-    def list_unseen(self, offer: Offer, policy: Policy) -> list[Concern]:
-        """Return the concerns of a run's review that the owner must see before it may go on, and has not seen."""
-        approvals = [*self._table.list_standing(), *self._table.list_of_run(offer.run)]
-        seen = {key for approval in approvals if approval.data == offer.data for key in approval.concerns}
-
-        unseen = [concern for concern in self._list_concerns(offer.run) if concern.key not in seen]
-        if policy.disclosure.check_complements:
-            return unseen
-        return [concern for concern in unseen if not concern.is_indirect]
-
-    def approve_for_run(self, offer: Offer, by: str) -> None:
-        """Record that the owner has approved a run with the concerns that its review shows now."""
-        definitions = self.get_definitions(offer.run)
-        if definitions is not None:
-            self._table.put(self._make_approval(offer, definitions, by), is_standing=False)
-
     def approve_for_all_runs(self, offer: Offer, policy: Policy, by: str) -> None:
         """Give the definitions of a pending run a standing approval.
 
@@ -85,11 +69,12 @@ class DefinitionApprovals:
             )
 
         earlier = self._table.get_standing(offer.data, definitions.digest)
-        approval = self._make_approval(offer, definitions, by, seen=earlier.concerns if earlier else ())
+        seen = {*review.differences, *(earlier.concerns if earlier else ())}
+        approval = DefinitionApproval(offer.data, definitions, offer.run, by, float(self._clock()), tuple(sorted(seen)))
         self._audit.append(
             "definitions-approved", run=offer.run, data=offer.data, by=by, **describe_definitions(definitions)
         )
-        self._table.put(approval, is_standing=True)
+        self._table.put(approval)
 
     def revoke(self, data: str, digest: str, by: str) -> None:
         """Revoke a standing approval.
@@ -102,15 +87,3 @@ class DefinitionApprovals:
 
         self._audit.append("definitions-revoked", data=data, definitions=digest, by=by)
         self._table.revoke(data, digest)
-
-    def _make_approval(
-        self, offer: Offer, definitions: Definitions, by: str, seen: tuple[str, ...] = ()
-    ) -> DefinitionApproval:
-        keys = {*seen, *(concern.key for concern in self._list_concerns(offer.run))}
-        return DefinitionApproval(offer.data, definitions, offer.run, by, float(self._clock()), tuple(sorted(keys)))
-
-    def _list_concerns(self, run: str) -> tuple[Concern, ...]:
-        review = self._runs.review(run)
-        if review is None or review.definitions is None:
-            return ()
-        return review.definitions.concerns

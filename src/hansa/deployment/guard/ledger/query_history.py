@@ -1,35 +1,48 @@
 """A node's history of analytics queries, and its owner's decisions on those that allow differencing.
 
-An exact query over other parties than an earlier one on the same columns can isolate a few sites. If the federation's
-members are the same as before, the submitter can simply query the same parties, so the node refuses. If a site has joined
-or left, nobody can, so the node asks its owner. Only the hub knows which is the case. By lying it can have the owner asked,
-but never have a query answered.
+An exact query over other parties than an earlier one on the same columns can isolate a few sites, so the node asks its
+owner. :mod:`.row_history` does the same for rows that differ in a few people.
 
-Two cohorts or variables that differ in a few people allow differencing too. The history only stores the definitions, and
-the data review compares them on the current rows; see :mod:`hansa.deployment.worker.review.definition_review`.
+A query counts towards ``max_queries`` when it starts, but its columns and parties enter the ledger only before its first
+sum leaves. Until then, other requests are compared with it for as long as it is accepted or running.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import final
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Final, final
 
 from msgspec.structs import replace
 
+from hansa.core.protocol import Withdraw
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.ledger.copies import Ledger
+from hansa.deployment.guard.ledger.query_index import QueryIndex
+from hansa.deployment.guard.ledger.row_history import RowHistory
 from hansa.deployment.guard.policy import Policy
 from hansa.deployment.guard.policy.query_checks import (
     find_differencing,
     is_exact,
-    refuse_differencing,
+    refuse_smaller_roster,
     require_query_left,
 )
+from hansa.deployment.machine.supervisor import RunSpec
 from hansa.deployment.store import NodeRunTable
-from hansa.deployment.wire.charges import describe_queries
-from hansa.deployment.wire.definitions import EncodedDefinitions
+from hansa.deployment.wire.charges import Charge, describe_queries
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.plan_summary import Answered, Differencing, PlanSummary
+
+_DATA_FREE_TAGS: Final = frozenset(
+    (
+        Withdraw.tag,
+        "hansa.secure-sum.keys/1",
+        "hansa.secure-sum.shares/1",
+        "hansa.encrypted-sum.key/1",
+        "hansa.two-server-sum.key/1",
+    )
+)
+"""The messages that hold nothing of a sum. A masked vector counts as released, since the other parties can unmask it."""
 
 
 @final
@@ -57,76 +70,100 @@ class QueryHistory:
         self._policy = policy
         self._audit = audit
         self._get_target = get_target
+        self.rows = RowHistory(runs)
+        self._indexes: defaultdict[str, QueryIndex] = defaultdict(QueryIndex)  # by dataset
+        self._unreleased: dict[str, tuple[Offer, list[Answered]]] = {}  # by run; set by `begin`
 
-    async def examine(
-        self, offer: Offer, plan: PlanSummary, have_members_changed: Callable[[float], Awaitable[bool]]
-    ) -> None:
-        """Turn an offered query that allows differencing into a request to the owner, if the members have changed.
-
-        Args:
-            offer, plan: the offered run.
-            have_members_changed: returns whether a node has joined or was revoked since a POSIX time.
-        """
+    def examine(self, offer: Offer, plan: PlanSummary) -> None:
+        """Turn a new offer into a request to the owner, if its parties allow differencing."""
         self._ledger.queries.clear_request(offer.run)
-        results = [self._find_differencing(offer, plan, query) for query in self._describe(offer, offer, plan)]
-        findings = [finding for finding in results if finding is not None]
-        if not findings:
-            return
-        finding = Differencing.merge(findings)
+        self.update_request(offer, plan)
 
-        # The start time of a run that the node has forgotten is unknown, and then the owner decides.
-        first_answer = min(self._runs.began(run) or 0.0 for run in finding.runs)
-        if await have_members_changed(first_answer):
-            self._ledger.queries.keep_request(offer.run, offer.attempt, finding)
-            self._audit.append("differencing", run=offer.run, data=offer.data, reveals=finding.describe())
+    def update_request(self, offer: Offer, plan: PlanSummary) -> bool:
+        """Store what an offer's parties allow by differencing, and return whether that is more than the owner was shown."""
+        finding = self._find_unseen(offer, offer, plan)
+        if finding is None:
+            return False
+
+        self._ledger.queries.keep_request(offer.run, offer.attempt, finding)
+        self._audit.append("differencing", run=offer.run, data=offer.data, reveals=finding.describe())
+        return True
 
     def get_request(self, offer: Offer) -> Differencing | None:
         """Return what the difference would reveal, if the owner must decide on that; None for any other run."""
         return self._ledger.queries.get_request(offer.run, offer.attempt)
 
-    def admit(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> list[Answered]:
-        """Check a run with the parties that ``roster`` lists, and return its queries for the ledger.
+    def describe_differences(self, offer: Offer) -> str:
+        """Say what subtracting earlier answers from a run's could reveal, in one line for each cause."""
+        request = self.get_request(offer)
+        review = self._runs.review(offer.run)
+        phrases = [] if request is None else [request.describe()]
+        if review is not None:
+            phrases += [concern.text for concern in review.concerns]
+        return "\n".join(" ".join(phrase.split()) for phrase in phrases)
 
-        A run with a request gets beyond its examination only if the owner approves it. That approval holds as long as the
-        difference reveals what the owner was shown.
+    def require_queries_left(self, offer: Offer, plan: PlanSummary) -> None:
+        """Raise ``PolicyRefused`` if a run would exceed ``max_queries``. A further attempt at a run adds nothing."""
+        if not plan.queries:
+            return
+
+        counted = self._read_index(offer.data).counted
+        missed = {(run, query.index) for run, query in self._list_missed(offer.data) if run != offer.run}
+        own = {(offer.run, index) for index in range(len(plan.queries))}
+        used = len(counted) - len(own & counted) + len(missed - counted)
+        require_query_left(self._select_policy(offer, plan), offer.data, used, needed=len(plan.queries))
+
+    def begin(self, offer: Offer, start: Start, plan: PlanSummary) -> list[Answered]:
+        """Check a run that starts or continues, and return records for the ledger that only count its queries.
 
         Raises:
-            PolicyRefused: ``max_queries`` is reached, or a query allows differencing that the owner has not seen.
+            PolicyRefused: ``max_queries`` is reached, or the run has lost parties in a way that the owner must decide on.
         """
-        queries = self._describe(offer, roster, plan)
+        queries = self._describe(offer, start, plan)
         if not queries:
             return []
+        self.require_queries_left(offer, plan)
 
-        policy = self._select_policy(offer, plan)
-        require_query_left(policy, offer.data, offer.run, self._list_answered(offer.data), needed=len(queries))
-        return [self._admit_query(offer, plan, query) for query in queries]
+        # The offered parties were checked when the node accepted the run, and every later run was compared with them.
+        has_shrunk = queries != self._describe(offer, offer, plan)
+        if has_shrunk and self._find_unseen(offer, start, plan) is not None:
+            refuse_smaller_roster(self._select_policy(offer, plan), offer.run)
 
-    def _admit_query(self, offer: Offer, plan: PlanSummary, query: Answered) -> Answered:
-        finding = self._find_differencing(offer, plan, query)
-        if finding is None:
-            return query
+        for run in list(self._unreleased):
+            if self._runs.state(run) != "started":
+                del self._unreleased[run]
 
-        request = self.get_request(offer)
-        if request is None or not request.covers(finding):
-            refuse_differencing(self._select_policy(offer, plan), finding)
-        return replace(query, approved=True)
+        is_approved = self.get_request(offer) is not None and not has_shrunk
+        self._unreleased[offer.run] = offer, [replace(query, approved=is_approved) for query in queries]
+        return [Answered(question="", parties=(), whole=False, index=query.index) for query in queries]
 
-    def list_definitions(self, data: str) -> list[EncodedDefinitions]:
-        """Return the distinct definitions of the exact queries on a dataset, including those that are about to start."""
-        queries = [query for _, query in self._list_answered(data)]
-        for run in self._runs.all(("accepted", "started")):
-            offer = self._runs.offer(run.run)
-            described = self._runs.described(run.run)
-            if offer.data == data and described is not None:
-                queries += describe_queries(described.summary, offer)
+    def note_sending(self, spec: RunSpec, party: str, tag: str) -> None:
+        """Enter a run into the history if its data owner is about to send the first message that may hold a sum."""
+        if spec.run not in self._unreleased or tag in _DATA_FREE_TAGS:
+            return
 
-        policy = self._policy()
-        definitions = (query.definitions for query in queries if query.definitions and is_exact(policy, query))
-        return list(dict.fromkeys(definitions))
+        described = self._runs.described(spec.run)
+        if described is None or party not in described.cast or described.owns_data(party):
+            self.release(spec.run)
 
-    def has_answered(self, data: str) -> bool:
-        """Return whether the node has answered any query on a dataset."""
-        return bool(self._list_answered(data))
+    def release(self, run: str) -> None:
+        """Enter a run that has begun into the history, in the transaction that queues its message."""
+        offer, queries = self._unreleased[run]
+        self._ledger.charge(run, Charge(offer.data).with_queries(queries))
+        self.rows.release(offer)
+        del self._unreleased[run]
+
+    def list_unsketched(self, data: str) -> dict[str, list[Answered]]:
+        """Return, by run, the exact queries without sketches: those of an earlier release, or of a lost database."""
+        unchecked = self._read_index(data).unchecked
+        for run, query in self._list_missed(data):
+            if query.question and query not in unchecked.setdefault(run, []):
+                unchecked[run].append(query)
+
+        for run, queries in list(unchecked.items()):
+            if self.rows.has(run) or not any(is_exact(self._policy(), query) for query in queries):
+                del unchecked[run]
+        return dict(unchecked)
 
     def resolve_earlier_queries(self) -> None:
         """Add the columns that they read to the queries that an earlier release recorded only as the plan spelled them."""
@@ -136,15 +173,43 @@ class QueryHistory:
             if query.question and resolved not in queries.list_of_run(run):
                 queries.add(run, data, resolved)
 
-    def _find_differencing(self, offer: Offer, plan: PlanSummary, query: Answered) -> Differencing | None:
-        return find_differencing(
-            policy=self._select_policy(offer, plan),
-            query=query,
-            run=offer.run,
-            answered=self._list_answered(offer.data),
-            target=self._get_target(offer.data),
-            tolerates_dropouts=plan.queries[query.index].terms.quorum < 1,
-        )
+    def _find_unseen(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> Differencing | None:
+        """Return what a run with the parties of ``roster`` allows by differencing, unless its request covers that."""
+        if not plan.queries:
+            return None
+
+        index = self._read_index(offer.data)
+        target = self._get_target(offer.data)
+        unrecorded = [*self._list_missed(offer.data), *self._list_under_way(offer)]
+
+        findings = []
+        for query in self._describe(offer, roster, plan):
+            finding = find_differencing(
+                policy=self._select_policy(offer, plan),
+                query=query,
+                run=offer.run,
+                answered=[*index.list_related(query, target), *unrecorded],
+                target=target,
+                tolerates_dropouts=plan.queries[query.index].terms.quorum < 1,
+            )
+            if finding is not None and not index.is_repeat(query):
+                findings.append(finding)
+
+        request = self.get_request(offer)
+        if all(request is not None and request.covers(finding) for finding in findings):
+            return None
+        return Differencing.merge(findings)
+
+    def _list_under_way(self, offer: Offer) -> list[tuple[str, Answered]]:
+        """Return the queries of the other runs on an offer's dataset that may release a sum at any moment."""
+        queries = []
+        for run in self._runs.all(("accepted", "started")):
+            other = self._runs.offer(run.run)
+            described = self._runs.described(run.run)
+            if run.run != offer.run and other.data == offer.data and described is not None:
+                roster = self._runs.start(run.run) or other
+                queries += [(run.run, query) for query in self._describe(other, roster, described.summary)]
+        return queries
 
     def _describe(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> list[Answered]:
         return [self._add_read_columns(offer.run, query) for query in describe_queries(plan, roster)]
@@ -164,11 +229,16 @@ class QueryHistory:
         read_columns = columns_by_index.get(query.index, use.columns)
         return replace(query, columns=tuple(sorted({*query.columns, *read_columns})))
 
-    def _list_answered(self, data: str) -> list[tuple[str, Answered]]:
-        """Return the queries on a dataset with their runs, including those that only the hub remembers."""
-        missed = self._ledger.gaps.list_missed(data)
-        missed_queries = [(run, query) for run, _, charge in missed for query in charge.queries]
-        return [*self._ledger.queries.about(data), *missed_queries]
+    def _read_index(self, data: str) -> QueryIndex:
+        """Return the index of a dataset's queries, after adding the ledger's new records to it."""
+        index = self._indexes[data]
+        for position, run, query in self._ledger.queries.list_after(data, index.position):
+            index.add(position, run, query)
+        return index
+
+    def _list_missed(self, data: str) -> list[tuple[str, Answered]]:
+        """Return the queries on a dataset that only the hub remembers, with their runs."""
+        return [(run, query) for run, _, charge in self._ledger.gaps.list_missed(data) for query in charge.queries]
 
     def _select_policy(self, offer: Offer, plan: PlanSummary) -> Policy:
         return self._policy().select(offer.data, offer.submitter, plan.protocol)

@@ -20,15 +20,12 @@ def count_queries(answered: Sequence[tuple[str, Answered]]) -> int:
     return len({(run, query.index) for run, query in answered})
 
 
-def require_query_left(
-    policy: Policy, data: str, run: str, answered: Sequence[tuple[str, Answered]], *, needed: int = 1
-) -> None:
-    """Raise ``PolicyRefused`` if other runs have left fewer than ``needed`` of the ``max_queries`` of a dataset."""
+def require_query_left(policy: Policy, data: str, used: int, *, needed: int = 1) -> None:
+    """Raise ``PolicyRefused`` if the queries that other runs have ``used`` leave too few of a dataset's ``max_queries``."""
     max_queries = policy.max_queries.get(data, policy.max_queries.get(ANY))
     if max_queries is None:
         return
 
-    used = count_queries([(other_run, query) for other_run, query in answered if other_run != run])
     if used >= max_queries:
         refuse(policy, "max_queries", f"= {max_queries} allows no more queries on this dataset")
     if used + needed > max_queries:
@@ -55,7 +52,7 @@ def find_differencing(
     Answers over different sets of parties can be added and subtracted to isolate a group of parties that belong to
     exactly the same sets. Every such group must therefore have at least ``min_parties`` members. Queries that share a
     column count as the same query, since a histogram with different bin edges reveals the same data. If an answer may
-    omit dropouts, or this party does not know all participants, the sets are unknown and the query is answered once.
+    omit dropouts, or this party does not know all participants, the sets are unknown and every repeat is a finding.
     Only exact queries count, on either side: a difference with a noisy answer carries its noise.
 
     Args:
@@ -142,17 +139,10 @@ def _list_groups(party_sets: Sequence[Collection[str]]) -> list[tuple[str, ...]]
     return [tuple(group) for group in groups.values()]
 
 
-def refuse_differencing(policy: Policy, finding: Differencing) -> NoReturn:
-    """Raise ``PolicyRefused`` for a finding. The submitter receives the reason, so it names no earlier run or party."""
-    if finding.isolated:
-        group_size = min(map(len, finding.isolated))
-        reason = (
-            ": different parties answered a query on the same columns, and differencing the answers would reveal the "
-            f"sum over {group_size} of them; query the same parties, or set record_level_dp"
-        )
-    else:
-        reason = (
-            ", because the parties in each answer are not all known; only a query first run with quorum = 1 and "
-            "secure_sum can be repeated, or one with record_level_dp"
-        )
-    refuse(policy, "min_parties", f"= {policy.min_parties} does not allow repeating this query{reason}")
+def refuse_smaller_roster(policy: Policy, run: str) -> NoReturn:
+    """Raise ``PolicyRefused`` for a run that has started, and so cannot wait for the owner. Its next attempt can."""
+    reason = (
+        f"= {policy.min_parties} needs the owner's approval, because the query started with fewer parties than were"
+        f" offered, and other parties have answered on its columns; to ask the owner, run: hansa resume {run}"
+    )
+    refuse(policy, "min_parties", reason)

@@ -107,6 +107,11 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
             "contact their owners, exclude them by naming the others with --parties, or set a lower --min-parties; "
             "both hansa resume and hansa submit take these options"
         )
+        if plan.summary.queries and plan.summary.expense is None:
+            remedy += (
+                ". Answers with and without a site reveal its part, so the owners must approve any query whose columns"
+                " were already asked of other sites"
+            )
 
     # What the parties answered may suggest a more specific remedy.
     dataset = _find_rejected_dataset(record, seats, missing)

@@ -12,10 +12,6 @@ from hansa.deployment.node.review.model import Item, Section, escape
 from hansa.deployment.wire.definitions import Definition, DefinitionFindings
 
 _MAX_PROBLEM_CHARS: Final = 2000
-_IF_APPROVED: Final = (
-    "The node counts only its own rows, so this is common for criteria that remove rare or invalid records. Approve only"
-    " if each definition has a reason in the study: together with another answer, a result can reveal these people's values."
-)
 
 
 def describe_definitions(facts: DefinitionFacts | None) -> list[Section]:
@@ -34,18 +30,13 @@ def describe_definitions(facts: DefinitionFacts | None) -> list[Section]:
         points = tuple(printable(problem, _MAX_PROBLEM_CHARS) for problem in facts.findings.problems)
         items.append(Item("Problems with values", points=points, tone="open"))
 
-    concerns = facts.findings.concerns if facts.findings else ()
-    if concerns:
-        items.append(Item("Sets few people apart", points=tuple(escape(each.text) for each in concerns), tone="open"))
-        items.append(Item("Before you approve", _IF_APPROVED))
-
     if facts.is_approved:
         lead = "These definitions are approved for this dataset."
     else:
         lead = "The plan chooses its own rows or columns. Read each definition: one can single out a patient."
     items.append(Item("Digest", names=(definitions.digest[:12],)))
 
-    needs_attention = bool(concerns) or not facts.is_approved
+    needs_attention = not facts.is_approved
     return [Section("definitions", "Cohort and variables", lead, tuple(items), tone="open" if needs_attention else "")]
 
 

@@ -9,11 +9,13 @@ from hansa.deployment.guard.run_facts import BudgetFacts
 from hansa.deployment.node.review.model import Item, Section, as_sentence
 
 _MAX_CHARS: Final = 2000
-_WHY_ASKED: Final = (
-    "Other sites answered an earlier exact query on the same columns, and the hub does not rule out that the members"
-    " have changed since. The node cannot verify that, so check it with the sites concerned."
+_BEFORE_APPROVAL: Final = (
+    "The node knows only its own rows, and differences at other sites may hide these. Approve if the change has a reason"
+    " in the study, or if you trust everyone who has the earlier answer."
 )
-_IF_APPROVED: Final = "Later queries on these columns over the same sites are not held back for this reason again."
+_IF_APPROVED: Final = (
+    "The approval covers all of this, and a repeat over the same known sites and rows raises no warning."
+)
 
 
 def describe_history(budget: BudgetFacts | None, dataset: str) -> list[Section]:
@@ -23,8 +25,9 @@ def describe_history(budget: BudgetFacts | None, dataset: str) -> list[Section]:
 
     sections = []
     if budget.differencing:
-        lead = f"Subtracting the answers would reveal {printable(budget.differencing, _MAX_CHARS)}."
-        items = (Item("Why you are asked", _WHY_ASKED), Item("If you approve", _IF_APPROVED))
+        causes = budget.differencing.splitlines()
+        lead = " ".join(f"Subtracting an earlier answer could reveal {printable(each, _MAX_CHARS)}." for each in causes)
+        items = (Item("Before you approve", _BEFORE_APPROVAL), Item("If you approve", _IF_APPROVED))
         sections.append(Section("differencing", "Together with earlier queries", lead, items, tone="bad"))
 
     if budget.gap:

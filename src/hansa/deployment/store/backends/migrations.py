@@ -179,6 +179,15 @@ MIGRATIONS: Final[Sequence[str]] = (
     """
     CREATE TABLE run_schemas (run TEXT PRIMARY KEY, agreed BLOB NOT NULL);
     """,
+    """
+    CREATE TABLE reviewed_sketches (run TEXT PRIMARY KEY, sketches BLOB NOT NULL);
+    CREATE TABLE released_sketches (
+        digest TEXT PRIMARY KEY, people INTEGER NOT NULL, run TEXT NOT NULL, data TEXT NOT NULL, sketch BLOB NOT NULL);
+    CREATE INDEX released_sketches_of ON released_sketches (people);
+    CREATE TABLE settled_comparisons (name TEXT PRIMARY KEY);
+    CREATE INDEX node_runs_in ON node_runs (state);
+    CREATE INDEX node_runs_since ON node_runs (since);
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

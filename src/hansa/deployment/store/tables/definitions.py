@@ -16,19 +16,19 @@ _ALL_RUNS: Final = ""
 
 @final
 class DefinitionTable:
-    """The approvals of definitions. One is either standing, or holds for a single run."""
+    """The approvals of definitions. Only release 0.4.0 stored any that hold for a single run."""
 
     def __init__(self, database: Database) -> None:
         self._db = database
 
-    def put(self, approval: DefinitionApproval, *, is_standing: bool) -> None:
-        """Store an approval, in place of any earlier one with the same scope."""
+    def put(self, approval: DefinitionApproval) -> None:
+        """Store a standing approval, in place of any earlier one with the same scope."""
         self._db.write(
             "INSERT INTO approved_definitions VALUES (?, ?, ?, ?) ON CONFLICT (data, digest, run) DO UPDATE SET"
             " approval = excluded.approval",
             approval.data,
             approval.definitions.digest,
-            _ALL_RUNS if is_standing else approval.run,
+            _ALL_RUNS,
             msgspec.msgpack.encode(approval),
         )
 
@@ -40,11 +40,7 @@ class DefinitionTable:
 
     def list_standing(self) -> list[DefinitionApproval]:
         """Return the standing approvals, by dataset and digest."""
-        return self.list_of_run(_ALL_RUNS)
-
-    def list_of_run(self, run: str) -> list[DefinitionApproval]:
-        """Return the approval that holds only for this run, if there is one."""
-        rows = self._db.read("SELECT approval FROM approved_definitions WHERE run = ? ORDER BY data, digest", run)
+        rows = self._db.read("SELECT approval FROM approved_definitions WHERE run = ? ORDER BY data, digest", _ALL_RUNS)
         return [decode_value(encoded, DefinitionApproval, self._db.engine.name) for (encoded,) in rows]
 
     def revoke(self, data: str, digest: str) -> None:

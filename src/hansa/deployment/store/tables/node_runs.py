@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
@@ -19,10 +20,11 @@ from hansa.deployment.store.tables.bundles import BundleTable
 from hansa.deployment.store.tables.data_versions import DataVersionTable
 from hansa.deployment.store.tables.definitions import DefinitionTable
 from hansa.deployment.store.tables.result_holds import HoldTable
+from hansa.deployment.store.tables.row_sketches import SketchTable
 from hansa.deployment.wire import translation
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion
-from hansa.deployment.wire.definitions import DefinitionFindings
+from hansa.deployment.wire.definitions import Concern, DefinitionFindings
 from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, OLDEST, STARTS, Offer, Start
 from hansa.deployment.wire.reasons import ANSWER_CODES, DatasetNotBound, Obstacles, PolicyViolation
 from hansa.deployment.wire.worker_messages import Body, Described
@@ -69,7 +71,8 @@ class DataReview(msgspec.Struct, frozen=True):
         shared: what an acceptance discloses of the table's columns, levels and classes; None if it has no named columns.
         people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
         definitions: what the plan's cohort and variables do to the rows; None if it has none, or they cannot be applied.
-        compared: the digests of the earlier definitions with which they were compared.
+        concerns: how the rows of its queries nearly equal those of earlier ones.
+        accepted: the keys of the differences that the owner saw when approving the run.
     """
 
     problem: str = ""
@@ -80,7 +83,13 @@ class DataReview(msgspec.Struct, frozen=True):
     people: int = 0
     most_rows: int = 0
     definitions: DefinitionFindings | None = None
-    compared: tuple[str, ...] = ()
+    concerns: tuple[Concern, ...] = ()
+    accepted: tuple[str, ...] = ()
+
+    @property
+    def differences(self) -> tuple[str, ...]:
+        """The keys of the differences behind all concerns."""
+        return tuple(key for concern in self.concerns for key in concern.key.split())
 
 
 @final
@@ -94,6 +103,7 @@ class NodeRunTable:
         self.data_versions = DataVersionTable(database)
         self.holds = HoldTable(database)
         self.definitions = DefinitionTable(database)
+        self.sketches = SketchTable(database)
         self._offers: OrderedDict[str, Offer] = OrderedDict()
 
         # An offer that was being examined when the node stopped is examined again.
@@ -166,7 +176,6 @@ class NodeRunTable:
     def reopen(self, run: str) -> None:
         """Queue a run to be examined and approved again, and discard what was found about its data."""
         self.set_state(run, "offered")
-        self.definitions.forget(run)
         self._db.write("UPDATE node_runs SET shape = NULL, review = NULL WHERE run = ?", run)
 
     def keep_described(self, run: str, described: Described) -> None:
@@ -258,10 +267,12 @@ class NodeRunTable:
         )
         return [_decode_run(*row) for row in rows]
 
-    def list_approved(self, data: str) -> Iterator[str]:
-        """Yield the runs on ``data`` that this node approved or started, the latest first."""
+    def list_approved(self, data: str, *, among: int = sys.maxsize) -> Iterator[str]:
+        """Yield the runs on ``data``, ``among`` the last that this node approved or started, the latest first."""
         rows = self._db.read(
-            "SELECT run FROM node_runs WHERE began IS NOT NULL OR state IN ('approved', 'accepted') ORDER BY since DESC, run"
+            "SELECT run FROM node_runs WHERE began IS NOT NULL OR state IN ('approved', 'accepted')"
+            " ORDER BY since DESC, run LIMIT ?",
+            among,
         )
         return (run for (run,) in rows if self.offer(run).data == data)
 
@@ -301,6 +312,7 @@ class NodeRunTable:
         self.data_versions.forget(run)
         self.holds.forget(run)
         self.definitions.forget(run)
+        self.sketches.forget(run)
         for table in ("node_runs", "results", "recalls", "approvals", "differencing_requests"):
             self._db.write(f"DELETE FROM {table} WHERE run = ?", run)  # noqa: S608 - our own names
         self._db.write("INSERT INTO forgotten VALUES (?) ON CONFLICT (run) DO NOTHING", run)

@@ -13,7 +13,7 @@ from hansa.deployment.wire.plan_summary import Answered, Differencing
 
 @final
 class QuestionTable:
-    """Answered queries: a record for each query of a run, and again for each later attempt with a different set of parties."""
+    """A record without a question for each query that counts, and a full one for each set of parties that answered it."""
 
     def __init__(self, database: Database) -> None:
         self._db = database
@@ -31,6 +31,12 @@ class QuestionTable:
         """Return the (run, query) pairs for ``data``, oldest first."""
         rows = self._db.read("SELECT run, answered FROM questions WHERE data = ? ORDER BY rowid", data)
         return [(str(run), self._decode(answered)) for run, answered in rows]
+
+    def list_after(self, data: str, position: int) -> list[tuple[int, str, Answered]]:
+        """Return the number, run and query of the records for ``data`` with a number above ``position``, oldest first."""
+        statement = "SELECT rowid, run, answered FROM questions WHERE data = ? AND rowid > ? ORDER BY rowid"
+        rows = self._db.read(statement, data, position)
+        return [(int(number), str(run), self._decode(answered)) for number, run, answered in rows]
 
     def all(self) -> list[tuple[str, str, Answered]]:
         """Return the run, the dataset and the query of every record, oldest first."""

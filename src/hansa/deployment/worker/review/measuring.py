@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence, Sized
 from typing import Any, Final, TypeAlias
 
 import numpy as np
-from msgspec import UNSET, UnsetType, convert, structs
+from msgspec import UNSET, UnsetType, structs
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.examples import LocalData, Shard
@@ -24,11 +24,10 @@ from hansa.data.site.preparation import PreparedSite
 from hansa.data.site.request import AS_BOUND, DataRequest
 from hansa.data.site.sharing import describe_shared
 from hansa.deployment.wire.data_shape import add_kinds, add_reading, add_units, shape_of, shape_of_reading
-from hansa.deployment.wire.definitions import Comparison, DefinitionFindings
+from hansa.deployment.wire.definitions import DefinitionFindings
 from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
 from hansa.deployment.worker.data import output_checks, signatures
 from hansa.deployment.worker.data.binding import (
-    COMPARISON,
     DECLARED_LEVELS_ONLY,
     DECLARED_ONLY,
     REQUEST,
@@ -91,7 +90,7 @@ def measure(
         admit(data)
     hold_out(data, request.held_out, is_whole=False)  # raises now if the plan's fold cannot be held out
 
-    definitions = _review_study(site, entries) if request.study else UNSET
+    definitions = _review_study(site) if request.study else UNSET
 
     for_queries = None
     if check is not None:
@@ -107,13 +106,13 @@ def measure(
     return structs.replace(measured, version=version, definitions=definitions)
 
 
-def _review_study(site: PreparedSite, entries: Mapping[str, Any]) -> DefinitionFindings:
+def _review_study(site: PreparedSite) -> DefinitionFindings:
     """Return what the plan's definitions do to this party's rows."""
     tables = convert_form(site.divided, "table")
     assert isinstance(tables, Tables)  # reading has rejected a study on any other data
 
     table = tables.tables(site.index).hide_auxiliary()
-    return review_definitions(site.binding.study, table, convert(entries.get(COMPARISON, {}), Comparison))
+    return review_definitions(site.binding.study, table)
 
 
 def _combine(for_training: Measured, for_queries: Measured) -> Measured:

@@ -1,0 +1,243 @@
+"""Sketches the rows behind a plan's exact queries, for :mod:`hansa.deployment.guard.ledger.row_history`."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, final
+
+import numpy as np
+from msgspec.structs import replace
+
+from hansa.core.disclosure.row_sets import ContentSketcher, RowSet, hash_integers
+from hansa.core.examples import Shard
+from hansa.core.expressions import Expression, evaluate
+from hansa.core.expressions.tree import Call, walk
+from hansa.core.study import Study, select_cohort
+from hansa.core.study.definitions import fold_name
+from hansa.core.study.selection import add_variables
+from hansa.core.table import IN_COHORT, Column, Table
+from hansa.core.tensor import Array
+from hansa.deployment.wire.row_sketches import (
+    EarlierQuery,
+    RowSketch,
+    RunSketches,
+    SketchKind,
+    SketchRequest,
+    make_digest,
+)
+from hansa.errors import DataError, HansaError
+from hansa.plan import Plan
+
+_MAX_LEVELS: Final = 40
+"""A factor with more levels gets no sketches of its groups."""
+_MIN_DISTINCT: Final = 20
+"""With fewer distinct values, a column can have nearly the same content for quite different people."""
+
+
+def sketch_plan(plan: Plan, shard: Shard, request: SketchRequest) -> tuple[RunSketches, ...]:
+    """Return the sketches of a plan's queries, and then those of each earlier query; nothing if it cannot list its rows."""
+    cohort = None
+    row_sets: list[RowSet] = []
+    for protocol, _ in plan.protocol.list_analyses(plan.aggregation) or [(plan.protocol, plan.aggregation)]:
+        list_row_sets = getattr(protocol, "list_row_sets", None)
+        if list_row_sets is not None:
+            cohort, of_query = list_row_sets(shard)
+            row_sets += of_query
+    if cohort is None:
+        return ()
+
+    site = _Site((cohort.attrition.before if cohort.attrition else cohort).without_variables(), request.min_rows)
+    return _Cohort(site, plan.study, cohort).sketch(row_sets), *map(site.sketch_earlier, request.earlier)
+
+
+@final
+class _Site:
+    """All rows of a site, without a plan's variables."""
+
+    def __init__(self, table: Table, min_rows: int) -> None:
+        self.table = table
+        self.min_rows = min_rows
+        self.sketcher = ContentSketcher(_hash_rows(table, table.names), table.persons)
+        self.digest = make_digest(self.sketcher.sketch(np.arange(len(table))))
+
+    def sketch_earlier(self, query: EarlierQuery) -> RunSketches:
+        """Sketch each column of an earlier query in its cohort; none if the table no longer suits its definitions."""
+        try:
+            study = Study.from_dict(json.loads(query.definitions or "{}"))
+            cohort = select_cohort(study, self.table)
+            everyone = np.ones(len(cohort), bool)
+            columns = frozenset((*query.columns, *cohort.variables))
+            return _Cohort(self, study, cohort).sketch([RowSet(columns, everyone, everyone)])
+        except (HansaError, ValueError, TypeError):  # after an accident, the record may have come from the hub
+            return RunSketches((), self.digest)
+
+
+@final
+class _Cohort:
+    """Sketches the queries on one cohort of a site. ``table`` has its rows, with the study's variables."""
+
+    def __init__(self, site: _Site, study: Study, table: Table) -> None:
+        self._site = site
+        self._study = study
+        self._table = table
+        self._stored = table.without_variables()
+        in_cohort = table.attrition.excluded_by == IN_COHORT if table.attrition else np.ones(len(table), bool)
+        self._positions = np.flatnonzero(in_cohort)
+        self._by_mask: dict[bytes, tuple[int, bytes]] = {}
+
+    def sketch(self, row_sets: Sequence[RowSet]) -> RunSketches:
+        """Return the distinct sketches of some queries, each with all the columns for which it holds."""
+        found = [pair for row_set in row_sets for pair in self._sketch_rows(row_set)]
+
+        summed = {(name, row_set.weights) for row_set in row_sets for name in self._resolve(row_set.columns)}
+        found += [(self._sketch_values(name, weights), [name]) for name, weights in sorted(summed)]
+
+        read = self._resolve(name for each in row_sets for name in (*each.columns, *each.factors, each.weights))
+        content = self._sketch_content(read)
+        found.append((content, read))
+        for name in read:
+            found += [(sketch, [name]) for sketch in self._sketch_conditions(name)]
+            column = self._table[name]
+            if len(read) > 1 and len(np.unique(column.values[column.valid])) >= _MIN_DISTINCT:
+                found.append((self._sketch_content([name]), [name]))
+
+        columns: dict[RowSketch, set[str]] = {}
+        for sketch, names in found:
+            columns.setdefault(sketch, set()).update(map(fold_name, self._study.trace_columns(names)))
+
+        study = make_digest(json.dumps(self._study.to_dict()))
+        sketches = tuple(
+            replace(sketch, study=study, columns=tuple(sorted(names))) for sketch, names in columns.items()
+        )
+        return RunSketches(sketches, self._site.digest, make_digest(content.checksums))
+
+    def _sketch_rows(self, row_set: RowSet) -> Iterator[tuple[RowSketch, list[str]]]:
+        """Yield the sketches of the rows in which a query uses each column, and of their groups."""
+        names = self._resolve(row_set.columns)
+        factors = self._resolve(row_set.factors)
+        blanked = [self._find_blanked(name) for name in {*names, *factors} & self._table.variables]
+        subsets = list(self._list_subsets(factors, row_set.rows))
+        selection = make_digest(self._sketch_mask(row_set.selected))
+
+        for name in names:
+            rows = row_set.rows & self._table[name].valid
+            is_defined = np.ones(len(rows), bool)
+            for mask in blanked:
+                if not (mask & rows).any():  # otherwise this sum does not need that variable
+                    is_defined &= ~mask
+            definitions = make_digest(self._sketch_mask(is_defined))
+
+            for kind, subset in subsets:
+                people, checksums = self._sketch_mask(rows & subset)
+                yield RowSketch(kind, people, checksums, self._site.digest, definitions, selection), [name]
+
+    def _list_subsets(self, factors: Sequence[str], rows: Array) -> Iterator[tuple[SketchKind, Array]]:
+        """Yield the rows, each group of them, and what remains without the levels that the run may drop as rare."""
+        yield "rows", rows
+
+        for name in factors:
+            column = self._table[name]
+            levels = np.unique(column.values[rows & column.valid])
+            if len(levels) > _MAX_LEVELS:
+                continue
+
+            in_common_level = np.zeros(len(rows), bool)
+            for level in levels:
+                group = rows & column.valid & (column.values == level)
+                people, _ = self._sketch_mask(group)
+                if people >= self._site.min_rows:
+                    in_common_level |= group
+                    yield "group", group
+            yield "group", in_common_level
+
+    def _sketch_conditions(self, name: str) -> Iterator[RowSketch]:
+        """Sketch the rows that a variable treats alike, if a condition inside it makes an exception of a few people."""
+        has_value = self._table[name].valid
+        for variable in self._study.trace_variables([name]):
+            # A variable may replace a column, so its conditions must see only the variables before it.
+            earlier = self._study.variables[: self._study.variables.index(variable)]
+            table = add_variables(earlier, self._stored)
+
+            for node in walk(variable.expression.tree):
+                is_result = node is variable.expression.tree and fold_name(variable.name) == fold_name(name)
+                if is_result or not isinstance(node, Call) or node.type != "boolean":
+                    continue
+
+                condition = Expression.from_tree(node)
+                holds = _evaluate_condition(condition, table)
+                for exceptions in (holds, ~holds):
+                    if 0 < self._sketch_mask(has_value & exceptions)[0] < self._site.min_rows:
+                        people, checksums = self._sketch_mask(has_value & ~exceptions)
+                        yield RowSketch("group", people, checksums, self._site.digest, make_digest(condition.text))
+
+    def _find_blanked(self, variable: str) -> Array:
+        """Return the mask of the rows in which a variable is NULL, although none of its columns is."""
+        is_blanked: Array = ~self._table[variable].valid
+        for name in self._study.trace_columns([variable]):
+            is_blanked &= self._stored[self._stored.resolve(name)].valid
+        return is_blanked
+
+    def _sketch_mask(self, mask: Array) -> tuple[int, bytes]:
+        key = np.packbits(mask).tobytes()
+        if key not in self._by_mask:
+            self._by_mask[key] = self._site.sketcher.sketch(self._positions[mask])
+        return self._by_mask[key]
+
+    def _sketch_values(self, name: str, weights: str) -> RowSketch:
+        """Sketch the terms of a column's weighted sum. A term of zero is the same as a row that is left out."""
+        column = self._table[name]
+        weight_columns = self._resolve([weights])
+        factors = self._table[weight_columns[0]].to_float64() if weight_columns else np.ones(len(column))
+        with np.errstate(all="ignore"):
+            terms = _to_numbers(column) * factors
+
+        counts = np.abs(terms) > 0
+        people, checksums = self._site.sketcher.sketch(self._positions[counts], terms[counts].view(np.uint64))
+        expressions = [variable.expression.text for variable in self._study.trace_variables([name, *weight_columns])]
+        return RowSketch("values", people, checksums, self._site.digest, make_digest(expressions, weight_columns))
+
+    def _sketch_content(self, names: Sequence[str]) -> RowSketch:
+        sketcher = ContentSketcher(_hash_rows(self._table, names), self._table.persons)
+        people, checksums = sketcher.sketch(np.arange(len(self._table)))
+        criteria = [criterion.expression.text for criterion in self._study.cohort]
+        return RowSketch("content", people, checksums, self._site.digest, make_digest(criteria, names))
+
+    def _resolve(self, names: Iterable[str]) -> list[str]:
+        """Return the table's spelling of those names that it has. The site's name and a model's predictions have none."""
+        table = self._table
+        resolved = {table.target if name == "target" and name not in table else table.resolve(name) for name in names}
+        return sorted(name for name in resolved if name and name in table)
+
+
+def _evaluate_condition(condition: Expression, table: Table) -> Array:
+    variables = [name for name in condition.columns if table.resolve(name) in table.variables]
+    result = evaluate(condition, lambda name: table[table.resolve(name)], len(table), variables=variables)
+    holds: Array = result.valid & (result.values == 1)
+    return holds
+
+
+def _hash_rows(table: Table, names: Sequence[str]) -> Array:
+    """Return a hash of each row's values in some columns, whatever their order."""
+    hashes = np.zeros(len(table), np.uint64)
+    for name in names:
+        with contextlib.suppress(DataError):  # no query reads a column that cannot be parsed
+            bits = _to_numbers(table[name]).view(np.uint64)
+            hashes += hash_integers(bits ^ np.uint64(_hash_text(fold_name(name))))
+    return hashes
+
+
+def _to_numbers(column: Column) -> Array:
+    """Return a float64 for each value that depends on no other row, unlike the index of a category; NaN if it is missing."""
+    numbers = np.full(len(column), np.nan)
+    values = column.values[column.valid]
+    if column.kind == "string":
+        values = np.array([_hash_text(text) for text in column.categories], np.float64)[values]
+    numbers[column.valid] = values + 0.0  # -0.0 becomes 0.0
+    return numbers
+
+
+def _hash_text(text: str) -> int:
+    return zlib.crc32(text.encode(errors="replace"))
