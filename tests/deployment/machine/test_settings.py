@@ -56,7 +56,10 @@ def test_node_template_shows_defaults() -> None:
     settings = parse(NodeSettings, template_node(), PATH)
     assert replace(settings, policy=Policy()) == NodeSettings()
     assert replace(settings.policy, protocols=(), learners=()) == Policy(
-        published_only=True, trust_hub=False, check_every_delta=True, disclosure=DisclosureRules()
+        published_only=True,
+        trust_hub=False,
+        check_every_delta=True,
+        disclosure=DisclosureRules(max_parameters_per_row=0.33),
     )
 
 

@@ -30,7 +30,7 @@ from hansa.core.disclosure.outline import (
     is_allowed_column,
     outline_round,
 )
-from hansa.core.disclosure.rules import MIN_ROWS_ONLY, Criteria, DisclosureRules
+from hansa.core.disclosure.rules import MIN_ROWS_ONLY, NEW_NODE_RULES, Criteria, DisclosureRules
 from hansa.core.disclosure.study_supports import Sites
 from hansa.core.disclosure.supports import DisclosureError, FilteredSource, RowSource, Source, Subset, Sums, Support
 from hansa.core.disclosure.tallies import count_people
@@ -317,7 +317,7 @@ class OutputChecker:
                     )
 
 
-NEW_NODE_CHECKER: Final = OutputChecker(5, DisclosureRules(), min_parties=2)
+NEW_NODE_CHECKER: Final = OutputChecker(5, NEW_NODE_RULES, min_parties=2)
 """The checker of a node whose owner has not changed its policy."""
 
 

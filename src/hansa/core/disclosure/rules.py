@@ -32,7 +32,8 @@ class DisclosureRules:
         scope: whose rows the rules count. ``"pooled"`` counts those of all sites in a secure sum, and so trusts the server,
             which sees the small counts and reports the outcome. ``"site"`` counts only this site's, and trusts no one.
         min_site_rows: a site with fewer rows adds nothing to an exact query; 0 for no limit.
-        max_parameters_per_row: the largest number of a model's parameters per row; 0 for no limit.
+        max_parameters_per_row: the largest number of a model's parameters per row, and of the terms that a plan derives
+            from one column; 0 for no limit.
         max_levels: the largest number of levels of a categorical column; 0 for no limit.
         max_levels_per_row: the largest number of levels or bins per row; 0 for no limit.
         hide_empty_cells: whether an empty cell always looks like a small one. Otherwise it does so only in a table that has
@@ -108,6 +109,9 @@ class DisclosureRules:
             if not (math.isfinite(limit) and limit >= 0):
                 raise ConfigError(f"{name} must be 0 (no limit) or more, not {limit:g}")
 
+
+NEW_NODE_RULES: Final = DisclosureRules(max_parameters_per_row=0.33)
+"""The rules of a new node. The check of leverage lets it allow larger models than a node of 0.4.0, which keeps its limit."""
 
 MIN_ROWS_ONLY: Final = DisclosureRules(
     min_site_rows=0,

@@ -48,7 +48,8 @@ HOME_FORMAT: Final = "hansa.home/1"
 NODE_HOME_FORMAT: Final = "hansa.home/2"
 """The format of a home with an edition of the policy's defaults. Earlier releases would ignore those, so they reject it."""
 _FIRST_DEFAULTS: Final = "0.3"
-_CURRENT_DEFAULTS: Final = "0.4"
+_STRICTEST_DEFAULTS: Final = "0.4"
+_CURRENT_DEFAULTS: Final = "0.5"
 _RENEW_AT: Final = 2 / 3
 """The share of its lifetime after which a certificate is renewed."""
 
@@ -279,7 +280,7 @@ class _Hub(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
 
     addresses: tuple[str, ...]
     invitation: str = ""
-    defaults: Literal["", "0.4"] = ""
+    defaults: Literal["", "0.4", "0.5"] = ""
 
 
 def _read_hub(home: Path) -> _Hub:
@@ -291,7 +292,7 @@ def _read_hub(home: Path) -> _Hub:
         raise StoreError(f"{file} is damaged ({error}); restore it from its backup") from None
 
     if not hub.defaults and read_folder_format(home / _FOLDER) == NODE_HOME_FORMAT:
-        return msgspec.structs.replace(hub, defaults=_CURRENT_DEFAULTS)
+        return msgspec.structs.replace(hub, defaults=_STRICTEST_DEFAULTS)
     return hub
 
 

@@ -55,7 +55,7 @@ def test_new_home_has_the_safe_defaults(home, text):
     assert (policy.trust_hub, policy.published_constructions_only, policy.disclosure) == (
         False,
         True,
-        DisclosureRules(),
+        DisclosureRules(max_parameters_per_row=0.33),
     )
 
 
@@ -68,10 +68,11 @@ def test_written_value_wins_in_either_spelling(home):
 def test_old_home_keeps_its_defaults_until_it_opts_in(old_home):
     Credentials.load(old_home, time.time()).joined_by("2a")
     assert load(old_home).policy == Policy()
-    assert load(old_home, '[policy]\ndefaults = "0.4"\n').policy == SAFE_POLICY
+    assert load(old_home, '[policy]\ndefaults = "0.5"\n').policy == SAFE_POLICY
+    assert load(old_home, '[policy]\ndefaults = "0.4"\n').policy.disclosure.max_parameters_per_row == 0.1
 
 
-@pytest.mark.parametrize("value", ['"0.5"', "0.4", '["0.4"]'])
+@pytest.mark.parametrize("value", ['"0.6"', "0.4", '["0.4"]'])
 def test_unknown_edition_is_an_error(home, value):
     with pytest.raises(ConfigError, match=r'line 2: \[policy\] defaults must be "0.3" or "0.4"'):
         load(home, f"[policy]\ndefaults = {value}\n")
@@ -85,10 +86,12 @@ def test_edition_survives_a_new_invitation_and_a_restore(home, tmp_path):
     assert load(tmp_path / "restored").policy == SAFE_POLICY
 
 
-@pytest.mark.parametrize("lose", [remove_edition, lambda home: (home / "identity/format").unlink()])
-def test_edition_survives_the_loss_of_one_record(home, lose):
+@pytest.mark.parametrize(
+    ("lose", "limit"), [(remove_edition, 0.1), (lambda home: (home / "identity/format").unlink(), 0.33)]
+)
+def test_edition_survives_the_loss_of_one_record(home, lose, limit):
     lose(home)
-    assert load(home).policy == SAFE_POLICY
+    assert load(home).policy == replace(SAFE_POLICY, disclosure=DisclosureRules(max_parameters_per_row=limit))
 
 
 def test_missing_record_is_an_error_that_names_its_file(home):

@@ -13,21 +13,18 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from hansa.config import schema
-from hansa.core.disclosure import DisclosureRules
+from hansa.core.disclosure.rules import NEW_NODE_RULES
 from hansa.deployment.guard.policy.table import Policy
 
+_SINCE_0_4: Final = {"trust_hub": False, "published_constructions_only": True, "check_every_delta": True}
 EDITIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     "0.3": {},
-    "0.4": {
-        "trust_hub": False,
-        "published_constructions_only": True,
-        "check_every_delta": True,
-        "disclosure": {},  # an empty table switches on every rule of the output checker
-    },
+    "0.4": {**_SINCE_0_4, "disclosure": {}},  # an empty table switches on every rule of the output checker
+    "0.5": {**_SINCE_0_4, "disclosure": {"max_parameters_per_row": NEW_NODE_RULES.max_parameters_per_row}},
 }
 """The settings that each edition adds to a ``[policy]`` table that lacks them, as TOML would give them."""
 
-SAFE_POLICY: Final = Policy(**{**EDITIONS["0.4"], "disclosure": DisclosureRules()})
+SAFE_POLICY: Final = Policy(**{**EDITIONS["0.5"], "disclosure": NEW_NODE_RULES})
 """The policy of a new node whose file sets nothing."""
 
 
@@ -50,5 +47,7 @@ def fill_defaults(policy: Mapping[str, Any], home_edition: str, note: schema.Not
         return filled
 
     for setting, value in EDITIONS[edition].items():
-        filled.setdefault(setting, value)
+        written = filled.setdefault(setting, value)
+        if isinstance(value, Mapping) and isinstance(written, Mapping):
+            filled[setting] = {**value, **written}
     return filled

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from hansa.core.disclosure import DisclosureRules
-from hansa.core.disclosure.rules import MIN_ROWS_ONLY
+from hansa.core.disclosure.rules import MIN_ROWS_ONLY, NEW_NODE_RULES
 from hansa.privacy import phrases
 
 if TYPE_CHECKING:
@@ -38,7 +38,11 @@ def apply_profile(profile: str, rules: DisclosureRules) -> DisclosureRules:
     if profile != "trusted":
         return rules
 
-    unchanged = [name for name in _BEYOND_COUNTS if getattr(rules, name) == getattr(_CHECKED, name)]
+    unchanged = [
+        name
+        for name in _BEYOND_COUNTS
+        if getattr(rules, name) in (getattr(_CHECKED, name), getattr(NEW_NODE_RULES, name))
+    ]
     return replace(rules, **{name: getattr(MIN_ROWS_ONLY, name) for name in unchanged})
 
 
