@@ -249,6 +249,12 @@ async def _answer_question(limits: Limits, me: Party, server: str, question: Que
     digest = bind_to_call(question) if is_secure else b""
     name, _ = key
     numbers = limits.query_numbers[key]
+
+    # A query has two ranges of numbers. Only a new attempt, which may follow an upgrade, can change to the other one.
+    last_number, agreement = _get_state(me).answered.get(f"query {name}", (question.round, me.agreement))
+    if agreement == me.agreement and last_number not in numbers:
+        await _refuse(me, server, question.round, "the driver asks more queries than the plan declares")
+
     if not await claim_number(me, server, f"query {name}", question.round, numbers, digest, may_restart=True):
         return
 

@@ -128,7 +128,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.control.standby/1", {"run": RUN, "attempt": 1, "waiting": True}),
         ("hansa.control.start-with-schema/1", {"run": RUN, "attempt": 1, "roles": {"client": ["hospital-a"]}, "addresses": {},
                                                "shape": None, "epochs": {}, "others": {}, "schema": SCHEMA}),
-        ("hansa.control.start-with-schema/2", {"run": RUN, "attempt": 1, "roles": {"client": ["hospital-a"]}, "addresses": {},
+        ("hansa.control.start-with-schema/2", {"run": RUN, "attempt": 2, "roles": {"client": ["hospital-a"]}, "addresses": {},
                                                "shape": None, "epochs": {}, "others": {}, "schema": SCHEMA}),
         ("hansa.control.absences/1", {"run": RUN, "attempt": 1, "offline": ["hospital-b"], "gone": [], "round": 3}),
         ("hansa.control.recall/1", {"names": ["hospital-b"]}),
