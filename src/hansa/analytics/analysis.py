@@ -47,6 +47,9 @@ from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.footprints import Footprint, derive_key
 from hansa.analytics.disclosure.near_sums import Outcome, round_near_sums
 from hansa.analytics.disclosure.output_checks import POSITION, PublicState
+from hansa.analytics.inference.model_output import (
+    drop_exact,
+)
 from hansa.analytics.noise import Noise
 from hansa.analytics.query import Answer, Query, State, Sums
 from hansa.analytics.rounds import party, server
@@ -316,7 +319,7 @@ class Analysis(Protocol):
         stored_columns = tuple(name for name in columns if name != SITE)
 
         has_other_answers = isinstance(self._query, CompoundQuery) and self._query.has_independent_parts
-        per_site = SITE in columns and not has_other_answers
+        per_site = SITE in columns and not has_other_answers and not self.query.adjusts_for_site
         return dataclasses.replace(self._outline_first_round(aggregation), columns=stored_columns, per_site=per_site)
 
     def _outline_first_round(self, aggregation: Aggregation[Any, Any]) -> Outline:
@@ -440,6 +443,7 @@ class Analysis(Protocol):
         else:
             outcome, parties = await self._run_rounds(aggregation, me, setup, quorum)
 
+        outcome = outcome._replace(answer=drop_exact(outcome.answer))
         answer, footprints = round_near_sums(outcome, self.min_rows, earlier or ())
         return Outcome(_qualify_answer(answer, aggregation, dropouts=len(clients) - len(parties)), footprints)
 

@@ -159,6 +159,11 @@ class Query(ABC):
         """Whether even the pooled sums reveal values of single rows, so that a node must allow ``min_rows = 1``."""
         return False
 
+    @property
+    def adjusts_for_site(self) -> bool:
+        """Whether the query reads the site only as a term of a model, which it hides unless every site allows it."""
+        return False
+
     def reach(self, state: State) -> float | None:
         """Return the L2 sensitivity of a party's sums in a round to one row, or None if it is unbounded.
 

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from hansa.analytics import row_cache
 from hansa.analytics.spelling_rules import SpellingRule, choose_rule, find_other_spellings, holds_flags, make_key
+from hansa.core.disclosure import OutputChecker
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.table import Attrition, Column, ColumnError, Reading, StudyOutline
@@ -180,6 +181,17 @@ class Table:
         """How the columns have been read so far."""
         weighted = self.weights is not None
         return Reading(self._names_read, self._orders, weighted)
+
+    @property
+    def checker(self) -> OutputChecker | None:
+        """The site's own output checker; None if it has no rules of its own."""
+        return self._shard.output_checker
+
+    def excuse_site_term(self) -> None:
+        """Record that the site was read only to adjust a model for it. If the policy allows that, it is no output per site."""
+        checker = self.checker
+        if checker is not None and checker.allows_site_terms and not checker.allows_per_site_output:
+            self._names_read.discard(SITE)
 
     def is_target(self, name: str) -> bool:
         """Return whether ``name`` denotes the source's target."""

@@ -32,6 +32,7 @@ from hansa.analytics.disclosure.declarations import (
     find_counted_values,
     read_variables,
 )
+from hansa.analytics.disclosure.flags import find_revealing_correlations
 from hansa.analytics.disclosure.leverage_checks import Leverage
 from hansa.analytics.noise import Estimates, Noise, add_uncertainty
 from hansa.analytics.options import Groupable, Weightable
@@ -45,6 +46,7 @@ from hansa.analytics.query import (
     declare_table,
     flag_dates,
     format_date,
+    get_min_rows,
     get_suppressed,
     get_weighted,
     get_weights,
@@ -526,10 +528,19 @@ class Correlation(CrossProducts):
             if not _is_second_pass(state):
                 return {"mean": total["sum"] / weight}
             correlation = _correlate_pairs(total, weight, state["mean"])
+            shift = total["sum"] / weight
+            variance = total["squares"] / weight - shift**2
 
         remarks = list_weight_remarks("weight" in total)
         if get_suppressed(total, "variation", ()).any():  # the parties sent zeros, so those entries are NaN
             remarks.append(_NEARLY_CONSTANT)
+
+        means = state["mean"][:, None] + shift
+        is_revealing = find_revealing_correlations(correlation, weight, means, variance, get_min_rows(total))
+        correlation[is_revealing] = np.nan
+        if is_revealing.any():
+            flags = ", ".join(name for name, row in zip(self.columns, is_revealing, strict=True) if row.any())
+            remarks.append(f"Correlations among {flags} are hidden where they would give a count below min_rows.")
 
         have_pairs_different_rows = NOISY not in total and np.ptp(np.rint(total["count"])) != 0
         if have_pairs_different_rows:

@@ -54,11 +54,13 @@ from hansa.analytics.inference import (
     partial_likelihood,
     proportional_hazards,
 )
+from hansa.analytics.inference.checked_model import CheckedModel
 from hansa.analytics.inference.coefficients import Estimates, describe_ridge
 from hansa.analytics.inference.design_matrix import RegressionQuery, describe_errors, flag_weights
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.inference.follow_up import FollowUpColumns, normalize_strata
 from hansa.analytics.inference.follow_up_checks import CoveredRows, declare_events, declare_follow_up
+from hansa.analytics.inference.model_cells import list_penalties
 from hansa.analytics.query import (
     CURRENT_PARTIES,
     Answer,
@@ -87,7 +89,7 @@ THREAT_MODEL: Final = ThreatModel(
     " though not whose they are. Nodes merge the times of a grid until each has ``min_rows`` events, but fewer rows may be"
     " censored between two of them. The parties then also receive the times that have an event and which of them are tied,"
     " and with ``robust`` each risk set's hazard and mean covariates, from which they can recover rows as the server can.",
-    extends="hansa.analytics.factors.query",
+    extends="hansa.analytics.inference.checked_model",
     only_if={
         "With strata by": lambda run: run.component._is_by_site,
         ("Without strata", "Two consecutive", "Nodes merge", "The parties then"): lambda run: (
@@ -120,7 +122,7 @@ def _get_phase(state: State) -> _Phase:
 
 @final
 @dataclass(frozen=True)
-class Cox(RegressionQuery):
+class Cox(CheckedModel):
     """Cox proportional hazards regression: the hazard ratios of the pooled fit, and a test of proportional hazards.
 
     With ``strata="site"``, each site has its own baseline hazard. The fit then uses the exact times although none leaves
@@ -253,6 +255,9 @@ class Cox(RegressionQuery):
         """Return the rows that the query covers, with their times as the model sees them."""
         covered = self._read_rows(table, design)
         return covered._replace(follow_up=cox_grid.round_to_grid(self.grid, covered.follow_up))
+
+    def _find_events(self, table: Table, design: Design, lowest: float) -> Array:
+        return self._read_rows_on_grid(table, design).follow_up.died
 
     def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
         """Return the shapes of the current phase's sums."""
@@ -497,7 +502,7 @@ class Cox(RegressionQuery):
             state = {**state, "null likelihood": derivatives["likelihood"]}
 
         # The ridge penalty is defined on the columns' own scales and weights, whereas the fit is standardized.
-        penalties = self.ridge / state["scale"] ** 2 / state["unit"]
+        penalties = self.ridge / state["scale"] ** 2 / state["unit"] + list_penalties(state, names)
         with np.errstate(all="ignore"):
             penalized = newton.penalize(derivatives, state["at"], penalties)
         return newton.step(state, penalized, names, may_diverge=not self.ridge)

@@ -19,7 +19,14 @@ from typing import Final, final
 from msgspec.structs import replace
 
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
+from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.formulas.parser import name_term
+from hansa.analytics.inference.model_output import (
+    LAST_DIGITS,
+    get_exact,
+    is_rounded,
+    list_shown,
+)
 from hansa.analytics.inference.refitting import Refittable
 from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import Answer, Query
@@ -64,6 +71,8 @@ class NestedModels(CompoundQuery):
         columns = {name: [result[name] for result in results] for name in results[0]}
         remarks = [remark for test in tests for remark in self._describe_test(test)]
         table = Answer.of(tests, columns, remarks=remarks)
+        if is_rounded(full):
+            table = round_answer(table, LAST_DIGITS)
         return replace(full, tables={**full.tables, "likelihood ratio tests": table})
 
     def _describe_test(self, test: str) -> list[str]:
@@ -85,15 +94,20 @@ def _is_nested(smaller: Answer, full: Answer) -> bool:
 
 def _compare(full: Answer, outcomes: Outcomes, part: str) -> dict[str, float]:
     """Return the test of a smaller model. One that has no coefficient was not fitted, since it is the null model."""
+    exact = get_exact(full)
+    smaller_likelihood = exact.notes.get("null_log_likelihood", math.nan)
+    smaller_names = []
     if part in outcomes:
-        smaller_likelihood = outcomes[part].notes.get("log_likelihood", math.nan)
-        dof = len(full.rows) - len(outcomes[part].rows)
-        if not _is_nested(outcomes[part], full):
+        smaller = get_exact(outcomes[part])
+        smaller_likelihood = smaller.notes.get("log_likelihood", math.nan)
+        smaller_names = smaller.rows
+        if not _is_nested(smaller, exact):
             smaller_likelihood = math.nan
-    else:
-        smaller_likelihood = full.notes.get("null_log_likelihood", math.nan)
-        dof = len(full.rows)
 
     # A linear model that fits perfectly has no finite log-likelihood.
-    statistic = 2 * (full.notes.get("log_likelihood", math.nan) - smaller_likelihood)
-    return run_chi_squared_test(0.0 if statistic < 0 else statistic, dof)
+    statistic = 2 * (exact.notes.get("log_likelihood", math.nan) - smaller_likelihood)
+    result = run_chi_squared_test(0.0 if statistic < 0 else statistic, len(exact.rows) - len(smaller_names))
+
+    # The test of a hidden coefficient would tell as much as the coefficient.
+    is_shown = set(exact.rows) <= {*smaller_names, *list_shown(full)}
+    return result if is_shown else dict.fromkeys(result, math.nan)

@@ -35,9 +35,11 @@ from hansa.analytics.factors.labels import Label
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference import events, families, firth, newton
+from hansa.analytics.inference.checked_model import CheckedModel
 from hansa.analytics.inference.coefficients import Estimates, describe_ridge, estimate_residual_rounding
-from hansa.analytics.inference.design_matrix import RegressionQuery, describe_errors, flag_weights
+from hansa.analytics.inference.design_matrix import describe_errors, flag_weights
 from hansa.analytics.inference.events import EventValue
+from hansa.analytics.inference.model_cells import list_penalties
 from hansa.analytics.query import Answer, State, Sums, require_rows
 from hansa.analytics.table import TARGET, Table
 from hansa.analytics.wide_sums import (
@@ -59,7 +61,7 @@ THREAT_MODEL: Final = ThreatModel(
     " each column's pooled mean and standard deviation, and every step's coefficients and log-likelihood. With"
     " ``firth``, the server also sees the sums of the products of any three columns, and the parties receive each step's"
     " Hessian.",
-    extends="hansa.analytics.factors.query",
+    extends="hansa.analytics.inference.checked_model",
     only_if={"With ``firth``": lambda run: run.component.firth},
 )
 
@@ -85,7 +87,7 @@ _OFFSET: Final = -1
 
 @final
 @dataclass(frozen=True)
-class Regression(RegressionQuery):
+class Regression(CheckedModel):
     """Linear, logistic or Poisson regression, with the coefficients of the pooled fit.
 
     Rows with a missing value are excluded. The source's weights count as frequencies unless ``robust`` is set.
@@ -316,7 +318,7 @@ class Regression(RegressionQuery):
             return self._step_null_model(state, total, names)
 
         may_diverge = self.family != "linear" and not self.ridge and not self.firth
-        penalized = self._penalize(state, total)
+        penalized = self._penalize(state, total, names)
         result = newton.step_within(self._free, state, penalized, names, may_diverge=may_diverge)
         if isinstance(result, newton.Maximum):
             return self._report(design, state, total, result)
@@ -335,12 +337,13 @@ class Regression(RegressionQuery):
         response_scale = state["scale"][_RESPONSE] if self.family == "poisson" else 1.0
         return float(state["unit"] * response_scale)
 
-    def _penalize(self, state: State, total: Sums) -> Sums:
+    def _penalize(self, state: State, total: Sums, names: Sequence[str]) -> Sums:
         """Return the log-likelihood and its derivatives with the penalty, on the scale of the parties' sums."""
         if self.firth and state["steps"]:
             return firth.penalize(total, self._free, float(state["unit"]))
 
         penalties = self.ridge / state["scale"][_COVARIATES] ** 2 / self._get_multiplier(state)
+        penalties += list_penalties(state, names[1:])
         return newton.penalize(total, state["at"], np.append(0.0, penalties))  # the intercept has none
 
     def _invert_information(self, total: Sums) -> Array | None:

@@ -14,11 +14,12 @@ from typing import ClassVar, final
 
 import numpy as np
 
+from hansa.analytics.disclosure.flags import find_flag_share, has_small_count
 from hansa.analytics.factors.labels import Label, format_level, normalize_labels
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
 from hansa.analytics.options import Weightable
 from hansa.analytics.p_values import import_scipy_stats
-from hansa.analytics.query import Answer, State, Sums
+from hansa.analytics.query import Answer, State, Sums, get_min_rows
 from hansa.analytics.table import Table
 from hansa.analytics.wide_sums import MOMENTS_SHAPE, decode_moments, encode_moments
 from hansa.config.aliases import accepts_former_spellings
@@ -125,8 +126,29 @@ class GroupComparison(Weightable, FactorQuery):
         if has_two_groups and len(self.groups) > 2:
             remarks.append("Two groups are left, so the test is Welch's t-test.")
 
+        is_hidden = _find_revealing_means(count, mean, squares, get_min_rows(total))
+        if is_hidden.any():
+            mean, deviation = np.where(is_hidden, np.nan, [mean, deviation])
+            notes = dict.fromkeys(notes, np.nan)
+            remarks.append(
+                f"Some means of {self.column} and the test are hidden, because they give a count below min_rows."
+            )
+
         columns = {"count": count.tolist(), "mean": mean.tolist(), "deviation": deviation.tolist()}
         return Answer.of([f"{self.by} {format_level(level)}" for level in levels], columns, notes, remarks=remarks)
+
+
+def _find_revealing_means(count: Array, mean: Array, squares: Array, min_rows: int) -> Array:
+    """Return the mask of the groups in which few rows have one value of a flag, and of another that hides a single one."""
+    with np.errstate(divide="ignore", invalid="ignore"):
+        shares = np.array(list(map(find_flag_share, mean, squares / count)))
+    cells = count[:, None] * np.column_stack([shares, 1 - shares])
+
+    is_flag = (np.isfinite(shares) | (squares == 0)).all()
+    is_hidden = np.array([is_flag and has_small_count(group, min_rows) for group in cells])
+    if is_hidden.sum() == 1:
+        is_hidden[np.where(is_hidden, np.inf, count).argmin()] = True
+    return is_hidden
 
 
 def run_welch_test(count: Array, mean: Array, squares: Array) -> dict[str, float]:

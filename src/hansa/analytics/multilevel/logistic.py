@@ -27,6 +27,7 @@ from typing import Final
 import numpy as np
 
 from hansa.analytics.inference import newton
+from hansa.analytics.inference.model_cells import list_penalties
 from hansa.analytics.multilevel.estimates import MixedFit, Sample
 from hansa.analytics.query import State, Sums
 from hansa.core.tensor import Array
@@ -170,7 +171,9 @@ def advance(state: State, total: Sums, sample: Sample, names: Sequence[str]) -> 
     if state["decrement"] < _NEAR_MAXIMUM:
         state = {**state, "likelihood": np.array(-np.inf)}
 
-    result = newton.step(state, _limit_step(_convert_to_t(total, unit, t)), [*names, "(site variance)"])
+    parameters = [*names, "(site variance)"]
+    penalized = newton.penalize(_convert_to_t(total, unit, t), state["at"], list_penalties(state, parameters))
+    result = newton.step(state, _limit_step(penalized), parameters)
     if not isinstance(result, newton.Maximum):
         return result
     return _build_fit(result, unit)

@@ -19,9 +19,16 @@ from msgspec.structs import replace
 
 from hansa.analytics.compound.groups import PerSite, count_rows_used, list_groups
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
+from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.coefficients import add_ratios
 from hansa.analytics.inference.cox import Cox
+from hansa.analytics.inference.model_output import (
+    LAST_DIGITS,
+    get_exact,
+    is_rounded,
+    list_shown,
+)
 from hansa.analytics.inference.newton import INTERCEPT
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.multilevel import pooling
@@ -150,8 +157,9 @@ class MetaAnalysis(CompoundQuery):
                 continue
 
             answer = outcomes[label]
-            assert isinstance(answer.fit, Fit)
-            fits.append(_SiteFit(site, answer, answer.fit, self._regression.list_reference_levels(answer.fit)))
+            fit = get_exact(answer).fit
+            assert isinstance(fit, Fit)
+            fits.append(_SiteFit(site, answer, fit, self._regression.list_reference_levels(fit)))
 
         return fits, remarks + _merge_remarks(fits)
 
@@ -200,6 +208,10 @@ class MetaAnalysis(CompoundQuery):
             name = next((name for name in site_fit.fit.names if coding.key(name) == coding.key(term)), None)
             if name is None:
                 reason = "its fit lacks that term, as it does if a level has too few rows"
+            elif name not in list_shown(site_fit.answer):
+                reason = (
+                    "a level has too few people with or without the outcome there, which can bias the pooled estimate"
+                )
             elif not 0 < site_fit.answer["standard_error"][name] < math.inf:
                 reason = "its estimate has no standard error"
             else:
@@ -208,7 +220,7 @@ class MetaAnalysis(CompoundQuery):
             if reason or name is None:
                 remarks.append(f"The site {site_fit.site} is left out for {term}, because {reason}.")
             else:
-                row = {column: site_fit.answer[column][name] for column in _WALD_COLUMNS}
+                row = {column: get_exact(site_fit.answer)[column][name] for column in _WALD_COLUMNS}
                 rows[site_fit.site] = row | {
                     "rows": site_fit.answer.notes.get("rows", count_rows_used(site_fit.answer))
                 }
@@ -219,7 +231,11 @@ class MetaAnalysis(CompoundQuery):
 
         model = self._regression
         ratio = "hazard_ratio" if isinstance(model, Cox) else _RATIO_BY_FAMILY.get(model.family, "")
-        return _tabulate(term, rows, ratio).with_remarks(*remarks)
+        table = _tabulate(term, rows, ratio).with_remarks(*remarks)
+
+        # The pooled estimates and the weights would restore the digits of a single rounded site.
+        has_rounded_site = any(is_rounded(site_fit.answer) for site_fit in fits if site_fit.site in rows)
+        return round_answer(table, LAST_DIGITS) if has_rounded_site else table
 
 
 def _choose_references(fits: Sequence[_SiteFit]) -> dict[str, str]:

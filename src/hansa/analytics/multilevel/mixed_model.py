@@ -47,7 +47,7 @@ THREAT_MODEL: Final = ThreatModel(
     " or in a logistic model its number of events. The sums carry no names, but a site's size usually identifies it. A site"
     " with fewer than ``min_rows`` complete rows therefore takes no part. The parties receive the pooled means and standard"
     " deviations, and the parameters of every step.",
-    extends="hansa.analytics.factors.query",
+    extends="hansa.analytics.inference.checked_model",
 )
 
 _ROWS_PER_COEFFICIENT: Final = 10

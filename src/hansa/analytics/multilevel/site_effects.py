@@ -16,8 +16,14 @@ from msgspec.structs import replace
 from hansa.analytics.compound.groups import Group, list_groups
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.disclosure.declarations import declare_complete_rows, read_variables
+from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.fit import Fit
-from hansa.analytics.inference.design_matrix import RegressionQuery
+from hansa.analytics.inference.checked_model import CheckedModel
+from hansa.analytics.inference.model_output import (
+    LAST_DIGITS,
+    get_exact,
+    is_rounded,
+)
 from hansa.analytics.multilevel import linear, logistic
 from hansa.analytics.multilevel.estimates import RESIDUAL_VARIANCE, SITE_VARIANCE, VARIANCE_COMPONENTS
 from hansa.analytics.p_values import tabulate_coefficients
@@ -40,7 +46,7 @@ _PREDICTOR: Final = "@linear predictor"
 _COLUMNS: Final = (_OUTCOME, _PREDICTOR)
 
 
-class RandomInterceptModel(RegressionQuery):
+class RandomInterceptModel(CheckedModel):
     """What the prediction of site effects needs of a mixed model, beyond its linear predictor."""
 
     family: str
@@ -128,7 +134,7 @@ class WithSiteEffects(CompoundQuery):
         if _MODEL not in outcomes:
             return {_MODEL: None}
 
-        answer = outcomes[_MODEL]
+        answer = get_exact(outcomes[_MODEL])
         variances = answer.tables[VARIANCE_COMPONENTS]["estimate"]
         assert isinstance(answer.fit, Fit)
         return {
@@ -161,4 +167,6 @@ class WithSiteEffects(CompoundQuery):
 
         answer = outcomes[_MODEL]
         table = Answer.of(outcomes.sites, columns, remarks=remarks)
+        if is_rounded(answer):
+            table = round_answer(table, LAST_DIGITS)
         return replace(answer, tables={**answer.tables, "site effects": table})

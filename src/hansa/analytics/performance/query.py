@@ -17,6 +17,7 @@ from typing import ClassVar, Final, Literal, NamedTuple, final
 import numpy as np
 
 from hansa.analytics.disclosure.declarations import declare_products
+from hansa.analytics.disclosure.flags import has_small_count
 from hansa.analytics.inference import events, newton
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.options import Groupable, Weightable
@@ -43,7 +44,7 @@ THREAT_MODEL: Final = ThreatModel(
 _MAX_BANDS: Final = 100
 _MIN_LOCAL_ROWS: Final = 20
 """As in a regression, a party whose sums are visible needs 10 rows for each of the calibration line's coefficients."""
-_RESULTS: Final = ("summary", "event", "auc", "correlation", "band edges", "band table")
+_RESULTS: Final = ("small cell", "summary", "event", "auc", "correlation", "band edges", "band table")
 """The entries of the state that are kept for the answer."""
 _VALID_VALUES: Final = {
     "logistic": ("0 or 1", "between 0 and 1"),
@@ -363,6 +364,11 @@ class Performance(Groupable, Weightable):
                 f" by {calibration_fit.EPSILON:.0e}."
             )
         remarks += self._describe_undefined(summary, measures)
+        if "small cell" in state:
+            measures |= dict.fromkeys(("auc", "auc_standard_error", "brier", "calibration_slope"), math.nan)
+            remarks.append(
+                "The predictions have two values, so the measures that give a count below min_rows are hidden."
+            )
 
         columns = {name: [value] for name, value in measures.items()}
         tables = {"calibration": bands.tabulate(state, self._is_logistic)}
@@ -401,7 +407,14 @@ def _advance_auc(state: State, total: Sums) -> State:
     """Return the next state of the search, or the AUC once it has ended."""
     (bins,) = search.read_histograms(state, total)
     edges = bins.refine("between groups", get_min_rows(total))
-    return search.advance(state, [edges]) or {"auc": np.array(compute_auc(bins))}
+    if next_state := search.advance(state, [edges]):
+        return next_state
+
+    # The AUC of a prediction with two values is the mean of its sensitivity and specificity, and so gives their counts.
+    result = {"auc": np.array(compute_auc(bins))}
+    if np.count_nonzero(bins.rows) == 2 and has_small_count(bins.counts, get_min_rows(total)):
+        result["small cell"] = np.ones(())
+    return result
 
 
 def _measure_probabilities(summary: _Summary, auc: AUC) -> dict[str, float]:

@@ -101,7 +101,7 @@ def compute_tallies(setup: QuerySetup, data: PartyRows, state: PublicState) -> R
 
     requested = setup.list_requested(state)
     tallies = _sum_products(setup, data, state, table) if select_designs(requested) else checker.tally(requested, table)
-    checker = _check_columns(setup, data, table)
+    checker = _check_columns(setup, data, state, table)
     if setup.has_roll_call(state):
         tallies[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
     return ReleasedSums({FLAGS: checker.criteria.to_flags(), **tallies})
@@ -189,7 +189,7 @@ def require_allowed(setup: QuerySetup, data: PartyRows, state: PublicState) -> N
     table = open_table(setup, data, state).without_rows()
     setup.query.check(table)
 
-    checker = _check_columns(setup, data, table)
+    checker = _check_columns(setup, data, state, table)
     checker.require_allowed(setup.outline(state))
     if state.findings:
         checker.require_allowed_findings(setup.list_supports(state), state.findings)
@@ -206,7 +206,7 @@ def _sum_products(setup: QuerySetup, data: PartyRows, state: PublicState, table:
     supports = setup.list_supports(state)
     products = {design.name: design.sum_products(table, state.findings) for design in select_designs(supports)}
 
-    checker = _check_columns(setup, data, table)
+    checker = _check_columns(setup, data, state, table)
     checker.require_allowed_findings(supports, state.findings)
     if checker.judges_locally(supports, table):
         return {name: np.zeros_like(values) for name, values in products.items()}
@@ -219,7 +219,7 @@ def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dic
     state = round.state
     query = setup.query
     sums = dict(query.sums(table, state.query))
-    checker = _check_columns(setup, data, table)  # a later round may read other columns than the first
+    checker = _check_columns(setup, data, state, table)  # a later round may read other columns than the first
 
     # An optional sum that this party omits counts as zero. Under noise, none is sent.
     for name, shape in query.optional_shapes(state.query).items():
@@ -261,12 +261,15 @@ def _compute_footprints(
     return layout.compute_sums(table, data.key if trusts_server else None, min_people)
 
 
-def _check_columns(setup: QuerySetup, data: PartyRows, table: Table) -> OutputChecker:
+def _check_columns(setup: QuerySetup, data: PartyRows, state: PublicState, table: Table) -> OutputChecker:
     """Check that the policy offers the columns read so far, and return the checker for sums that rest on them.
 
     Raises:
         DisclosureRefusal: it does not offer one, or allows no output per site.
     """
+    if state.peers_have_0_5 and setup.query.adjusts_for_site:  # an older server would show the sites' terms
+        table.excuse_site_term()
+
     checker = get_checker(data.shard, setup.min_rows)
     columns = data.list_columns_read(table)
     checker.require_allowed_columns(columns - {SITE})

@@ -78,6 +78,13 @@ class ModelVariable:
         score = np.clip(mean, self.clip, 1 - self.clip)
         return np.where(np.isnan(response + score), np.nan, self._weigh(response == 1, score))
 
+    def compute_weights(self, table: Table, regression: Regression, fit: Fit) -> Array:
+        """Return the variable for use as sample weights, which adjust for site without showing any site's value."""
+        weights = self.compute(table, regression, fit)
+        if regression.adjusts_for_site:
+            table.excuse_site_term()
+        return weights
+
     def _weigh(self, is_treated: Array, score: Array) -> Array:
         """Return the target population's density at each score, over the probability of the row's own treatment."""
         if self.value == "overlap":

@@ -17,6 +17,9 @@ from hansa.analytics.compound.groups import count_rows_used
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.balance import Balance
+from hansa.analytics.inference.model_output import (
+    get_exact,
+)
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.studies.predictions import ModelVariable
@@ -109,7 +112,7 @@ class Study(CompoundQuery):
         for name in self.analyses:
             models = self._list_models(name)
             if all(model in outcomes.answers for model in models):
-                parts[name] = {model: outcomes[model].fit for model in models}
+                parts[name] = {model: get_exact(outcomes[model]).fit for model in models}
         return parts
 
     def make_part(self, name: str, inputs: Inputs) -> Part:
@@ -120,7 +123,9 @@ class Study(CompoundQuery):
             variable = self.variables[variable_name]
             regression = self.analyses[variable.model]
             assert isinstance(regression, Regression)
-            columns[variable_name] = partial(variable.compute, regression=regression, fit=fits[variable.model])
+            is_only_weight = variable.is_weight and _only_weights_by(self.analyses[name], variable_name)
+            compute = variable.compute_weights if is_only_weight else variable.compute
+            columns[variable_name] = partial(compute, regression=regression, fit=fits[variable.model])
 
         return Part(self._make_robust(self.analyses[name]), columns=columns)
 
@@ -198,6 +203,12 @@ def _find_inner_queries(query: Any) -> dict[str, Query]:
     """Return the settings of a query that are queries themselves."""
     settings = {setting.name: getattr(query, setting.name) for setting in dataclasses.fields(query)}
     return {name: value for name, value in settings.items() if isinstance(value, Query)}
+
+
+def _only_weights_by(query: Any, variable: str) -> bool:
+    """Return whether a query takes a variable as its weights, and reads it nowhere else."""
+    is_weight = getattr(query, "weights", None) == variable
+    return is_weight and not _may_read(dataclasses.replace(query, weights=None), variable)
 
 
 def _may_read(query: Query, variable: str) -> bool:

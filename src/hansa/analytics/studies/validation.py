@@ -22,11 +22,16 @@ from hansa.analytics.compound.groups import LEVELS, Levels
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.factors.labels import encode_levels
 from hansa.analytics.fit import Fit
+from hansa.analytics.inference.model_output import (
+    get_exact,
+    list_shown,
+)
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.performance.query import Performance
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure import DisclosureError
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.rng import Key
 from hansa.core.table import IN_COHORT
@@ -183,6 +188,12 @@ class Validation(CompoundQuery):
         labels = list(map(self._name_fold, self._list_levels(outcomes)))
         if not any(label in outcomes.answers for label in labels):
             raise outcomes.failures.get(labels[0]) or outcomes.failures[_FIT + labels[0]]
+        if not all(list_shown(outcomes[_FIT + label]) for label in labels if label in outcomes.answers):
+            raise DisclosureError(
+                f"a level of {' or '.join(self._regression.list_covariates())} has fewer than min_rows people with or"
+                " without the outcome, which the model's predictions would reveal",
+                remedy="merge levels",
+            )
         pooled = outcomes[_SCORED if _SCORED in outcomes else _ALL]
 
         scores = [*map(outcomes.answers.get, labels), pooled]
@@ -284,4 +295,4 @@ def _get_fit(outcomes: Outcomes, label: str) -> Fit | None:
     answer = outcomes.answers.get(_FIT + label)
     if answer is None:
         return None
-    return answer.fit or None
+    return get_exact(answer).fit or None

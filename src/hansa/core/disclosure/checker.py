@@ -112,6 +112,7 @@ class OutputChecker:
             inferred, such as adjacent steps of a survival curve, or a cohort that leaves out one person.
         min_parties: the minimum number of sites that must add to a secure sum over a plan's cohort or variables.
         allows_per_site_output: whether a result may show this site's share on its own.
+        allows_site_terms: whether a model may adjust for site even so. The server then sees that share, and hides it.
     """
 
     min_rows: int
@@ -119,6 +120,7 @@ class OutputChecker:
     check_inference: bool = True
     min_parties: int = field(default=1, kw_only=True)
     allows_per_site_output: bool = field(default=False, kw_only=True)
+    allows_site_terms: bool = field(default=False, kw_only=True)
 
     def for_plan(self, min_rows: int) -> OutputChecker:
         """Return the checker for a plan whose own threshold is ``min_rows``, which may be the stricter one."""
@@ -317,7 +319,7 @@ class OutputChecker:
                     )
 
 
-NEW_NODE_CHECKER: Final = OutputChecker(5, NEW_NODE_RULES, min_parties=2)
+NEW_NODE_CHECKER: Final = OutputChecker(5, NEW_NODE_RULES, min_parties=2, allows_site_terms=True)
 """The checker of a node whose owner has not changed its policy."""
 
 

@@ -576,12 +576,15 @@ class Policy:
     @property
     def output_checker(self) -> OutputChecker:
         """The checker that applies ``min_rows`` and ``disclosure`` to what a run sends."""
+        # A site term shows the server this site's sums, which the owner accepts on the approval screen or with a profile.
+        accepts_site_sums = self.approval == "manual" or bool(self.profile)
         return OutputChecker(
             self.min_rows,
             self.disclosure,
             check_inference=self.profile != "trusted",
             min_parties=self.min_parties,
             allows_per_site_output=self.per_site_output,
+            allows_site_terms=accepts_site_sums and self.disclosure.scope == "pooled",
         )
 
     def limit_of(self, data: str) -> float | None:

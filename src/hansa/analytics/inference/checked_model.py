@@ -1,0 +1,158 @@
+"""The base of the models, which adds the counts of :mod:`.model_cells` to one of their rounds and protects their answer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import numpy as np
+
+from hansa.analytics.disclosure.flags import find_flag_values
+from hansa.analytics.factors.query import Design
+from hansa.analytics.formulas.coding import DesignColumn
+from hansa.analytics.formulas.splines import Spline
+from hansa.analytics.formulas.variables import Variable
+from hansa.analytics.inference.design_matrix import RegressionQuery
+from hansa.analytics.inference.model_cells import FLAG_VALUES, Finding, ModelCells, Outcome
+from hansa.analytics.inference.model_output import protect
+from hansa.analytics.query import CHECKS_INFERENCE, PARTIES_HAVE_0_5, Answer, State, Sums, get_min_rows
+from hansa.analytics.table import SITE, SITE_ALIAS, Table
+from hansa.analytics.wide_sums import decode_moments
+from hansa.core.disclosure.suppression import find_small_cells
+from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.tensor import Array
+
+THREAT_MODEL: Final = ThreatModel(
+    "The server sees a model's two-way counts of factors, flags and events, even small ones, and is trusted to hide the"
+    " lines that would imply those. A model that adjusts for site shows the server each site's sums of the outcome and the"
+    " covariates, and shows every party each site's coefficient, even where the answer hides them.",
+    extends="hansa.analytics.factors.query",
+    only_if={"A model that adjusts": lambda run: run.component._list_site_variables()},
+)
+
+_NOT_CHECKED: Final = "The model is not checked for small counts that it implies, because a machine of the run may have a release before 0.5.0."
+
+
+class CheckedModel(RegressionQuery):
+    """A regression whose answer implies no small count, and shows no site without its consent.
+
+    The subclass's summary round has the sum ``moments``, which begins with the design matrix's columns and the response,
+    and adds ``centre`` to the state. Its Newton steps apply :func:`~.model_cells.list_penalties`.
+    """
+
+    def _describe_outcome(self, is_flag: bool) -> Outcome:
+        """Return how the model treats its outcome."""
+        family = getattr(self, "family", "cox")
+        is_penalized = getattr(self, "ridge", 0) or getattr(self, "firth", False)
+        return Outcome(family, is_flag, may_diverge=family != "linear" and not is_penalized)
+
+    def _find_events(self, table: Table, design: Design, lowest: float) -> Array:
+        """Return the mask of the covered rows that have an event, which is a response above ``lowest``."""
+        _, numbers, _ = self._build_matrix(table, design)
+        return numbers[:, 0] > lowest
+
+    def _list_site_variables(self) -> list[Variable]:
+        return [variable for variable in self._list_column_variables() if variable.column in (SITE, SITE_ALIAS)]
+
+    @property
+    def adjusts_for_site(self) -> bool:
+        # Listed levels or arithmetic would select sites that the answer then describes.
+        sites = self._list_site_variables()
+        has_levels = any(self._declare_levels().get(name) for name in (SITE, SITE_ALIAS))
+        others = [name for arithmetic in self._formula.arguments for name in arithmetic.columns]
+        others += [*self._name_numbers(), *getattr(self, "strata", ()), self.by or "", self.weights or ""]
+
+        reads_site_elsewhere = SITE in others or SITE_ALIAS in others
+        return bool(sites) and not has_levels and not reads_site_elsewhere
+
+    def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        shapes = super().shapes(state)
+        return {**shapes, **self._list_cells(state).shapes} if FLAG_VALUES in state else shapes
+
+    def sums(self, table: Table, state: State) -> Sums:
+        sums = super().sums(table, state)
+        return {**sums, **self._count_cells(table, state)} if FLAG_VALUES in state else sums
+
+    def next(self, state: State, total: Sums) -> State | Answer:
+        """Return the next round's public state, or the answer, from the aggregated sums."""
+        if FLAG_VALUES in state:
+            state = self._judge_cells(state, total).write(state)
+
+        result = super().next(state, total)
+        if isinstance(result, Answer):
+            return protect(result, Finding.read(state))
+
+        is_summary_round = "centre" in result and "centre" not in state
+        return self._request_counts(result, total) if is_summary_round else result
+
+    def _request_counts(self, state: State, summary: Sums) -> State:
+        """Return the state after the summary round, with the request for the counts if the model has cells."""
+        if get_min_rows(summary) <= 1 and not self.adjusts_for_site:
+            return state
+
+        design = self._read_design(state)
+        request = {**state, FLAG_VALUES: self._find_flags(design, summary)}
+        if not self._list_cells(request).spans and not self.adjusts_for_site:
+            return state
+        if PARTIES_HAVE_0_5 in summary:
+            return request
+        return design.add_remarks(_NOT_CHECKED).to_state(state) if CHECKS_INFERENCE in summary else state
+
+    def _find_flags(self, design: Design, summary: Sums) -> Array:
+        """Return the two values of each variable and of the outcome, with zeros for one that is no flag."""
+        moments = decode_moments(summary["moments"])
+        variances = moments.squares / moments.weight
+        values = [find_flag_values(*pair) or (0, 0) for pair in zip(moments.mean, variances, strict=True)]
+
+        # A variable that occurs only in interactions has no moments, so the parties test it for 0 and 1.
+        columns = self._list_design_columns(design)
+        by_parts = {column.parts: values[index] for index, column in enumerate(columns)}
+        flags = [by_parts.get(((variable, 0),), (0, 1)) for variable in self._formula.variables]
+
+        response = values[len(columns)] if len(values) > len(columns) else (0, 0)
+        return np.array([*flags, response], np.float64)
+
+    def _list_cells(self, state: State) -> ModelCells:
+        design = self._read_design(state)
+        *are_flags, is_outcome_flag = (state[FLAG_VALUES][:, 0] < state[FLAG_VALUES][:, 1]).tolist()
+
+        factors = [variable for variable in self._formula.variables if self._is_factor(design, variable)]
+        sizes = {variable: len(design.levels[variable.columns[0]]) for variable in factors}
+        for variable, is_flag in zip(self._formula.variables, are_flags, strict=True):
+            if is_flag and not isinstance(variable, Spline):
+                sizes.setdefault(variable, 2)
+        return ModelCells(self._list_design_columns(design), sizes, factors, self._describe_outcome(is_outcome_flag))
+
+    def _count_cells(self, table: Table, state: State) -> Sums:
+        """Return a party's counts, and whether its policy forbids showing its own terms."""
+        design = self._read_design(state)
+        cells = self._list_cells(state)
+        mask, levels, _ = self._select_rows(table, design)
+
+        codes = {variable: levels[variable.columns[0]] for variable in cells.factors}
+        for variable, (low, high) in zip(self._formula.variables, state[FLAG_VALUES][:-1], strict=True):
+            if variable in cells.sizes and variable not in codes:
+                column = DesignColumn(variable.name, ((variable, 0),))
+                values = self._fill_matrix(table, design, [column], mask, levels)[:, 0]
+                codes[variable] = np.select([values == low, values == high], [0, 1], -1)
+
+        has_event = self._find_events(table, design, lowest=state[FLAG_VALUES][-1, 0])
+        sums = cells.count(codes, has_event, None if table.persons is None else table.persons[mask])
+
+        checker = table.checker
+        if checker is not None and checker.rules.scope == "site":  # A lower bound can only hide more.
+            sums["cell people"][find_small_cells(sums["cell people"], checker.min_rows)] = 1
+
+        reads_site = any(table.is_site(variable.columns[0]) for variable in self._list_site_variables())
+        hides_site = reads_site and checker is not None and not checker.allows_per_site_output
+        return {**sums, "hides site": np.asarray(hides_site)}
+
+    def _judge_cells(self, state: State, total: Sums) -> Finding:
+        cells = self._list_cells(state)
+        hidden_sites = self._list_site_variables() if total["hides site"] > 0.5 else []
+        finding = cells.judge(total, hidden_sites)
+
+        # If separation leaves no line and nothing needs protection, its error says more than an empty table.
+        has_no_line = len(set(finding.sparse_lines)) == len(cells.columns)
+        needs_fit = finding.rounds or hidden_sites or self._variant.omitted
+        return Finding() if has_no_line and not needs_fit else finding

@@ -1,0 +1,124 @@
+"""Applies a finding of :mod:`.model_cells` to a model's answer.
+
+Likelihood-ratio tests, meta-analyses and propensity weights need the exact fit. So the answer keeps it among its tables
+while it is with the server, until :func:`drop_exact`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import Final
+
+import numpy as np
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from hansa.analytics.disclosure.rounding import round_answer
+from hansa.analytics.inference.contrasts import parse_contrast
+from hansa.analytics.inference.model_cells import Finding
+from hansa.analytics.inference.newton import INTERCEPT
+from hansa.analytics.query import Answer
+
+_EXACT: Final = "@exact"
+_TOTALS: Final = ("rows", "sites", "events", "weighted_events")
+"""The notes that do not depend on how the events are divided among the cells."""
+LAST_DIGITS: Final = "further digits would give a count below min_rows"
+
+
+def protect(exact: Answer, finding: Finding) -> Answer:
+    """Return the answer without what a finding forbids, and with remarks on that."""
+    if finding == Finding():
+        return exact
+
+    answer = exact
+    if finding.sparse_lines or finding.site_names:
+        answer = _hide_coefficients(answer, {INTERCEPT, *finding.sparse_lines, *finding.site_lines})
+    if finding.site_names:
+        answer = _remove_sites(answer, finding)
+    if finding.sparse_lines:
+        answer = answer.with_remarks(
+            f"A level of {' and of '.join(finding.sparse_terms)} has fewer than min_rows people with or without the outcome,"
+            " or none. The model still includes it, but the lines and measures of fit that would give that count are"
+            " hidden. To see more, merge levels or choose a common reference level."
+        )
+
+    if finding.drops_covariance:
+        tables = {name: table for name, table in answer.tables.items() if name != "covariance"}
+        place = f" in the table of {finding.pairs[0]}" if finding.pairs else ""
+        remark = f"The covariance matrix is left out, because it would give a count below min_rows{place}."
+        answer = replace(answer, tables=tables).with_remarks(remark)
+    if finding.rounds:
+        answer = round_answer(answer, LAST_DIGITS)
+
+    return replace(answer, tables={**answer.tables, _EXACT: exact})
+
+
+def get_exact(answer: Answer) -> Answer:
+    """Return a model's answer as it was before :func:`protect`."""
+    return answer.tables.get(_EXACT, answer)
+
+
+def drop_exact(answer: Answer) -> Answer:
+    """Return any answer as it may leave the server."""
+    tables = {name: drop_exact(table) for name, table in answer.tables.items() if name != _EXACT}
+    return replace(answer, tables=tables)
+
+
+def list_shown(answer: Answer) -> list[str]:
+    """Return the names of the coefficients that a model's answer shows."""
+    return [name for name, value in answer["coefficient"].items() if not math.isnan(value)]
+
+
+def is_rounded(answer: Answer) -> bool:
+    """Return whether a model's answer has rounded coefficients."""
+    return any(answer.get_texts("coefficient"))
+
+
+def hide_lines(table: Answer, labels: Collection[str]) -> Answer:
+    """Return a table with NaN in the rows of these labels, and in a matrix also in their columns."""
+    is_hidden = [label in labels for label in table.rows]
+    values = np.where(is_hidden, np.nan, table.values)
+    if table.names == table.rows:
+        values[is_hidden] = np.nan
+    return replace(table, values=values.tolist())
+
+
+def _hide_coefficients(answer: Answer, names: set[str]) -> Answer:
+    """Hide some coefficients wherever they occur, and the measures of fit, from which they could be recovered."""
+    is_hidden = [name in names for name in answer.rows]
+
+    tables = {}
+    for title, table in answer.tables.items():
+        labels: Collection[str] = table.rows if all(is_hidden) else names
+        if title == "contrasts":
+            labels = [text for text in table.rows if parse_contrast(text, answer.rows)[:-1][is_hidden].any()]
+        tables[title] = hide_lines(table, labels)
+
+    kept_notes = _TOTALS if all(is_hidden) else (*_TOTALS, "concordance")
+    notes = {name: value for name, value in answer.notes.items() if name in kept_notes}
+    return replace(hide_lines(answer, names), notes=notes, tables=tables, fit=UNSET)
+
+
+def _remove_sites(answer: Answer, finding: Finding) -> Answer:
+    """Remove the lines and remarks with a site's name, since they would tell which sites have too few rows."""
+    markers = [
+        pattern.format(name) for name in finding.site_names for pattern in ("{}[", "C({})[", "{} = ", "level of {} is ")
+    ]
+
+    def names_site(text: str) -> bool:
+        return any(f"{start}{marker}" in f" {text}" for marker in markers for start in " :'")
+
+    def remove_lines(table: Answer) -> Answer:
+        rows = [label for label in table.rows if not (label in finding.site_lines and names_site(label))]
+        names = rows if table.names == table.rows else table.names
+        values = [list(map(table[name].__getitem__, rows)) for name in names]
+        return replace(table, rows=rows, names=names, values=values)
+
+    remarks = [remark for remark in answer.sentences if not names_site(remark)]
+    remarks.append(
+        "The model adjusts for site. The sites' terms, the intercept and the measures of fit are hidden, because not every"
+        " site's policy has per_site_output = true."
+    )
+    tables = {title: table if title == "contrasts" else remove_lines(table) for title, table in answer.tables.items()}
+    return replace(remove_lines(answer), tables=tables, remarks=remarks)
