@@ -91,9 +91,15 @@ def assert_same(answer, expected, rtol=1e-8):
 @pytest.mark.parametrize("family", RESPONSES)
 def test_glm_with_factors_and_missing_values_matches_statsmodels(ask, family, seed):
     frame = make_cohort(seed)
-    answer = ask(
-        Regression(("age", "arm", "ward", "bmi"), RESPONSES[family], family, factors=("ward",)), frame, "", True
-    )
+    query = Regression(("age", "arm", "ward", "bmi"), RESPONSES[family], family, factors=("ward",))
+    answer = ask(query, frame, secure=True)
+
+    # A linear model's exact errors would give a small cell of two factors.
+    cells = frame.dropna().groupby(["arm", "ward"]).size()
+    if family == "linear" and cells.min() < 5:
+        assert "covariance" not in answer.tables
+        answer = ask(query, frame, secure=True, min_rows=1)
+
     fit = fit_glm(family, "age + arm + C(ward) + bmi", frame)
     assert_coefficients(answer, fit.params, fit.bse)
     assert answer["p_value"]["age"] == pytest.approx(fit.pvalues["age"], rel=1e-4)

@@ -224,6 +224,15 @@ def test_a_model_adjusts_for_site_without_showing_one(term):
 
 
 @pytest.mark.slow
+def test_a_covariate_does_not_take_the_place_of_a_site():
+    trial = draw_trial().assign(scanner=lambda rows: np.where((rows.hospital == "west") & (rows.index > 2), "b", "a"))
+    answer = ask(logistic("bleed ~ arm + scanner + site"), trial)
+
+    assert list_shown(answer) == ["arm"]
+    assert "west" not in repr(answer)
+
+
+@pytest.mark.slow
 def test_an_interaction_with_site_hides_the_effect_at_the_reference_site():
     query = logistic("bleed ~ arm * site + age")
 

@@ -126,7 +126,7 @@ PER_SITE_QUERIES = [
     PerSite(Statistics(("age",))),
     Statistics(("age",), by="site"),
     Attrition(by_site=True),
-    Regression(("age", "site"), target="pressure"),
+    Regression(("age", "site"), target="pressure", levels={"site": SITES[:2]}),
 ]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, Self
 
 import numpy as np
 
@@ -21,13 +21,14 @@ from hansa.analytics.wide_sums import decode_moments
 from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
+from hansa.privacy import phrases
 
 THREAT_MODEL: Final = ThreatModel(
     "The server sees a model's two-way counts of factors, flags and events, even small ones, and is trusted to hide the"
-    " lines that would imply those. A model that adjusts for site shows the server each site's sums of the outcome and the"
+    f" lines that would imply those. {phrases.ADJUSTS_FOR_SITE} shows the server each site's sums of the outcome and the"
     " covariates, and shows every party each site's coefficient, even where the answer hides them.",
     extends="hansa.analytics.factors.query",
-    only_if={"A model that adjusts": lambda run: run.component._list_site_variables()},
+    only_if={phrases.ADJUSTS_FOR_SITE: lambda run: run.component._list_site_variables()},
 )
 
 _NOT_CHECKED: Final = "The model is not checked for small counts that it implies, because a machine of the run may have a release before 0.5.0."
@@ -64,6 +65,12 @@ class CheckedModel(RegressionQuery):
 
         reads_site_elsewhere = SITE in others or SITE_ALIAS in others
         return bool(sites) and not has_levels and not reads_site_elsewhere
+
+    def leave_out(self, label: str) -> Self | None:
+        # A covariate that nearly equals a site's column would take its place, and its coefficient would describe that site.
+        prefixes = tuple(f"{variable.name}[" for variable in self._list_site_variables())
+        is_site_column = label.startswith(prefixes) and "]:" not in label
+        return None if is_site_column else super().leave_out(label)
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         shapes = super().shapes(state)

@@ -21,12 +21,7 @@ from msgspec.structs import replace
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.formulas.parser import name_term
-from hansa.analytics.inference.model_output import (
-    LAST_DIGITS,
-    get_exact,
-    is_rounded,
-    list_shown,
-)
+from hansa.analytics.inference.model_output import LAST_DIGITS, get_exact, is_rounded, list_shown
 from hansa.analytics.inference.refitting import Refittable
 from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import Answer, Query

@@ -23,12 +23,7 @@ from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.coefficients import add_ratios
 from hansa.analytics.inference.cox import Cox
-from hansa.analytics.inference.model_output import (
-    LAST_DIGITS,
-    get_exact,
-    is_rounded,
-    list_shown,
-)
+from hansa.analytics.inference.model_output import LAST_DIGITS, get_exact, is_rounded, list_shown
 from hansa.analytics.inference.newton import INTERCEPT
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.multilevel import pooling

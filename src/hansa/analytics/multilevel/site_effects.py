@@ -19,11 +19,7 @@ from hansa.analytics.disclosure.declarations import declare_complete_rows, read_
 from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.checked_model import CheckedModel
-from hansa.analytics.inference.model_output import (
-    LAST_DIGITS,
-    get_exact,
-    is_rounded,
-)
+from hansa.analytics.inference.model_output import LAST_DIGITS, get_exact, is_rounded
 from hansa.analytics.multilevel import linear, logistic
 from hansa.analytics.multilevel.estimates import RESIDUAL_VARIANCE, SITE_VARIANCE, VARIANCE_COMPONENTS
 from hansa.analytics.p_values import tabulate_coefficients

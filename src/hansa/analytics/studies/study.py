@@ -17,9 +17,7 @@ from hansa.analytics.compound.groups import count_rows_used
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.balance import Balance
-from hansa.analytics.inference.model_output import (
-    get_exact,
-)
+from hansa.analytics.inference.model_output import get_exact
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.studies.predictions import ModelVariable

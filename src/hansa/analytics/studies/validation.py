@@ -22,10 +22,7 @@ from hansa.analytics.compound.groups import LEVELS, Levels
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.factors.labels import encode_levels
 from hansa.analytics.fit import Fit
-from hansa.analytics.inference.model_output import (
-    get_exact,
-    list_shown,
-)
+from hansa.analytics.inference.model_output import get_exact, list_shown
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.performance.query import Performance
 from hansa.analytics.query import Answer, Query

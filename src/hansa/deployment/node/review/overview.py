@@ -129,6 +129,11 @@ def _describe_exposure(statement: Statement, facts: RunFacts, sections: Mapping[
         text = f"This site's own {contribution} are not hidden among those of other sites. Approving accepts that."
         yield Item("Open sums", text, tone="open")
 
+    reads_site = facts.data is not None and SITE_COLUMN in facts.data.columns
+    if reads_site and any(phrases.ADJUSTS_FOR_SITE in threat for threat in statement.threats):
+        text = "A model adjusts for site, so the server sees this site's sums, and the other sites see its coefficient."
+        yield Item("Site terms", text)
+
     if facts.has_new_data and not statement.dp and "differencing" not in sections:
         text = "A related run used another version. The two results can reveal who was added, changed or removed."
         yield Item("Changed data", text)

@@ -231,9 +231,7 @@ def _describe_output_per_site(facts: RunFacts) -> Item:
     if any(setting.name == "per_site_output" for setting in facts.weaker_settings):
         text = "Some results show this site's share on its own, which secure aggregation does not hide."
         return Item("Output per site", text, tone="open")
-    return Item(
-        "Output per site", "The run asks for it, and gets none, because the policy has per_site_output = false."
-    )
+    return Item("Output per site", "The submitter gets none, because the policy has per_site_output = false.")
 
 
 def _describe_without_facts(request: PendingRun, statement: Statement | None) -> list[Section]:
