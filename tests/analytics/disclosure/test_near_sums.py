@@ -85,6 +85,16 @@ def test_a_table_one_is_rounded_in_all_its_forms_but_only_in_the_shared_lines():
 
 
 @pytest.mark.slow
+def test_a_total_does_not_undo_the_suppression_in_a_group():
+    patients = PATIENTS.assign(ill=PATIENTS.ill.where(PATIENTS.sex == "m", PATIENTS.transplant))
+    means = Statistics(("ill", "age"))
+    study = ask(Study({"groups": replace(means, by="sex"), "all": means}), patients)
+
+    assert list_rounded(study) == ["groups"]
+    assert list(map(bool, study.tables["groups"].tables["sex=m"].get_texts("mean"))) == [True, False]
+
+
+@pytest.mark.slow
 def test_the_sizes_of_groups_are_counts_of_an_outcome():
     model = Regression(formula="ill ~ bmi", family="logistic")
     study = ask(Study({"ages": Statistics(("age",), by="ill"), "model": model}))

@@ -48,7 +48,9 @@ _ABSTENTIONS: Final = "@without checksums"
 GROUPED_TABLE: Final = 0
 GROUP_SIZES: Final = 1
 OTHER: Final = 2
-"""The ranks of sums. A table that compares groups loses most by rounding, and the sizes of groups are never rounded."""
+WITH_GAPS: Final = 3
+"""The ranks of sums. A table that compares groups loses most by rounding, and the sizes of groups are never rounded. Last
+come groups with a suppressed value, which even an equal total would reveal."""
 
 
 class Footprint(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -164,7 +166,8 @@ class FootprintLayout:
 
         for index, (column, other, level) in enumerate(self._sums):
             factors = weights
-            if other and not _was_read(table, other):
+            is_hidden_site_term = self.query.adjusts_for_site and table.is_site(other)
+            if is_hidden_site_term or (other and not _was_read(table, other)):
                 continue
             if other:
                 factors = weights * (read_values(other) if level is None else read_levels(other) == level)

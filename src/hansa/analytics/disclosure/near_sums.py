@@ -12,12 +12,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from itertools import compress
 from typing import Final, NamedTuple, TypeAlias, final
 
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.analytics.disclosure.footprints import GROUP_SIZES, MODULUS, Footprint
+from hansa.analytics.disclosure.footprints import GROUP_SIZES, MODULUS, WITH_GAPS, Footprint
 from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.query import Answer
 from hansa.core.tensor import Array
@@ -49,12 +50,16 @@ def add_to_path(name: str, footprints: Sequence[Footprint]) -> list[Footprint]:
     return [replace(footprint, path=(name, *footprint.path)) for footprint in footprints]
 
 
-def merge_groups(groups: Mapping[str, Sequence[Footprint]]) -> list[Footprint]:
+def merge_groups(groups: Mapping[str, Outcome]) -> list[Footprint]:
     """Return the footprints of one query in several groups of rows, and those of the sums over all of the groups."""
+    gaps = {line for group in groups.values() for line in _list_gaps(group.answer)}
+
     merged = []
     terms_by_sum = defaultdict(list)
-    for label, footprints in groups.items():
-        for footprint in footprints:
+    for label, (_, footprints) in groups.items():
+        for own in footprints:
+            has_gap = own.column in gaps if own.has_own_line else bool(gaps)
+            footprint = replace(own, rank=WITH_GAPS) if has_gap else own
             merged.append(replace(footprint, within=f"{label}, {footprint.within}"))
             terms_by_sum[footprint.path, footprint.column, footprint.within].append(footprint)
 
@@ -62,6 +67,13 @@ def merge_groups(groups: Mapping[str, Sequence[Footprint]]) -> list[Footprint]:
         checksums = [sum(bucket) % MODULUS for bucket in zip(*(term.checksums for term in terms), strict=False)]
         merged.append(replace(terms[0], people=round(sum(term.people for term in terms), 6), checksums=checksums))
     return merged
+
+
+def _list_gaps(answer: Answer) -> list[str]:
+    """Return the lines of a plain table of counts or means that lack a value. Other kinds do not add up over groups."""
+    if answer.kind or not answer.names:
+        return []
+    return list(compress(answer.rows, np.isnan(answer.values).any(axis=0)))
 
 
 def round_near_sums(outcome: Outcome, min_rows: int, earlier: Sequence[Footprint] = ()) -> Outcome:
@@ -120,20 +132,22 @@ class _Comparison:
         self._analyses = _enumerate([repr(footprint.path) for footprint in footprints])
         self._groups = _enumerate([footprint.within for footprint in footprints])
         self._is_total = np.array([not footprint.within for footprint in footprints])
+        self._has_gaps = np.array([footprint.rank == WITH_GAPS for footprint in footprints])
         self._is_derived = np.array([footprint.is_derived for footprint in footprints])
 
     def find_near(self, indices: Sequence[int], is_exact: Array) -> Footprint | None:
         """Return an exact sum from which one of these differs in a few people; None if there is none."""
         for index in indices:
-            gaps = np.abs(self.people - self.people[index]).round(4)
-            others = np.flatnonzero(is_exact & self._find_comparable(index) & ~(gaps >= self._min_rows))
+            size_differences = np.abs(self.people - self.people[index]).round(4)
+            others = np.flatnonzero(is_exact & self._find_comparable(index) & ~(size_differences >= self._min_rows))
 
             if self.has_checksums:
                 differences = np.count_nonzero(self._checksums[others] != self._checksums[index], axis=1)
-                near = others[(differences > 0) & (differences < self._min_rows)]
             else:
-                near = others[gaps[others] != 0]  # also where a number is unknown
+                differences = np.nan_to_num(size_differences[others], nan=1)
 
+            fills_gap = self._has_gaps[others] | self._has_gaps[index]
+            near = others[((differences > 0) | fills_gap) & (differences < self._min_rows)]
             if near.size:
                 return self._footprints[int(near[0])]
         return None

@@ -16,7 +16,7 @@ from msgspec import UNSET, UnsetType
 
 from hansa.analytics.compound.query import CompoundQuery, Outcomes
 from hansa.analytics.disclosure.footprints import Footprint
-from hansa.analytics.disclosure.near_sums import add_to_path, merge_groups
+from hansa.analytics.disclosure.near_sums import Outcome, add_to_path, merge_groups
 from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.query import Answer, Sums
 from hansa.analytics.rounds import server
@@ -231,7 +231,7 @@ def _collect_footprints(run: PartRun, setup: QuerySetup, query: CompoundQuery) -
         elif resolve_part(setup, part.step).part.rows is None:
             footprints += part.footprints
         else:
-            groups[part.step.name] = part.footprints
+            groups[part.step.name] = Outcome(part.answer, part.footprints)
     return footprints + merge_groups(groups)
 
 
