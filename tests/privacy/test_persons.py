@@ -141,3 +141,24 @@ def test_a_budget_refuses_what_its_epsilon_would_not_cover():
     check_privacy(replace(policy, profile=""), summary_of(by_site.for_parties(1)), "visits")
     with pytest.raises(PolicyRefused, match="max_"):
         check_privacy(policy, summary_of(by_site.for_parties(1)), "visits")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "query",
+    [
+        'name = "quantiles", columns = ["dose"], low = [0], high = [10]',
+        'name = "frequent_values", column = "dose"',
+        'name = "quality", columns = ["dose"]',
+        'name = "kmeans", columns = ["dose"], clusters = 2, low = [0], high = [10], clipped = true',
+    ],
+)
+def test_repeated_visits_change_no_private_answer(tmp_path, query):
+    plan, _ = hs.plan.parse(
+        f'protocol = {{ name = "analysis", record_level_dp.epsilon = 10.0, query = {{ {query} }} }}', {}
+    )
+    rows = [(person, person % 3, person % 2) for person in range(1, 900)]
+    once, often = (hs.simulate(plan, load_visits(tmp_path, rows + rows[-1:] * n)).results["server"] for n in (0, 399))
+
+    assert np.isfinite(once.values).any()
+    np.testing.assert_allclose(once.values, often.values, atol=1e-4)

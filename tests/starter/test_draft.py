@@ -11,11 +11,11 @@ import pytest
 
 import hansa as hs
 from hansa.cli.local.init import init
+from hansa.data.readers.detection.identifiers import is_integer_key
 from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry, NodeEntry
 from hansa.errors import ConfigError
 from hansa.simulation.plan_data import load_data
 from hansa.starter.draft import draft_from_catalogue, draft_from_tables
-from hansa.starter.identifiers import is_integer_key
 
 ROWS = 300
 RNG = np.random.default_rng(0)

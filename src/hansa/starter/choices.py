@@ -10,10 +10,10 @@ from hansa.core.plurals import format_count
 from hansa.data.conversion import find_case_collision
 from hansa.data.readers.categorical_columns import FEW_CATEGORIES, MAX_CATEGORIES
 from hansa.data.readers.column_types import is_numeric_text
+from hansa.data.readers.detection.identifiers import CONTACT, KEY, PERSON_KEY, are_unique, is_integer_key, is_named
 from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
 from hansa.data.readers.value_format import ValueFormat
 from hansa.errors import DataError
-from hansa.starter.identifiers import CONTACT, KEY, PERSON_KEY, are_unique, is_integer_key, is_named
 from hansa.starter.site_columns import SiteColumn
 
 MIN_PEOPLE: Final = 5

@@ -52,6 +52,7 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "charged": ("The run was entered in the ledger of {data}",),
     "served": ("The rows of {data} that were served in this hour now number {rows:,}",),
     "ledger-gap": ("The ledger may lack runs ({evidence}), so limits are frozen until the owner confirms the spend",),
+    "data-bound": ("The node recorded which data the name {data} stands for",),
     "gap-confirmed": ("{by} confirmed the spend on {data}", "The spend on {data} was confirmed earlier"),
     "differencing": ("The owner is asked, because the query and earlier ones would reveal {reveals}",),
     "definitions-approved": ("{by} approved the definitions {definitions:.12} for all runs on {data}: {expressions}",),

@@ -91,6 +91,7 @@ class Examiner:
                 raise VersionMismatch(outdated)
 
         owns_data = bool(find_data_owner(offer, described, self._name))
+        self._budgets.update_accounts()
         refuse_if_any(await self._list_obstacles(offer, described))
 
         # Check the other machines' keys, and the hub's attestation.

@@ -101,6 +101,7 @@ class DataBudgets:
         clock: returns the POSIX time.
         get_target: maps a dataset's name to its target column.
         runs: the runs that were offered to the node, if the caller has that table open.
+        update_accounts: records what the datasets are bound to now, and puts their shared limits in force.
 
     Attributes:
         ledger: holds the counts.
@@ -116,6 +117,7 @@ class DataBudgets:
         get_target: Callable[[str], str] = lambda _: "",
         *,
         runs: NodeRunTable | None = None,
+        update_accounts: Callable[[], None] = lambda: None,
     ) -> None:
         self._runs = runs or NodeRunTable(database)
         self.ledger = Ledger(database, audit)
@@ -124,6 +126,7 @@ class DataBudgets:
         self._policy = policy
         self._audit = audit
         self._clock = clock
+        self.update_accounts = update_accounts
         self._daily_row_limits: dict[str, tuple[str, int]] = {}  # by run: its dataset and its limit; set by `begin`
 
     def record_earlier_runs(self, runs: NodeRunTable, name: str) -> None:
@@ -158,6 +161,7 @@ class DataBudgets:
         Raises:
             PolicyRefused: the dataset is frozen, the budget would be exceeded, or the query is not allowed.
         """
+        self.update_accounts()  # a file may have changed while the run waited
         self.require_thawed(offer, plan)
         check_privacy(self._policy(), plan, offer.data, self._table.of(offer.data, but=offer.run))
         self.query_history.require_queries_left(offer, plan)
@@ -184,6 +188,7 @@ class DataBudgets:
         self.require_budget(offer, plan)
         if plan.expense is not None:
             self._table.reserve(offer.run, offer.data, plan.expense, started=False)
+            self.update_accounts()  # a node without limits keeps no accounts before its first reservation
 
     def count_refusal(self, offer: Offer) -> None:
         """Count a run that is refused because of the rows towards ``max_queries``, since the refusal is an answer too."""

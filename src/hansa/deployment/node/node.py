@@ -33,6 +33,7 @@ from hansa.deployment.guard.data_review import DataReviewer
 from hansa.deployment.guard.egress import ActiveRun, NodeEgress
 from hansa.deployment.guard.examination import Examiner
 from hansa.deployment.guard.hub_attestation import AttestedHub
+from hansa.deployment.guard.ledger import accounts
 from hansa.deployment.guard.ledger.recovery import LedgerRecovery
 from hansa.deployment.guard.offer_checks import select_policy
 from hansa.deployment.guard.offers import Offers
@@ -216,7 +217,13 @@ class Node:
             key=self.credentials.sealing.sign,
         )
         self.budgets = DataBudgets(
-            self.database, lambda: self.settings.policy, self.audit, self.clock, self._get_target, runs=self.runs
+            self.database,
+            lambda: self.settings.policy,
+            self.audit,
+            self.clock,
+            self._get_target,
+            runs=self.runs,
+            update_accounts=self._update_accounts,
         )
         self.ledger_recovery = LedgerRecovery(
             self.budgets.ledger, self.runs, lambda: self.settings.policy, self.log, self.clock
@@ -247,6 +254,14 @@ class Node:
         with self.database.transaction():
             self.budgets.record_earlier_runs(self.runs, self.name)
             self.ledger_recovery.recover(lost_database=self._has_lost_database, epoch=self.mailbox.epoch)
+            self._update_accounts()
+
+    def _update_accounts(self) -> None:
+        """Give the names that are bound to the same data one privacy budget, if this node has any use for budgets."""
+        ledger = self.budgets.ledger
+        if self.settings.policy.max_epsilon or not ledger.expenses.is_empty():
+            accounts.record_bindings(ledger, self.settings.data)
+            self.settings = accounts.share_limits(self.settings, ledger.data_keys.list_names)
 
     def _create_links(self) -> None:
         """Create the link to the hub, and the direct links to other nodes."""
@@ -402,9 +417,10 @@ class Node:
         """Put reloaded settings in force, also for the runs that wait or are in progress."""
         previous = self.settings
         self.settings = reload.settings
+        self._update_accounts()
 
         if reload.changed:
-            relaxed = list_relaxed_settings(previous.policy, reload.settings.policy)
+            relaxed = list_relaxed_settings(previous.policy, self.settings.policy)
             self.audit.append("reloaded", changed=list(reload.changed), sha256=reload.digest, relaxed=relaxed)
             if relaxed:
                 self.log.warning("the policy was relaxed", settings=", ".join(relaxed))

@@ -19,6 +19,7 @@ from hansa.config import registry
 from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.core.examples import LocalData, Shard
 from hansa.core.plurals import format_count
+from hansa.data.readers.detection.identifiers import describe_identifiers
 from hansa.data.site.binding import Binding
 from hansa.data.site.request import DataRequest
 from hansa.deployment.worker.data import binding, loading
@@ -115,6 +116,20 @@ def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
     shape = "x".join(str(size) for size in examples.x.shape[1:]) or "1"
     features = "1 feature" if shape == "1" else f"{shape} features"
     return _success(f"{len(train):,} training and {format_count(len(test), 'test example')} of {features}")
+
+
+def _find_identifiers(table: Mapping[str, Any]) -> list[Finding]:
+    """Return a warning if a node's binding offers a likely identifier, whether or not a model could train on it."""
+    try:
+        bound = binding.read(table)
+        if bound.source.partition(":")[0] not in TABLE_SCHEMES:
+            return []
+        offered = loading.load(bound, True, DataRequest(form="table")).table
+    except HansaError:
+        return []  # loading has reported it
+
+    warning = "" if offered is None else describe_identifiers(offered)
+    return [("warning", warning)] if warning else []
 
 
 def _leaves_target_to_plans(bound: Binding) -> bool:
@@ -219,6 +234,8 @@ def _main() -> None:
         result = _check_mapping(request["mapped"], request["codebook"])
     else:
         result = _load(request["binding"], request["is_node"])
+        if request["is_node"]:
+            result = result._replace(findings=_find_identifiers(request["binding"]))
     print(json.dumps(result._asdict()))  # noqa: T201
 
 

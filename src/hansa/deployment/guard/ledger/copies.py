@@ -12,6 +12,7 @@ These records make up the ledger::
     served          the number of rows of a dataset that were served in one hour
     ledger-gap      the ledger may lack runs
     gap-confirmed   the owner has confirmed a dataset's spend after a gap
+    data-bound      a key of the data that a name is bound to; see ``accounts.py``
 
 An empty file beside them marks that the ledger has had an entry. It tells a node that has lost both copies from a new one.
 """
@@ -33,12 +34,15 @@ from hansa.deployment.audit_log.reader import Record, store_error, summary
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity.files import write_private
 from hansa.deployment.store import Database, ExpenseTable, QuestionTable, ServedRowsTable
+from hansa.deployment.store.tables.data_keys import DataKeyTable
 from hansa.deployment.store.tables.ledger_gaps import Gap, GapTable
 from hansa.deployment.wire.charges import Charge, decode_charge, encode_charge
 from hansa.privacy.renyi_filter import Expense
 
 MARKER_FILE: Final = "ledger.used"
-_LEDGER_LINE: Final = re.compile(rb'"kind":"(?:charged|counted|served|ledger-gap|gap-confirmed)"')
+CONTENT_KEY: Final = "content:"
+"""Starts a key that stays out of the audit log, whose readers could test a guess about the rows against it."""
+_LEDGER_LINE: Final = re.compile(rb'"kind":"(?:charged|counted|served|ledger-gap|gap-confirmed|data-bound)"')
 """Finds the ledger's records without parsing the others. A quote inside a field is escaped, so no field can match."""
 _CHARS_PER_STRING: Final = 1000
 _STRINGS_PER_RECORD: Final = 50
@@ -55,6 +59,7 @@ class _LoggedLedger:
     served_rows: dict[tuple[str, int], int] = field(default_factory=dict)  # by dataset and hour
     gaps: list[Gap] = field(default_factory=list)
     confirmations: set[tuple[str, str]] = field(default_factory=set)  # each a gap's ID and a dataset
+    data_keys: set[tuple[str, str]] = field(default_factory=set)  # each a dataset and a key
 
 
 @final
@@ -65,7 +70,7 @@ class Ledger:
         database, audit: hold the copies.
 
     Attributes:
-        expenses, queries, served_rows, gaps: the database's tables, from which the ledger is read.
+        expenses, queries, served_rows, gaps, data_keys: the database's tables, from which the ledger is read.
     """
 
     def __init__(self, database: Database, audit: AuditLog) -> None:
@@ -73,6 +78,7 @@ class Ledger:
         self.queries = QuestionTable(database)
         self.served_rows = ServedRowsTable(database)
         self.gaps = GapTable(database)
+        self.data_keys = DataKeyTable(database)
         self._audit = audit
         self._marker = audit.path.with_name(MARKER_FILE)
 
@@ -105,6 +111,12 @@ class Ledger:
         self.served_rows.add(data, now, rows)
         hour, total = self.served_rows.get_current_hour(data, now)
         self._audit.append("served", data=data, hour=hour, rows=total)
+
+    def add_keys(self, pairs: set[tuple[str, str]]) -> None:
+        """Enter pairs of a dataset's name and a key, unless they are known."""
+        for data, key in sorted(pairs - self.data_keys.all()):
+            self._log_key(data, key)
+            self.data_keys.add(data, key)
 
     def add_gap(self, gap: Gap) -> None:
         """Enter a gap, unless it is known."""
@@ -186,6 +198,9 @@ class Ledger:
         for (data, hour), rows in logged.served_rows.items():
             self.served_rows.raise_total(data, hour, rows)
 
+        for data, key in logged.data_keys:
+            self.data_keys.add(data, key)
+
         for gap in logged.gaps:
             self.gaps.add(gap)
         for gap_id, data in logged.confirmations:
@@ -197,6 +212,9 @@ class Ledger:
         for gap in self.gaps.all():
             if gap not in logged.gaps:
                 self._log_gap(gap)
+
+        for data, key in sorted(self.data_keys.all() - logged.data_keys):
+            self._log_key(data, key)
 
         logged_parts = {(run, part) for run, charge in logged.charges for part in _split(charge)}
         for run, part in self._list_stored_parts():
@@ -240,6 +258,10 @@ class Ledger:
             part = strings[first : first + _STRINGS_PER_RECORD]
             self._audit.append("charged", run=run, data=charge.data, first=first, strings=len(strings), charge=part)
 
+    def _log_key(self, data: str, key: str) -> None:
+        if not key.startswith(CONTENT_KEY):
+            self._audit.append("data-bound", data=data, key=key)
+
     def _log_gap(self, gap: Gap) -> None:
         self._audit.append("ledger-gap", **gap.to_audit_fields())
 
@@ -270,6 +292,8 @@ def _read_ledger(path: Path) -> _LoggedLedger:
         elif record.kind == "served":
             key = (fields["data"], fields["hour"])
             logged.served_rows[key] = max(fields["rows"], logged.served_rows.get(key, 0))
+        elif record.kind == "data-bound":
+            logged.data_keys.add((fields["data"], fields["key"]))
         elif record.kind == "ledger-gap":
             logged.gaps.append(Gap(fields["gap"], fields["data"], fields["evidence"], fields["found"]))
         elif record.kind == "gap-confirmed":

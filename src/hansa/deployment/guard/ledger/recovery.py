@@ -194,7 +194,10 @@ class LedgerRecovery:
 
     def list_missed(self, data: str) -> list[MissedRun]:
         """Return the runs on a dataset that a confirmation would charge."""
-        return [missed for missed in self._ledger.gaps.list_missed(data) if not self._is_covered(missed)]
+        names = self._ledger.data_keys.list_names(data)
+        return [
+            missed for name in names for missed in self._ledger.gaps.list_missed(name) if not self._is_covered(missed)
+        ]
 
     def confirm(self, data: str, frozen: Sequence[str], *, epsilon: float | None, queries: int | None) -> None:
         """Charge a dataset's missed runs in full, and close its gaps.
@@ -216,7 +219,7 @@ class LedgerRecovery:
         for run, _, charge in self.list_missed(data):
             self._charge_missed(run, charge)
             if charge.rows_per_day:
-                self._ledger.add_served_rows(data, now, charge.rows_per_day)
+                self._ledger.add_served_rows(charge.data, now, charge.rows_per_day)
 
         if epsilon:
             self._charge_stated(Charge(data, expense=self._make_stated_expense(data, epsilon)))
@@ -227,7 +230,8 @@ class LedgerRecovery:
             limits = self._policy().max_rows_per_day
             self._ledger.add_served_rows(data, now, limits.get(data, limits.get(ANY, 0)))
 
-        self._ledger.confirm(data, by="owner")
+        for name in self._ledger.data_keys.list_names(data):
+            self._ledger.confirm(name, by="owner")
 
     def _charge_missed(self, run: str, charge: Charge) -> None:
         """Charge a run from the hub's list."""

@@ -197,7 +197,7 @@ def _explain_epsilon(claim: DPClaim, epsilon: float, contributor: str) -> str:
     if epsilon <= MAX_STRONG_EPSILON:
         factor = _format_upper_bound(math.exp(epsilon))
         exception = f", except with probability {claim.delta:g}" if claim.delta else ""
-        text = f"{change} makes no outcome of the run more than {factor} times as likely (e^ε){exception}."
+        text = f"{change} makes no result of the run more than {factor} times as likely (e^ε){exception}."
     else:
         text = f"{change} can make an outcome e^{epsilon:.3g} times as likely."
 

@@ -89,6 +89,8 @@ def check_data(
 
         result = try_load(binding.plain(), is_node, timeout)
         yield Diagnostic("problem" if result.failed else "ok", f"data.{name}", result.text)
+        for verdict, text in result.findings:
+            yield Diagnostic(verdict, f"data.{name}", text)
 
         if binding.publish:
             names = try_publish(binding.plain(), timeout)

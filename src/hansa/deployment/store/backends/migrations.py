@@ -188,6 +188,9 @@ MIGRATIONS: Final[Sequence[str]] = (
     CREATE INDEX node_runs_in ON node_runs (state);
     CREATE INDEX node_runs_since ON node_runs (since);
     """,
+    """
+    CREATE TABLE data_keys (data TEXT NOT NULL, key TEXT NOT NULL, PRIMARY KEY (data, key));
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

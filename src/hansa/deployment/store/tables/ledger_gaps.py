@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
 import msgspec
 
 from hansa.deployment.store.database import Database
+from hansa.deployment.store.tables.data_keys import DataKeyTable
 from hansa.deployment.store.tables.privacy_spend import read_stored
 from hansa.deployment.wire.charges import Charge, decode_charge, encode_charge
 
@@ -56,6 +57,7 @@ class GapTable:
 
     def __init__(self, database: Database) -> None:
         self._db = database
+        self._keys = DataKeyTable(database)
 
     def add(self, gap: Gap) -> None:
         """Store a gap, unless it is known."""
@@ -76,8 +78,10 @@ class GapTable:
         return _to_gaps(self._db.read("SELECT gap, data, cause, time FROM ledger_gaps ORDER BY time, gap"))
 
     def list_open(self, data: str) -> list[Gap]:
-        """Return the gaps that concern a dataset and are not confirmed for it, oldest first."""
-        return _to_gaps(self._db.read(_OPEN_QUERY, data, data))
+        """Return the gaps that concern a dataset, under any of its names, and are not confirmed for it, oldest first."""
+        names = self._keys.list_names(data)
+        gaps = {gap for name in names for gap in _to_gaps(self._db.read(_OPEN_QUERY, name, data))}
+        return sorted(gaps, key=lambda gap: (gap.time, gap.gap))
 
     def confirm(self, gap: str, data: str) -> None:
         """Close a gap for one dataset."""

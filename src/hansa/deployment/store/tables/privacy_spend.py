@@ -16,6 +16,7 @@ import msgspec
 
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.rows import decode_value
+from hansa.deployment.store.tables.data_keys import DataKeyTable
 from hansa.errors import StoreError
 from hansa.privacy.renyi_filter import Expense
 
@@ -34,10 +35,11 @@ _UNBUDGETED_QUERY: Final = "SELECT count(*) FROM unbudgeted_runs WHERE data = ?"
 
 @final
 class ExpenseTable:
-    """A node's privacy spend, one row per run."""
+    """A node's privacy spend, one row per run. The spend of a dataset includes that under its other names."""
 
     def __init__(self, database: Database) -> None:
         self._db = database
+        self._keys = DataKeyTable(database)
 
     def reserve(self, run: str, data: str, expense: Expense, *, started: bool = True) -> None:
         """Reserve a run's privacy spend. A later attempt keeps the answer count of the earlier ones.
@@ -59,7 +61,12 @@ class ExpenseTable:
 
     def of(self, data: str, but: str = "") -> list[tuple[Expense, int]]:
         """Return (spend, answers) for each run on ``data`` except ``but``. An active run is charged its full reservation."""
-        return _decode_expenses(self._db.read(_SPEND_QUERY, data, but), self._db.engine.name)
+        rows = [row for name in self._keys.list_names(data) for row in self._db.read(_SPEND_QUERY, name, but)]
+        return _decode_expenses(rows, self._db.engine.name)
+
+    def is_empty(self) -> bool:
+        """Return whether no run has ever reserved a privacy spend."""
+        return not self._db.read("SELECT 1 FROM expenses LIMIT 1")
 
     def get_started(self, run: str) -> Expense | None:
         """Return the privacy loss of a run that is charged for good; None if it has none, or only a reservation."""
@@ -94,7 +101,7 @@ class ExpenseTable:
 
     def count_unbudgeted(self, data: str) -> int:
         """Return the number of runs that used ``data`` without a privacy budget."""
-        return int(self._db.read(_UNBUDGETED_QUERY, data)[0][0])
+        return sum(int(self._db.read(_UNBUDGETED_QUERY, name)[0][0]) for name in self._keys.list_names(data))
 
     def list_unrecorded(self) -> list[str]:
         """Return the started runs that the ledger does not hold."""
@@ -144,7 +151,7 @@ class ExpenseTable:
 
 
 def stored_expenses(file: Path, data: str) -> list[tuple[Expense, int]]:
-    """Return what :meth:`ExpenseTable.of` returns, from the database of a node that may be running.
+    """Return what :meth:`ExpenseTable.of` finds under one name, from the database of a node that may be running.
 
     Raises:
         StoreError: the file cannot be read.
@@ -153,7 +160,7 @@ def stored_expenses(file: Path, data: str) -> list[tuple[Expense, int]]:
 
 
 def count_stored_unbudgeted(file: Path, data: str) -> int:
-    """Return what :meth:`ExpenseTable.count_unbudgeted` returns. Reads and raises as :func:`stored_expenses`."""
+    """Return what :meth:`ExpenseTable.count_unbudgeted` finds under one name. Reads and raises as :func:`stored_expenses`."""
     return sum(int(count) for (count,) in read_stored(file, "unbudgeted_runs", _UNBUDGETED_QUERY, data))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence, Sized
 from typing import Any, Final, TypeAlias
@@ -18,6 +19,7 @@ from hansa.data import FederatedData
 from hansa.data.folds import hold_out
 from hansa.data.forms import Tables, convert_form
 from hansa.data.neighbours import find_dependence, format_declarations
+from hansa.data.readers.detection.identifiers import describe_identifiers
 from hansa.data.readers.detection.record import get_units
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import PreparedSite
@@ -37,6 +39,8 @@ from hansa.deployment.worker.data.bound_data import read_bound_data
 from hansa.deployment.worker.data.fingerprints import read_check
 from hansa.deployment.worker.review.definition_review import review_definitions
 from hansa.errors import DataError
+
+_log = logging.getLogger("hansa.data")  # the owner's review collects the warnings of this logger
 
 _Check: TypeAlias = Callable[[Shard, bool], Sequence[Reading]]
 """The argument ``check`` of :func:`measure`."""
@@ -89,6 +93,11 @@ def measure(
     if admit is not None:
         admit(data)
     hold_out(data, request.held_out, is_whole=False)  # raises now if the plan's fold cannot be held out
+
+    table = data.origin.raw.table
+    identifiers = "" if table is None else describe_identifiers(table)
+    if identifiers:
+        _log.warning("%s", identifiers)
 
     definitions = _review_study(site) if request.study else UNSET
 

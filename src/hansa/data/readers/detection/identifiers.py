@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 import numpy as np
 
+from hansa.core.table import Column, Table
 from hansa.core.tensor import Array
+from hansa.errors import DataError, join_names
 
 _PERSON: Final = (
     "pat|patient|person|subj|usubj|subject|participant|respondent|cust|customer|client|user|member|employee|student"
@@ -64,6 +67,45 @@ def is_integer_key(name: str, site_values: Sequence[Array]) -> bool:
     # Keys that are drawn at random have one length, whereas amounts of that size vary in theirs.
     digits = len(str(pooled.min()))
     return len(pooled) >= _MIN_EVIDENCE and _MIN_KEY_DIGITS <= digits == len(str(pooled.max()))
+
+
+def describe_identifiers(table: Table) -> str:
+    """Return a warning for the owner of a table that offers likely identifiers of people; empty if it offers none."""
+    # Once the persons are named, a further key is most likely that of a row.
+    patterns = [PERSON_KEY, CONTACT]
+    has_persons = table.persons is not None
+    if not has_persons:
+        patterns += [KEY, _POSSIBLE_KEY]
+
+    # Parsing every column of a wide table would be slow, and a key with an unknown name usually comes first.
+    found = []
+    for index, name in enumerate(table.names):
+        is_candidate = any(is_named(pattern, name) for pattern in patterns) or (index == 0 and not has_persons)
+        if is_candidate and name != table.target:
+            with suppress(DataError):  # no plan can read such a column either
+                if _identifies_people(name, table[name]):
+                    found.append(repr(name))
+
+    if not found:
+        return ""
+
+    remedy = "list each under drop in the binding's options"
+    if not has_persons:
+        remedy = f"set person in the binding, so that thresholds and epsilon count people, or {remedy}"
+    return f"{join_names(found)} may identify people; {remedy}"
+
+
+def _identifies_people(name: str, column: Column) -> bool:
+    values = column.values[column.valid]
+    if column.kind not in ("integer", "string") or len(np.unique(values)) < _MIN_EVIDENCE // 2:
+        return False
+
+    is_text = column.kind == "string"
+    if is_named(PERSON_KEY, name) or (is_text and is_named(CONTACT, name)):  # these repeat with a person's rows
+        return True
+    if is_text or is_named(KEY, name):
+        return are_unique(values) and not is_named(_TIME, name)
+    return is_integer_key(name, [values])
 
 
 def _are_serial(values: Array) -> bool:
