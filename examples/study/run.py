@@ -26,7 +26,7 @@ def print_odds_ratios(table):
     for name, odds_ratio in table["odds_ratio"].items():
         low = table["odds_ratio_low"][name]
         high = table["odds_ratio_high"][name]
-        print(f"  {name:<18} {table['rows'][name]:>4.0f} patients   {odds_ratio:.2f}   {low:.2f} to {high:.2f}")
+        print(f"  {name:<18} {table['rows'][name]:>4.0f} patients   {odds_ratio:.1f}   {low:.1f} to {high:.1f}")
 
 
 def main(data_folder=None):

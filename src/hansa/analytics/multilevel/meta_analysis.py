@@ -270,7 +270,8 @@ def _merge_remarks(fits: Sequence[_SiteFit]) -> list[str]:
     sites_by_remark: dict[str, list[str]] = {}
     for site_fit in fits:
         for remark in site_fit.answer.sentences:
-            sites_by_remark.setdefault(remark, []).append(site_fit.site)
+            if LAST_DIGITS not in remark:  # each term's table says for itself whether it is rounded
+                sites_by_remark.setdefault(remark, []).append(site_fit.site)
 
     return [
         remark if len(sites) == len(fits) else f"At {', '.join(sites)}: {remark}"
