@@ -233,3 +233,19 @@ def test_kept_definitions_cover_their_own_variables(tmp_path, keeps_definitions)
             return (await submit(fed, make_query("valid", variables=variables)))[1]
 
     assert drive(scenario()) == ("completed" if keeps_definitions else "pending")
+
+
+@pytest.mark.slow
+def test_repeat_is_held_only_after_an_erasure(tmp_path):
+    async def scenario():
+        async with start_clinic(tmp_path, ANY) as fed:
+            for _ in range(3):
+                assert (await submit(fed, make_query()))[1] == "completed"
+
+            pd.read_csv(tmp_path / "clinic.csv")[2:].to_csv(tmp_path / "clinic.csv", index=False)
+            run, _ = await submit(fed, make_query())
+            assert "erased" in read_warning(fed, run)
+            await approve_at(fed, run, [NODE])
+            assert (await submit(fed, make_query()))[1] == "completed"
+
+    drive(scenario())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -125,6 +125,20 @@ def test_repeat_with_unnamed_parties_goes_to_the_owner(tmp_path: Path) -> None:
             budgets.begin(offer, start, query_summary())
             budgets.query_history.release(run)
     database.close()
+
+
+def test_other_parties_are_noticed_under_another_name_of_the_data(tmp_path: Path) -> None:
+    def make_offer(data, parties):
+        return Offer(data, 1, "", "", "", "ada", data, {"client": parties}, {}, {}, 1.0)
+
+    with closing(Database(tmp_path / "node.db")) as database, AuditLog(tmp_path / "audit", float) as audit:
+        budgets = DataBudgets(database, Policy, audit, float)
+        budgets.ledger.add_keys({(DATA, "file"), ("alias", "file")})
+        budgets.begin(make_offer(DATA, FOUR), Start(DATA, 1, {"client": FOUR}), query_summary())
+        budgets.query_history.release(DATA)
+
+        assert budgets.query_history.update_request(make_offer("alias", FOUR[:3]), query_summary())
+        assert not budgets.query_history.update_request(make_offer("other", FOUR[:3]), query_summary())
 
 
 PLAN = """

@@ -104,7 +104,8 @@ class DataReviewer:
         needs_sketches = bool(described.summary.queries) and threshold > 1
         unsketched = self._query_history.list_unsketched(offer.data) if needs_sketches else {}
         earlier_queries = tuple(dict.fromkeys(map(_to_earlier_query, unsketched.values())))
-        comparison = SketchRequest(threshold, earlier_queries) if needs_sketches else None
+        answered_version = self._query_history.rows.get_answered_version(offer)
+        comparison = SketchRequest(threshold, earlier_queries, answered_version) if needs_sketches else None
 
         try:
             binding = self._build_binding(offer, described, settings, policy)

@@ -48,10 +48,17 @@ class EarlierQuery(msgspec.Struct, frozen=True):
 
 @final
 class SketchRequest(msgspec.Struct, frozen=True):
-    """A node's request to sketch a plan's queries and some ``earlier`` ones. Fewer people than ``min_rows`` are few."""
+    """A node's request to sketch a plan's queries.
+
+    Args:
+        min_rows: fewer people than this are few.
+        earlier: further queries to sketch.
+        answered_version: a version of the data on which the node has answered this plan, so that it has the sketches.
+    """
 
     min_rows: int
     earlier: tuple[EarlierQuery, ...] = ()
+    answered_version: str = ""
 
 
 @final

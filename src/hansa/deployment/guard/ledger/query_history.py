@@ -178,21 +178,26 @@ class QueryHistory:
         if not plan.queries:
             return None
 
-        index = self._read_index(offer.data)
+        # The same data may be bound under several names. The offer's own comes last, so that its approvals cover all.
+        names = sorted(self._ledger.data_keys.list_names(offer.data), key=lambda name: name == offer.data)
+        indexes = [self._read_index(name) for name in names]
         target = self._get_target(offer.data)
-        unrecorded = [*self._list_missed(offer.data), *self._list_under_way(offer)]
+        unrecorded = [
+            entry for name in names for entry in (*self._list_missed(name), *self._list_under_way(name, offer.run))
+        ]
 
         findings = []
         for query in self._describe(offer, roster, plan):
+            recorded = [entry for index in indexes for entry in index.list_related(query, target)]
             finding = find_differencing(
                 policy=self._select_policy(offer, plan),
                 query=query,
                 run=offer.run,
-                answered=[*index.list_related(query, target), *unrecorded],
+                answered=[*recorded, *unrecorded],
                 target=target,
                 tolerates_dropouts=plan.queries[query.index].terms.quorum < 1,
             )
-            if finding is not None and not index.is_repeat(query):
+            if finding is not None and not indexes[-1].is_repeat(query):
                 findings.append(finding)
 
         request = self.get_request(offer)
@@ -200,13 +205,13 @@ class QueryHistory:
             return None
         return Differencing.merge(findings)
 
-    def _list_under_way(self, offer: Offer) -> list[tuple[str, Answered]]:
-        """Return the queries of the other runs on an offer's dataset that may release a sum at any moment."""
+    def _list_under_way(self, data: str, own_run: str) -> list[tuple[str, Answered]]:
+        """Return the queries of the other runs on a dataset that may release a sum at any moment."""
         queries = []
         for run in self._runs.all(("accepted", "started")):
             other = self._runs.offer(run.run)
             described = self._runs.described(run.run)
-            if run.run != offer.run and other.data == offer.data and described is not None:
+            if run.run != own_run and other.data == data and described is not None:
                 roster = self._runs.start(run.run) or other
                 queries += [(run.run, query) for query in self._describe(other, roster, described.summary)]
         return queries

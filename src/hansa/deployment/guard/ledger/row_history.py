@@ -35,6 +35,11 @@ class RowHistory:
     def __init__(self, runs: NodeRunTable) -> None:
         self._runs = runs
         self._table = runs.sketches
+        self._answered_versions: dict[tuple[str, str], str] = {}  # by dataset and plan; it only saves time
+
+    def get_answered_version(self, offer: Offer) -> str:
+        """Return the version of the data on which an offer's plan was last answered; empty if none is known."""
+        return self._answered_versions.get((offer.data, offer.digest), "")
 
     def compare(self, offer: Offer, policy: Policy, sketches: RunSketches) -> tuple[Concern, ...]:
         """Store the sketches of a reviewed run, and return a concern for each cause of new differences."""
@@ -82,6 +87,7 @@ class RowHistory:
             self.add(offer.run, offer.data, self._list_queries(offer.run), sketches)
             self._table.settle(review.accepted)
             self._table.forget(offer.run)
+            self._answered_versions[offer.data, offer.digest] = str(review.version or "")
 
     def add(self, run: str, data: str, queries: Sequence[Answered], sketches: RunSketches) -> None:
         """Enter the sketches of a run that has released sums."""

@@ -37,8 +37,13 @@ _MIN_DISTINCT: Final = 20
 """With fewer distinct values, a column can have nearly the same content for quite different people."""
 
 
-def sketch_plan(plan: Plan, shard: Shard, request: SketchRequest) -> tuple[RunSketches, ...]:
+def sketch_plan(
+    plan: Plan, shard: Shard, request: SketchRequest, version: str | None = None
+) -> tuple[RunSketches, ...]:
     """Return the sketches of a plan's queries, and then those of each earlier query; nothing if it cannot list its rows."""
+    if version == request.answered_version and not request.earlier:
+        return (RunSketches((), table=""),)
+
     cohort = None
     row_sets: list[RowSet] = []
     for protocol, _ in plan.protocol.list_analyses(plan.aggregation) or [(plan.protocol, plan.aggregation)]:
