@@ -92,14 +92,14 @@ def test_plan_without_obstacles_gets_one_line():
 
 
 @pytest.mark.slow
-def test_study_names_what_is_left_out_and_merged(tmp_path):
+def test_study_names_what_is_rounded_and_merged(tmp_path):
     lenient = ask(STUDY)
     assert lenient.results["server"].tables["model"].kind == "regression"
     assert lenient.rehearsal == (find_line(lenient, 'defaults = "0.5"'),)
 
     for run in (ask(STUDY, defaults="0.5"), ask(STUDY, node=write_node(tmp_path))):
-        assert run.results["server"].tables["model"].fit.left_out
-        assert find_line(run, "changed: model", "left out") and find_line(run, "changed: cox", "grid")
+        assert run.results["server"].tables["model"].kind == "regression"
+        assert find_line(run, "changed: model", "rounded") and find_line(run, "changed: cox", "grid")
 
 
 @pytest.mark.slow
