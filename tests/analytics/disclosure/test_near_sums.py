@@ -80,6 +80,7 @@ def test_a_table_one_is_rounded_in_all_its_forms_but_only_in_the_shared_lines():
 
     others = PATIENTS[1:]
     assert overall["cd4, mean (SD)"] == f"~{round(others.cd4.mean(), -1):.0f} (~{round(others.cd4.std(), -1):.0f})"
+    assert overall["cd4, median [Q1, Q3]"].startswith(f"~{round(others.cd4.median(), -1):.0f} [~")
     assert overall["ill=1, n (%)"].startswith(f"~{(others.ill.sum() + 5) // 10 * 10} (~")
     assert overall["planned, mean (SD)"] == f"{others.planned.mean():.1f} ({others.planned.std():.1f})"
 

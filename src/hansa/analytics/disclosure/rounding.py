@@ -11,7 +11,8 @@ a ratio, such as an odds ratio                 the same, but at least two signif
 a count of events, or of a category            tens
 a proportion                                   a decimal place whose unit is at least three people
 a p-value, a test statistic                    two significant digits, or fewer where the effect is small
-a number of rows or missing values, a median   nothing
+a quartile in a Table 1                        the place of its mean
+a number of rows, a median survival time       nothing
 any other number                               two significant digits
 =============================================  ==========================================================
 """
@@ -41,7 +42,13 @@ _MAX_DIGITS: Final = 12
 _INTERVAL_IN_ERRORS: Final = 3.92
 _COUNT: Final = re.compile(r"(.*[ _])?(count|events|censored|at_risk)|\d+/\d+")
 _TEST_STATISTIC: Final = re.compile(r"t|f|Q|.*chi_squared")
-_TABLE_ONE_LINE: Final = re.compile(r"(.*) (mean|sd|n|%)", re.DOTALL)
+_TABLE_ONE_LINE: Final = re.compile(r"(.*) (mean|sd|q25|q50|q75|n|%)", re.DOTALL)
+_FORMATTED_LINES: Final = {
+    ", mean (SD)": ("{} ({})", ("mean", "sd")),
+    ", median [Q1, Q3]": ("{} [{}, {}]", ("q50", "q25", "q75")),
+    ", n (%)": ("{} ({})", ("n", "%")),
+}
+"""For the end of a label in a formatted Table 1, the form of its cells and the statistics in them."""
 
 
 def round_answer(answer: Answer, reason: str, *, lines: Collection[str] | None = None) -> Answer:
@@ -238,32 +245,32 @@ def _choose_table_one_place(variable: str, statistic: str, column: Numbers) -> i
         return _choose_proportion_place(count) + 2
 
     mean_place, deviation_place = _choose_moment_places(count, column[f"{variable} mean"], column[f"{variable} sd"])
-    return mean_place if statistic == "mean" else deviation_place
+    return deviation_place if statistic == "sd" else mean_place
 
 
 def _update_formatted(formatted: Answer, rounded: Answer, variables: Collection[str]) -> Answer:
     """Return the formatted table of a Table 1 with the numbers of the rounded one, and with rounded tests."""
     values = {name: list(column) for name, column in formatted.columns.items()}
     texts = {name: list(formatted.get_texts(name)) for name in formatted.names}
-    sources = {"mean (SD)": ("mean", "sd"), "n (%)": ("n", "%")}
     prefixes = tuple(variable + separator for variable in variables for separator in (", ", "="))
 
     for name in formatted.names:
         marked = dict(zip(rounded.rows, rounded.get_texts(name), strict=True))
         for row, label in enumerate(formatted.rows):
             value = values[name][row]
-            subject, _, statistics = label.rpartition(", ")
-            if not label.startswith(prefixes) or math.isnan(value):
+            ending = next(filter(label.endswith, _FORMATTED_LINES), "")
+            if not (ending and label.startswith(prefixes)):
                 continue
 
-            if name not in rounded.names:  # a test
+            if name in rounded.names:
+                form, statistics = _FORMATTED_LINES[ending]
+                lines = [f"{label.removesuffix(ending)} {statistic}" for statistic in statistics]
+                if any(marked[line].startswith(MARK) for line in lines):
+                    values[name][row] = rounded[name][lines[0]]
+                    texts[name][row] = form.format(*(marked[line] or "*" for line in lines))
+            elif not math.isnan(value):  # a test
                 values[name][row], text = _round_number(value, _choose_place(name, {name: value}))
                 if not texts[name][row].startswith(("<", MARK)):
                     texts[name][row] = text
-            elif statistics in sources:
-                first, second = (f"{subject} {statistic}" for statistic in sources[statistics])
-                if marked[first].startswith(MARK):
-                    values[name][row] = rounded[name][first]
-                    texts[name][row] = f"{marked[first]} ({marked[second] or '–'})"
 
     return replace(formatted, values=list(values.values()), texts=texts)

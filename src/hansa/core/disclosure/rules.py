@@ -38,7 +38,8 @@ class DisclosureRules:
         max_levels_per_row: the largest number of levels or bins per row; 0 for no limit.
         hide_empty_cells: whether an empty cell always looks like a small one. Otherwise it does so only in a table that has
             a small cell, and a query can test whether any row has a given value.
-        check_complements: whether a query's levels or groups must leave out either no rows or at least ``min_rows``.
+        check_complements: whether the owner is asked if a query's levels or groups make it differ from an earlier one in a
+            few people. A second cluster or frequent value is then also suppressed beside a small one.
         check_dominance: whether to suppress a value in which one row may hold more than half of the sample weight.
         check_training: whether test metrics and boosting histograms are checked too.
         require_declarations: whether a query of another package must declare the rows behind its sums.
@@ -80,7 +81,7 @@ class DisclosureRules:
     check_complements: bool = setting(
         True,
         is_lower,
-        "a query's levels or groups leave out no rows, or at least min_rows",
+        "ask if levels or groups make two queries differ in a few people",
         risk="a query may leave out a few rows, which a total then reveals",
     )
     check_dominance: bool = setting(
