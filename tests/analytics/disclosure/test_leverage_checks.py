@@ -46,7 +46,7 @@ QUERIES = {
     "name", ["regression", *(pytest.param(name, marks=pytest.mark.slow) for name in list(QUERIES)[1:])]
 )
 def test_column_that_differs_from_another_for_one_patient_is_left_out(name):
-    answer = ask(QUERIES[name](("planned", "given", "age")))
+    answer = ask(QUERIES[name](("planned", "given", "age")), variables={"given": "2 * given"})
     expected = ask(QUERIES[name](("planned", "age")))
     assert answer.rows == expected.rows
     np.testing.assert_allclose(answer.values, expected.values, rtol=1e-6)
@@ -59,9 +59,14 @@ def test_units_do_not_matter(scale):
     assert ask(query, given=lambda table: scale * table.given).fit.left_out == ["given"]
 
 
+def test_means_of_stored_columns_send_no_cross_products(monkeypatch):
+    monkeypatch.delattr("hansa.analytics.disclosure.leverage_checks.Leverage.sum_products")
+    assert ask(an.Statistics(("planned", "given"))).rows == ["planned", "given"]
+
+
 def test_heavy_tailed_value_keeps_its_mean():
     hormone = np.append(1e6, np.linspace(1, 5, PATIENTS - 1))
-    answer = ask(an.Statistics(("age", "hormone")), hormone=hormone)
+    answer = ask(an.Statistics(("age", "hormone")), variables={"age": "age + 1"}, hormone=hormone)
     assert answer["mean"]["hormone"] == pytest.approx(hormone.mean())
 
 

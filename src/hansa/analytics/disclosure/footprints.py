@@ -26,10 +26,10 @@ from hansa.analytics.factors.query import FactorQuery
 from hansa.analytics.query import Answer, Query, State, Sums, get_weights
 from hansa.analytics.table import SITE, Label, Table
 from hansa.analytics.vectors import Shapes
-from hansa.core.disclosure.sketches import mix_bits
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.party import Party
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.rng import mix_bits
 from hansa.core.tensor import Array
 
 THREAT_MODEL: Final = ThreatModel(

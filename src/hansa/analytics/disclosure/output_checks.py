@@ -35,6 +35,7 @@ from hansa.core.disclosure import Cells, Criteria, Findings, Support
 from hansa.core.disclosure.rules import FLAG_COUNT
 from hansa.core.disclosure.suppression import Margins, add_complementary_cells, find_small_cells
 from hansa.core.examples import Examples, Shard
+from hansa.core.study.definitions import fold_name
 from hansa.core.table import Column, StudyOutline
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array, Tensor
@@ -160,12 +161,21 @@ class PublicState:
 
 def list_supports(query: Query, study: StudyOutline, state: State, indicators: Sequence[str]) -> list[Support[Table]]:
     """Return the supports of a round: the query's own, and unless it declares none, those of its study and indicators."""
-    declared = query.supports(state)
+    declared = [support for support in query.supports(state) if not _compares_stored_means(support, study)]
     if not declared:
         return []
 
     for_study = declare_study(query, study, declared) if study.has_expressions else []
     return [*for_study, *declare_indicators(indicators), *declared]
+
+
+def _compares_stored_means(support: Support[Table], study: StudyOutline) -> bool:
+    """Return whether a support would pool the cross-products of stored columns, which reveal more than their means do."""
+    if not isinstance(support, Leverage) or not support.has_only_means:
+        return False
+
+    variables = {name for name, _ in study.sources}
+    return variables.isdisjoint(map(fold_name, support.labels))
 
 
 def select_read_columns(query: Query, names: Sequence[str]) -> tuple[str, ...]:

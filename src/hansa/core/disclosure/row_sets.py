@@ -1,8 +1,7 @@
 """The rows behind a query's sums, and sketches of them that stay comparable when the table changes.
 
-Unlike :class:`~hansa.core.disclosure.sketches.Sketcher`, which knows a person by position, these sketches know one by the
-content of their rows. Reordering the table thus changes nothing, an erasure or an addition changes one bucket, and a
-correction changes two.
+A sketch divides the people into buckets by the content of their rows, and has one checksum for each. Reordering the table
+thus changes nothing, an erasure or an addition changes one bucket, and a correction changes two.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ from typing import Final, final
 
 import numpy as np
 
+from hansa.core.rng import mix_bits
 from hansa.core.tensor import Array
 
 CHECKSUM_TYPE: Final = "<u2"
@@ -57,26 +57,15 @@ class ContentSketcher:
         ordered = totals[order]
         totals[order] += (np.arange(len(order)) - np.searchsorted(ordered, ordered)).astype(np.uint64)
 
-        identities = hash_integers(totals)[self._persons]
+        identities = mix_bits(totals)[self._persons]
         self._buckets = (identities % np.uint64(_BUCKETS)).astype(np.intp)
-        self._hashes = hash_integers(identities + contents)
+        self._hashes = mix_bits(identities + contents)
 
     def sketch(self, rows: Array, values: Array | None = None) -> tuple[int, bytes]:
         """Return the number of people in the rows with these indices, and the checksums of the rows or of their values."""
-        hashes = self._hashes[rows] if values is None else hash_integers(self._hashes[rows] + values)
+        hashes = self._hashes[rows] if values is None else mix_bits(self._hashes[rows] + values)
         terms = (hashes >> np.uint64(48)) | np.uint64(1)  # no single row adds zero
         sums = np.bincount(self._buckets[rows], terms.astype(np.float64), _BUCKETS)
 
         people = int(np.count_nonzero(np.bincount(self._persons[rows])))
         return people, sums.astype(np.uint64).astype(CHECKSUM_TYPE).tobytes()
-
-
-def hash_integers(numbers: Array) -> Array:
-    """Hash unsigned 64-bit integers with one step of SplitMix64 (Steele, Lea and Flood, OOPSLA 2014)."""
-    mixed: Array = numbers + np.uint64(0x9E3779B97F4A7C15)
-    mixed ^= mixed >> np.uint64(30)
-    mixed *= np.uint64(0xBF58476D1CE4E5B9)
-    mixed ^= mixed >> np.uint64(27)
-    mixed *= np.uint64(0x94D049BB133111EB)
-    mixed ^= mixed >> np.uint64(31)
-    return mixed

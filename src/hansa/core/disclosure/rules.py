@@ -127,6 +127,38 @@ MIN_ROWS_ONLY: Final = DisclosureRules(
 )
 """The rules that add nothing to ``min_rows``. They are the default of a node that joined with release 0.3.0 or earlier."""
 
+_BEYOND_COUNTS: Final = (
+    "max_parameters_per_row",
+    "max_levels",
+    "max_levels_per_row",
+    "hide_empty_cells",
+    "check_complements",
+    "check_dominance",
+)
+"""The rules that protect more than small counts."""
+
+
+def apply_profile(profile: str, rules: DisclosureRules) -> DisclosureRules:
+    """Return the rules that hold under a profile, given the policy's ``disclosure`` table.
+
+    A new ``node.toml`` lists every rule with its default. So ``"trusted"`` lifts the rules that have their default, and
+    keeps a limit that the owner has changed.
+    """
+    if not profile:
+        return rules
+    if rules is MIN_ROWS_ONLY:  # the policy has no such table
+        rules = DisclosureRules()
+    if profile != "trusted":
+        return rules
+
+    unchanged = [
+        name
+        for name in _BEYOND_COUNTS
+        if getattr(rules, name) in (getattr(DisclosureRules(), name), getattr(NEW_NODE_RULES, name))
+    ]
+    return replace(rules, **{name: getattr(MIN_ROWS_ONLY, name) for name in unchanged})
+
+
 _FLAGS: Final = ("check_inference", "hide_empty_cells", "check_complements", "check_dominance")
 FLAG_COUNT: Final = len(_FLAGS)
 

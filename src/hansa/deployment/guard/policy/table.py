@@ -40,13 +40,13 @@ from hansa.core.disclosure.declarations import (
     replaces_requirement,
     setting,
 )
-from hansa.core.disclosure.rules import MIN_ROWS_ONLY
+from hansa.core.disclosure.rules import MIN_ROWS_ONLY, apply_profile
 from hansa.core.initial_model import SCHEME
 from hansa.core.privacy.construction import KEY_LEVELS, KeyLevel
 from hansa.core.privacy.relation import Relation
 from hansa.crypto.primitives.ssh_signature import read_key
 from hansa.deployment.audit_log.witness_quorum import RequiredWitnesses
-from hansa.deployment.guard.policy import floors, profiles
+from hansa.deployment.guard.policy import floors
 from hansa.deployment.guard.policy.attestation import RequiredEvidence
 from hansa.deployment.identity.coordinator_names import POLICY_PREFIX
 from hansa.errors import ConfigError, TrustError
@@ -410,7 +410,7 @@ class Policy:
     edition: str = field(default="", compare=False, repr=False, metadata={schema.ASIDE: True})
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "disclosure", profiles.apply_profile(self.profile, self.disclosure))
+        object.__setattr__(self, "disclosure", apply_profile(self.profile, self.disclosure))
 
         errors = [
             *self._validate_names(),

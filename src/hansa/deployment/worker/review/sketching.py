@@ -11,10 +11,11 @@ from typing import Final, final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.core.disclosure.row_sets import ContentSketcher, RowSet, hash_integers
+from hansa.core.disclosure.row_sets import ContentSketcher, RowSet
 from hansa.core.examples import Shard
 from hansa.core.expressions import Expression, evaluate
 from hansa.core.expressions.tree import Call, walk
+from hansa.core.rng import mix_bits
 from hansa.core.study import Study, select_cohort
 from hansa.core.study.definitions import fold_name
 from hansa.core.study.selection import add_variables
@@ -230,7 +231,7 @@ def _hash_rows(table: Table, names: Sequence[str]) -> Array:
     for name in names:
         with contextlib.suppress(DataError):  # no query reads a column that cannot be parsed
             bits = _to_numbers(table[name]).view(np.uint64)
-            hashes += hash_integers(bits ^ np.uint64(_hash_text(fold_name(name))))
+            hashes += mix_bits(bits ^ np.uint64(_hash_text(fold_name(name))))
     return hashes
 
 
