@@ -28,3 +28,10 @@ def test_small_cell_costs_two_lines(orient):
 def test_two_by_two_table_has_nothing_to_merge():
     answer = cross(np.array([[2, 14], [40, 30]]))
     assert not answer.tables and np.isnan(answer.notes["p_value"])
+
+
+@pytest.mark.slow
+def test_patients_without_a_rare_outcome_do_not_count_those_with_it():
+    rows = pd.DataFrame({"hospital": ["north", "south", "west"] * 40, "arm": ["a", "b"] * 60, "bleed": "no"})
+    rows.loc[[0, 2, 4], "bleed"] = "yes"
+    assert np.isnan(ask(Contingency("arm", "bleed"), rows, at_nodes=True).values).all()

@@ -14,10 +14,10 @@ import numpy as np
 
 from hansa.analytics.descriptive.merged_lines import MergedLines, merge_lines
 from hansa.analytics.factors.labels import Label, format_level, normalize_labels
-from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
+from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery, describe_rare_values
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.p_values import run_chi_squared_test
-from hansa.analytics.query import FINDING, Answer, Reveals, State, Sums, get_weights
+from hansa.analytics.query import CHECKS_INFERENCE, FINDING, Answer, Reveals, State, Sums, get_weights
 from hansa.analytics.table import Table
 from hansa.analytics.wide_sums import FLOAT_LIMBS, join_floats, split_floats
 from hansa.config.settings import coerce_fields
@@ -114,10 +114,18 @@ class Contingency(Groupable, Weightable, FactorQuery):
         columns = _name_categories(design, self.columns)
         is_suppressed = np.isnan(total["count"])
         count = np.where(is_suppressed, np.nan, join_floats(total["weight"]).reshape(is_suppressed.shape))
+
+        # Beside the known margins, the counts of a flag's common value would give those of its rare one.
+        has_rare_flag = any(
+            len(levels) == 1 and describe_rare_values(name) in design.remarks for name, levels in design.levels.items()
+        )
+        if has_rare_flag and CHECKS_INFERENCE in total:
+            count[:] = np.nan
+
         notes, remarks = run_independence_test(count, [*rows, *columns])
 
         tables = {}
-        merged = merge_lines(count, total.get(FINDING + "merged"))
+        merged = None if has_rare_flag else merge_lines(count, total.get(FINDING + "merged"))
         if merged is not None:
             name = (self.rows, self.columns)[merged.axis]
             levels = list(map(format_level, design.levels[name]))
