@@ -179,6 +179,11 @@ def _find_final_evaluation(label: str, run: Run) -> RoundRecord:
     record = next((record for record in reversed(run.history) if record.sums), None)
     if record is None:
         raise RunError(f"{label}: the parties evaluated no model", remedy="use a protocol with federated evaluation")
+    if "party_unseen_count" in record.metrics and not record.parties:
+        raise RunError(
+            f"{label}: the held-out site does not consent to metrics under its name",
+            remedy="ask its owner for per_site_output = true or for manual approval, or use a number of folds",
+        )
     return record
 
 

@@ -135,7 +135,9 @@ def run_on_nodes(folder, plan, bindings):
     """Return the fetched folder, or what the submitter and the owners are told."""
 
     async def scenario():
-        async with start_sites(folder, bindings, policy=POLICY) as fed:
+        # These nodes approve automatically, so the setting stands for the consent of a new node's owner.
+        policy = replace(POLICY, per_site_output=plan.shows_site_metrics)
+        async with start_sites(folder, bindings, policy=policy) as fed:
             run = await fed.submit(plan.to_toml())
             view = await fed.end(run)
             if view.status == "completed":

@@ -44,7 +44,9 @@ def write_tables(folder: Path) -> dict[str, dict[str, str]]:
     return sources
 
 
-def use_federation(folder: Path, cell: Callable[[Federation], None], approval: Any = "automatic") -> None:
+def use_federation(
+    folder: Path, cell: Callable[[Federation], None], approval: Any = "automatic", **policy: Any
+) -> None:
     async def in_notebook() -> None:
         fed = hs.connect(folder / "homes" / "hub")
         while not all(node.datasets for node in fed.nodes()):  # noqa: ASYNC110
@@ -58,7 +60,7 @@ def use_federation(folder: Path, cell: Callable[[Federation], None], approval: A
                 running.workers[name] = InlineWorkers(loading.load_serialized)
                 data = {key: binding.Binding(source, test=0.0, publish=True) for key, source in sources.items()}
                 await running.start_node(
-                    name, NodeSettings(data, replace(ANYTHING, approval=approval, code=("sha256:*",)))
+                    name, NodeSettings(data, replace(ANYTHING, approval=approval, code=("sha256:*",), **policy))
                 )
             await asyncio.to_thread(asyncio.run, in_notebook())
 
@@ -310,4 +312,4 @@ def test_cross_validation_gives_the_table_of_a_simulation(tmp_path: Path) -> Non
                 table.tables["calibration"].values, expected.tables["calibration"].values, atol=1e-5
             )
 
-    use_federation(tmp_path, cell)
+    use_federation(tmp_path, cell, per_site_output=True)

@@ -171,7 +171,7 @@ def test_command_frames_and_other_formats_agree(capsys):
         assert hs.starter_plan(tables, "outcome").preparation == plan.preparation
 
     from_frames = hs.simulate(shorten(hs.starter_plan(frames, "outcome")), hs.data.load(frames)).raise_if_failed()
-    assert from_frames.metrics == pytest.approx(hs.simulate(shorten(plan)).metrics)
+    assert from_frames.metrics == pytest.approx(hs.simulate(shorten(plan)).metrics, nan_ok=True)
 
 
 def test_catalogue_is_enough():

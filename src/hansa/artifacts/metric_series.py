@@ -8,6 +8,7 @@ from typing import Final
 
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.strict_json import finite
+from hansa.core.patterns.progress import drop_hidden_spread
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Better, direction
 
@@ -76,8 +77,8 @@ def describe_status(status: str, records: Sequence[RoundRecord]) -> str:
 
 
 def list_metric_names(records: Sequence[RoundRecord]) -> list[str]:
-    """Return every metric of the records, in the order of appearance."""
-    return list(dict.fromkeys(metric for record in records for metric in record.metrics))
+    """Return every metric of the records but those that the nodes hide, in the order of appearance."""
+    return list(dict.fromkeys(metric for record in records for metric in drop_hidden_spread(record.metrics)))
 
 
 def select_primary_metric(records: Sequence[RoundRecord], *, directions: Mapping[str, Better] | None = None) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, Protocol, runtime_checkable
@@ -126,7 +127,8 @@ def build_round_record(
     metrics, sums = unpack_sums(progress.metrics)
     return RoundRecord(
         round=progress.round,
-        metrics=metrics,
+        # Two dicts with NaN are equal only if it is the same object, as it is in the records that are read from a folder.
+        metrics={name: math.nan if math.isnan(value) else value for name, value in metrics.items()},
         parties=progress.parties,
         note=progress.note,
         time=time,

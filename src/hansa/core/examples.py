@@ -415,6 +415,9 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
         output_checker: the disclosure control of the site that holds the data; None if it has no rules of its own.
         data_version: the :class:`~hansa.deployment.wire.data_version.DataVersion` of the rows; None in a simulation.
         recipe: how a table's columns became the features; see :mod:`hansa.data.readers.inference_rows`.
+        unshared_columns: the columns of a training table whose names may not leave the site.
+        neutralized: the columns in which :mod:`hansa.data.training_check` has replaced some training values.
+        has_unchecked_peers: whether a server knows that no party has an output checker, as in a plain simulation.
     """
 
     train: Examples
@@ -430,6 +433,9 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
     output_checker: OutputChecker | None = None
     data_version: Any = None
     recipe: Mapping[str, Any] | None = None
+    unshared_columns: tuple[str, ...] = ()
+    neutralized: tuple[str, ...] = ()
+    has_unchecked_peers: bool = False
 
 
 def attach_site(shard: Shard, site: Site) -> Shard:

@@ -50,8 +50,9 @@ from hansa.decentralized.mixing import RoundGraph, describe_consensus_rate, get_
 from hansa.decentralized.topology import Ring, Topology
 from hansa.errors import ConfigError, DeadlineExpired, MessageError, NonFinite
 from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics, note_withheld
-from hansa.learners.evaluation.metric_distribution import add_total_weight, distribution, select_measured
+from hansa.learners.evaluation.metric_distribution import add_total_weight
 from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
+from hansa.learners.evaluation.site_metrics import add_notices, describe_notices, hides_own_metrics, summarize_sites
 from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
 
 RESUMED: Final = "resumed"
@@ -601,7 +602,7 @@ async def _score_local_model(learner: Learner, me: Party, state: PeerState) -> P
     result = await me.compute(learner.evaluate, state.params, me.data.test.after_round(state.round))
     test_metrics, examples = split_count(add_total_weight(result, me.data.test), me.data.test)
     released, examples = check_metrics(me.data.output_checker, test_metrics, me.data.test, examples)
-    return PeerScores(state.round, released, examples)
+    return PeerScores(state.round, add_notices(released, me.data), examples)
 
 
 async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metrics: dict[str, float], note: str) -> S:
@@ -629,10 +630,13 @@ async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metri
             if scores.examples > 0 or WITHHELD in scores.metrics:
                 parties[name] = {**scores.metrics, "examples": float(scores.examples)}
 
-    per_party = {name: values(result) for name, result in select_measured(parties).items()}
-    metrics |= distribution(parties, own_metrics(learner))
-    progress = note_withheld(Progress(round, metrics, per_party, note))
-    await me.send(OBSERVER, attach_counts(progress, pool_counts(parties.values())))
+    summary, by_site, reports = summarize_sites(parties, len(names), own_metrics(learner))
+    if hides_own_metrics(me.data):  # the training metrics are this peer's alone
+        metrics = {name: value for name, value in metrics.items() if not name.startswith("train_")}
+
+    notes = [note, *(f"{topic}: {text}" for topic, text in describe_notices(parties.values()).items())]
+    progress = note_withheld(Progress(round, metrics | summary, by_site, "; ".join(filter(None, notes))))
+    await me.send(OBSERVER, attach_counts(progress, pool_counts(reports.values())))
     return state
 
 

@@ -64,6 +64,7 @@ class OfflineNode:
 
         self._policy = policy.select(self._data, self._submitter, protocol)
         self.checker = self._policy.output_checker
+        self.asks_owner = self._policy.approval == "manual"
 
     def refuses_site_output(self, plan: Plan) -> bool:
         """Return whether the node refuses the whole plan for showing single sites' shares, and not only some analyses."""

@@ -30,6 +30,7 @@ from hansa.distillation.training import Distillation, apply_round_schedule, comp
 from hansa.errors import DataError
 from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics
 from hansa.learners.evaluation.metric_distribution import add_total_weight
+from hansa.learners.evaluation.site_metrics import add_notices
 from hansa.learners.metrics import split_count
 
 
@@ -183,7 +184,7 @@ async def _evaluate_final_model(
         metrics, examples = split_count(await me.compute(learner.evaluate, params, test), test)
 
     released, examples = check_metrics(me.data.output_checker, add_total_weight(metrics, test), test, examples)
-    return Examined(task.round, released, examples)
+    return Examined(task.round, add_notices(released, me.data), examples)
 
 
 async def _compute_contribution(

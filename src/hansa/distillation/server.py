@@ -58,8 +58,8 @@ from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, distil, have_same_privacy
 from hansa.errors import ConfigError, MessageError, NonFinite, RunError
 from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
-from hansa.learners.evaluation.metric_distribution import distribution, select_measured
 from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
+from hansa.learners.evaluation.site_metrics import describe_notices, summarize_sites
 from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
 
 THREAT_MODEL: Final = ThreatModel(
@@ -376,7 +376,9 @@ class _Server:
         if state.round == self.method.rounds:
             final_task = replaced(self._make_task(state, x), told={})
             client_metrics = await self._collect_metrics(final_task)
-            metrics |= distribution(client_metrics, own_metrics(self.learner))
+
+        summary, by_site, reports = summarize_sites(client_metrics, len(me.roster["client"]), own_metrics(self.learner))
+        metrics |= summary
 
         model_digest = ""
         if self.method.server_distils:
@@ -387,17 +389,17 @@ class _Server:
                 metrics |= {f"test_{name}": value for name, value in values(released).items()}
             model_digest = sha256(state.params.tensor.stored.data.cast("B")).hexdigest()
 
-        remarks = {**collected.refused, **collected.notes}
+        remarks = {**collected.refused, **collected.notes, **describe_notices(client_metrics.values())}
         progress = Progress(
             round=state.round,
             metrics=metrics,
-            parties={name: values(raw) for name, raw in select_measured(client_metrics).items()},
+            parties=by_site,
             note="; ".join(f"{name}: {remark}" for name, remark in remarks.items()),
             verdicts=dict(collected.verdicts),
             invited=self._explain_absences(collected),
             model=model_digest,
         )
-        progress = attach_counts(note_withheld(progress), pool_counts(client_metrics.values()))
+        progress = attach_counts(note_withheld(progress), pool_counts(reports.values()))
         progress = attach_codes(progress, collected.verdict_codes)
         await me.send(OBSERVER, progress)
 

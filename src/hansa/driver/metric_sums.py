@@ -2,20 +2,15 @@
 
 A secure sum needs a vector of one shape at every party, but only the parties' code knows which metrics there are. So
 each party first sends their names and holds the values back. The coordinator then asks for a sum over those names.
-
-For each name, a party contributes its value times its weight, and that weight. A metric's sufficient statistics and the
-count of examples are summed as they are.
 """
 
 from __future__ import annotations
 
 import json
-import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from hashlib import sha256
 from typing import Final
 
-import numpy as np
 from msgspec.structs import replace
 
 from hansa.aggregation.statistics.exact_sum import ExactSum, make_summation
@@ -26,7 +21,7 @@ from hansa.core.terms import Terms
 from hansa.driver.limits import Limits
 from hansa.driver.messages import HeldMetrics, MetricNames, SumMetrics, wrap_bytes
 from hansa.driver.replies import list_failures, require_quorum
-from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT
+from hansa.learners.evaluation.site_metrics import compute_means, tabulate
 
 _MAX_MAGNITUDE: Final = 2.0**48
 """The bound on a value times its weight. Of the sum's 96 bits, this leaves 48 for the fraction."""
@@ -39,21 +34,7 @@ def bind_to_call(call: Message) -> bytes:
 
 async def contribute_metrics(limits: Limits, me: Party, server: str, request: SumMetrics, held: HeldMetrics) -> None:
     """Contribute a party's held metrics to their sum."""
-    weight = held.metrics.get(TOTAL_WEIGHT, held.metrics["examples"])
-
-    # The rows hold the summands, the weights, and a count of the values that the sum cannot represent.
-    table = np.zeros((3, len(request.names)))
-    for column, name in enumerate(request.names):
-        value = held.metrics.get(name)
-        if value is None or (math.isnan(value) and name != "loss"):  # the metric is undefined at this party
-            continue
-
-        summand = value if _is_count(name) else value * weight
-        if abs(summand) < _MAX_MAGNITUDE:
-            table[:, column] = (summand, weight, 0)
-        else:
-            table[:, column] = (0, weight, 1)
-
+    table = tabulate(held.metrics, request.names, _MAX_MAGNITUDE)
     await _make_sum(limits, me, request, held.binding).contribute(me, server, table.ravel())
 
 
@@ -84,25 +65,8 @@ async def collect_metrics(
     await me.send_many(ready, request)
     total, contributors, _ = await _make_sum(limits, me, request, binding).collect(me, ready, {})
 
-    metrics = _compute_means(dict(zip(request.names, total.reshape(3, -1).T.tolist(), strict=True)))
+    metrics = compute_means(total, request.names, digits=9)
     return metrics, list_failures(parties, contributors, failures)
-
-
-def _compute_means(totals: Mapping[str, Sequence[float]]) -> dict[str, float]:
-    metrics = {"examples": 0.0}
-    for name, (total, weight, overflows) in totals.items():
-        if round(overflows):  # as when training has diverged, which must show
-            metrics[name] = math.nan
-        elif _is_count(name):
-            metrics[name] = round(total, 9)
-        elif round(weight, 9) > 0:
-            metrics[name] = total / weight
-    return metrics
-
-
-def _is_count(name: str) -> bool:
-    """Return whether a value is the number of examples or a sufficient statistic, whose name has a colon."""
-    return name == "examples" or ":" in name
 
 
 def _get_terms(limits: Limits, number: int) -> Terms:

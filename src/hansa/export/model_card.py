@@ -17,6 +17,7 @@ from hansa.artifacts.strict_json import finite
 from hansa.core.escaping import printable
 from hansa.core.folder_digests import hash_file
 from hansa.core.params import Params
+from hansa.core.patterns.progress import drop_hidden_spread
 from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.presentation.metric_text import format_metric
@@ -120,7 +121,7 @@ def _render_results(run: SavedRun) -> list[str]:
     """Return the table of the final metrics, without the training metrics and the means over parties."""
     metrics = {
         name: finite(value)
-        for name, value in run.metrics.items()
+        for name, value in drop_hidden_spread(run.metrics).items()
         if metric_series.is_quality_metric(name, directions=run.directions)
     }
 

@@ -33,7 +33,8 @@ from hansa.errors import QuorumNotReached, RunError
 from hansa.horizontal.engine.local_training import STATISTICS_STEPS
 from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE, Scores, collect_scores, is_unweighted
 from hansa.learners.evaluation.metric_checks import add_count, check_metrics, note_withheld
-from hansa.learners.evaluation.metric_distribution import add_total_weight, distribution, select_measured
+from hansa.learners.evaluation.metric_distribution import add_total_weight, select_measured
+from hansa.learners.evaluation.site_metrics import add_notices, describe_notices, must_pool, summarize_sites
 from hansa.learners.metrics import own_metrics, split_count, values
 
 THREAT_MODEL: Final = ThreatModel(
@@ -158,6 +159,7 @@ class CrossSiteEvaluation(Protocol):
         validation.in_unit("CrossSiteEvaluation.quorum", self.quorum, zero=False)
 
     uses = frozenset(("learner",))
+    compares_sites = True
 
     def requirements(self) -> Requirements:
         return Requirements(data_options=("weight", "missing", "event", "split_by", "inputs.model"), trains_once=True)
@@ -201,15 +203,17 @@ async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> 
 
     # Each evaluation is a round of messages of its own. The results are keyed by (the model's owner, the site).
     results: dict[tuple[str, str], dict[str, float]] = {}
+    received: list[Mapping[str, float]] = []
     for round, owner in enumerate(shuffled_owners, 2):  # training was round 1
         metrics_by_site = await _evaluate_at_sites(protocol, me, models[owner], round)
+        received.extend(metrics_by_site.values())
         for site, metrics in metrics_by_site.items():
             results[owner, site] = values(metrics)
 
     owners = sorted(models, key=lambda owner: (owner == COMMON, owner))  # the global model comes last
     table = _build_table(owners, me.roster["client"], results)
-    await me.send(OBSERVER, note_withheld(Progress(1, table.means())))
-    return table
+    await me.send(OBSERVER, note_withheld(Progress(1, table.means(), note=_join_notes(describe_notices(received)))))
+    return _blank_table(table) if must_pool(received) else table
 
 
 async def _evaluate_only(protocol: CrossSiteEvaluation, learner: Learner, me: Party, model: Params) -> CrossSiteTable:
@@ -225,12 +229,24 @@ async def _evaluate_only(protocol: CrossSiteEvaluation, learner: Learner, me: Pa
             "no party evaluated the model", remedy="give the parties test rows, or let their script evaluate"
         )
 
-    parties = {site: values(metrics) for site, metrics in select_measured(scores).items()}
-    note = f"metrics: {UNWEIGHTED_NOTE['metrics']}" if is_unweighted(scores) else ""
-    progress = Progress(1, distribution(scores, own_metrics(learner)), parties=parties, note=note)
-    await me.send(OBSERVER, note_withheld(progress))
+    sites = me.roster["client"]
+    summary, by_site, _ = summarize_sites(scores, len(sites), own_metrics(learner))
+    notes = describe_notices(scores.values()) | (UNWEIGHTED_NOTE if is_unweighted(scores) else {})
+    await me.send(OBSERVER, note_withheld(Progress(1, summary, parties=by_site, note=_join_notes(notes))))
 
-    return _build_table([COMMON], me.roster["client"], {(COMMON, site): metrics for site, metrics in parties.items()})
+    results = {(COMMON, site): values(metrics) for site, metrics in select_measured(scores).items()}
+    table = _build_table([COMMON], sites, results)
+    return _blank_table(table) if must_pool(scores.values()) else table
+
+
+def _join_notes(notes: Mapping[str, str]) -> str:
+    return "; ".join(f"{topic}: {text}" for topic, text in notes.items())
+
+
+def _blank_table(table: CrossSiteTable) -> CrossSiteTable:
+    """Return a table with the same rows and columns, but without values."""
+    blanks = {name: Tensor(np.full(metric.shape, np.nan)) for name, metric in table.metrics.items()}
+    return CrossSiteTable(table.models, table.parties, blanks)
 
 
 async def _collect_local_models(protocol: CrossSiteEvaluation, me: Party, fresh: Params) -> dict[str, Params]:
@@ -313,7 +329,7 @@ async def _run_client(learner: Learner, me: Party, sends_count: bool) -> None:
             released, count = check_metrics(me.data.output_checker, metrics, me.data.test, count)
             if sends_count:
                 released = add_count(released, count, _COUNT)
-            answer: Message = Measured(task.round, released)
+            answer: Message = Measured(task.round, add_notices(released, me.data))
         else:
             key = fit_key(me, learner, task.round)
             update = await me.compute(learner.fit, task.params, me.data.train, LocalWork(round=1), key)

@@ -442,7 +442,16 @@ def _party_rows(records: Iterable[RoundRecord]) -> list[dict[str, Any]]:
     for record in records:
         for party, metrics in record.parties.items():
             rows.append({"round": record.round, "party": party, **metrics})
+        if not record.parties and "examples" in record.sums:
+            rows.append({"round": record.round, "party": "(all)", **_select_pooled(record)})
     return rows
+
+
+def _select_pooled(record: RoundRecord) -> dict[str, float]:
+    """Return the metrics of all parties together, under the names of a single party's."""
+    names = [name for name in record.metrics if name.startswith("party_") and f"{name}_median" in record.metrics]
+    pooled = {name.removeprefix("party_"): record.metrics[name] for name in names}
+    return {**pooled, "examples": record.sums["examples"][0]}
 
 
 def _encode_csv(rows: Sequence[Mapping[str, Any]]) -> bytes:

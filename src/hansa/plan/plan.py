@@ -425,6 +425,13 @@ class Plan:
         """The fold or the party that replaces the parties' own test rows; None unless the plan's evaluation names one."""
         return getattr(getattr(self.protocol, "evaluation", None), "held_out", None)
 
+    @property
+    def shows_site_metrics(self) -> bool:
+        """Whether single sites' metrics are the plan's purpose. Its approval screen says so, and so approving is consent."""
+        holds_out_site = self.held_out is not None and bool(self.held_out.site)
+        has_baselines = getattr(getattr(self.protocol, "evaluation", None), "compare", None) is not None
+        return self.protocol.compares_sites or holds_out_site or has_baselines
+
     def list_tensors(self, params: Params) -> list[TensorSpec]:
         """Return each tensor of a model of this plan, such as ``run.params``, with its shape, dtype and role.
 

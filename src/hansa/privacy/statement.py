@@ -68,6 +68,7 @@ _CALIBRATION: Final = (
     "For calibration_error, each party sends the evaluating server the rows, events and summed predictions of ten bins of"
     " risk, and the run's owner gets their sum. A bin with one row shows that row's class and score."
 )
+_SITE_METRICS: Final = "The submitter gets each site's metrics by name. An owner consents by approving the run, or with per_site_output = true."
 _HELD_OUT: Final = (
     "This run is one of a cross-validation, and replaces the parties' own train/test split. Over all runs, every row is"
     " trained on and evaluated. Each party's metrics reach the server in the clear, also with secure aggregation."
@@ -461,6 +462,8 @@ def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[s
         warnings.append(_CALIBRATION)
     if plan.held_out is not None:
         warnings.append(_HELD_OUT)
+    if plan.shows_site_metrics:
+        warnings.append(_SITE_METRICS)
 
     excess_noise = describe_excess_noise(pipeline, terms.cohort, has_devices=terms.has_devices)
     if excess_noise:

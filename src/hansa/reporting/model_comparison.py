@@ -8,6 +8,7 @@ from typing import Final
 
 from markupsafe import Markup
 
+from hansa.core.patterns.progress import drop_hidden_spread
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import EMPTY, hero, paragraph, table
 from hansa.presentation.metric_text import format_metric, is_fraction
@@ -30,6 +31,8 @@ def render_model_comparison(metrics: Mapping[str, float]) -> Markup:
     >>> render_model_comparison({"party_accuracy_mean": 0.9, "party_accuracy_worst_decile": 0.5})
     Markup('')
     """
+    metrics = drop_hidden_spread(metrics)
+
     # The label of each combination of group and model, by its part of the metrics' names.
     labels = {}
     for model, model_label in _MODELS.items():

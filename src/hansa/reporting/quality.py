@@ -67,7 +67,7 @@ def summarize_quality(
 
     record = records[-1]
     lines = _state_figures(record) if is_short else []
-    if is_short and is_private and not record.parties:
+    if is_short and is_private and not record.parties and "party_count" not in record.metrics:
         lines.append(_UNDER_DP)
 
     # Every kind of run may report an AUC or R², but a prediction or a feature selection has no model to judge.
@@ -110,6 +110,8 @@ def _format_figures(metrics: Mapping[str, float], split: str) -> str:
 
 
 def _count_rows(record: RoundRecord) -> float:
+    if not record.parties and "examples" in record.sums:
+        return record.sums["examples"][0]
     return sum(scores.get("examples", 0.0) for scores in record.parties.values())
 
 

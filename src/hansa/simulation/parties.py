@@ -23,6 +23,7 @@ from hansa.data.federated import Packed
 from hansa.data.forms import add_table
 from hansa.data.lazy.parties import LocalDataset
 from hansa.data.readers.arrow import is_frame
+from hansa.data.training_check import needs_check, neutralize_features
 from hansa.errors import DataError, PlanError
 from hansa.plan import Plan
 from hansa.simulation.plan_data import BY_PERSON, prepare_data
@@ -63,6 +64,7 @@ class Federation:
         agreement: see :class:`~hansa.core.party.Party`.
         query_data: by role, the data whose tables a driver queries beside training.
         checker: the output checker of each party that owns data, or None.
+        plan: the plan for which such a party checks its training table.
     """
 
     roles: Mapping[str, Role]
@@ -74,6 +76,8 @@ class Federation:
     public: Examples | None = None
     query_data: Mapping[str, FederatedData] = field(default_factory=dict)
     checker: OutputChecker | None = None
+    plan: Plan | None = None
+    _checked: dict[tuple[str, int], Shard] = field(default_factory=dict, init=False, repr=False)
     _shards: dict[tuple[str, int], Shard] = field(default_factory=dict, init=False, repr=False)
 
     def shard(self, role: str, index: int) -> Shard:
@@ -96,10 +100,16 @@ class Federation:
             shard = add_table(shard, self.query_data[role].shard(index))
         if self.checker is not None and role in self.data:
             shard = replace(shard, output_checker=self.checker)
+            if self.plan is not None and needs_check(self.plan, shard):
+                if (role, index) not in self._checked:
+                    self._checked[role, index] = neutralize_features(shard, self.plan.codebook)
+                shard = self._checked[role, index]
         return shard if self.public is None else replace(shard, public=self.public)
 
     def list_train(self, role: str, indices: Sequence[int]) -> Sequence[Examples]:
         """Return the training examples of the parties at ``indices`` in a role's roster."""
+        if self.checker is not None:
+            return [self.shard(role, index).train for index in indices]
         if role in self.data:
             return self.data[role].list_train(indices)
         return [self.central.train] * len(indices)
@@ -143,10 +153,10 @@ def build_federation(
         (population,) = data.values()
         test = population.central_test
         train = make_empty_like(test) if server_examples is None else server_examples
-        central = Shard(train, test, population.features)
+        central = Shard(train, test, population.features, has_unchecked_peers=checker is None)
 
     agreement = sha256(f"{plan.digest}/simulation".encode()).digest()
-    return Federation(roles, rosters, data, central, by_party, agreement, public, query_data, checker)
+    return Federation(roles, rosters, data, central, by_party, agreement, public, query_data, checker, plan)
 
 
 def _make_roster(name: str, role: Role, data: Mapping[str, FederatedData]) -> Sequence[str]:

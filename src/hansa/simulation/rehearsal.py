@@ -31,6 +31,8 @@ _HINT: Final = f'hint: nodes apply further rules; add defaults = "{LATEST}" to t
 _MAX_DRAWN_SITES: Final = 10
 _MIN_ROWS: Final = "min_rows"
 """The setting that a note or a remark names if the output checker has changed a result."""
+_LABELS: Final = {"per_site_output": "withheld", "leverage": "changed"}
+"""The label of each other topic of a note on what the output checkers did."""
 
 
 class Node(Protocol):
@@ -39,6 +41,10 @@ class Node(Protocol):
     @property
     def checker(self) -> OutputChecker:
         """The output checker that the node gives the plan's runs."""
+
+    @property
+    def asks_owner(self) -> bool:
+        """Whether the owner approves each run."""
 
     def refuses_site_output(self, plan: Plan) -> bool:
         """Return whether the node refuses the whole plan for showing single sites' shares."""
@@ -78,6 +84,8 @@ def choose_checker(plan: Plan, data: FederatedData, node: Node | None) -> Output
 
     # An obstacle of the policy is named at the end and does not stop the run, but the checker enforces this one too.
     checker = NEW_NODE_CHECKER if node is None else node.checker
+    if plan.shows_site_metrics and (node is None or node.asks_owner):
+        return replace(checker, allows_per_site_output=True)
     if only_queries(plan) and "@site" in list_queried_columns(plan, data):
         with suppress(ConfigError):
             if (node or open_node(plan, None)).refuses_site_output(plan):
@@ -157,6 +165,7 @@ def list_losses(history: Sequence[RoundRecord], answer: AnswerView | None, failu
     notes = [note.partition(": ") for record in history for note in record.note.split("; ")]
     changes = {re.sub(r"\d+", "", text): text for topic, _, text in notes if topic == _MIN_ROWS}
     losses += [f"changed: {text}; more rows or a lower min_rows avoid this" for text in changes.values()]
+    losses += dict.fromkeys(f"{_LABELS[topic]}: {text}" for topic, _, text in notes if topic in _LABELS)
 
     return losses if answer is None else [*losses, *_list_answer_losses(answer)]
 

@@ -71,6 +71,7 @@ _PERMISSIVE_POLICY: Final = Policy(
     aggregators=_ALL,
     min_parties=1,
     min_rows=1,
+    per_site_output=True,
     max_rounds=0,
     max_deadline=1e9,
     approval="automatic",

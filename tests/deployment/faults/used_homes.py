@@ -287,7 +287,7 @@ def read_budget(fed: Federation) -> tuple[float, int]:
 def diagnose(home: Path) -> list[doctor.Diagnostic]:
     """Return the findings of ``hansa doctor --deep``, without the checks that load datasets or use the network."""
     with contextlib.ExitStack() as stack:
-        loaded = SimpleNamespace(failed=False, text="not loaded")
+        loaded = SimpleNamespace(failed=False, text="not loaded", findings=())
         stack.enter_context(mock.patch("hansa.deployment.operations.doctor.loading.try_load", return_value=loaded))
         for check in ("check_port", "check_remote_hub", "check_clock_via_hub"):
             stack.enter_context(mock.patch(f"hansa.deployment.operations.doctor.home.{check}", _skip_check))

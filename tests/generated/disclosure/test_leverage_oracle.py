@@ -8,6 +8,7 @@ that matrix is 1. An independent implementation beside the real data sets comput
 
 import runpy
 from dataclasses import replace
+from importlib import import_module
 
 import numpy as np
 import pandas as pd
@@ -153,15 +154,16 @@ def test_oracle_finds_her_value_under_the_trusted_profile(ledger_class, first, s
 @pytest.mark.parametrize(
     "columns", [("transplant", "sex"), ("planned", "given"), ("sex", "recorded_sex")], ids="+".join
 )
-def test_training_gives_her_value_only_under_the_trusted_profile(ledger_class, columns, profile):
+def test_training_gives_her_value_only_under_the_trusted_profile(ledger_class, columns, profile, monkeypatch):
     learner = hs.learners.Linear(optimizer=hs.SGD(1e-4), batch_size=PATIENTS)
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=len(SITES)), learner)
     policy = replace(POLICY, profile=profile, learners=("linear",))
+    monkeypatch.setattr(import_module("hansa.simulation.simulate"), "choose_checker", lambda *_: policy.output_checker)
 
     def release(patients):
         data = hs.data.load(divide_among_sites(patients[["cd4", *columns]]), target="cd4")
         data = data.partition(hs.data.ByColumn("file"), test=0.0)
-        run = simulate_at_nodes(plan, data, policy).raise_if_failed()
+        run = hs.simulate(plan, data, progress=False).raise_if_failed()
         return run.params.flat.astype(np.float64)
 
     leverage = measure_leverage(ledger_class, release, step=100.0, tolerance=1e-4)

@@ -67,12 +67,21 @@ def find_blamed_columns(
             return is_blamed[1:]
 
         whitened = _whiten(gram[np.ix_(kept, kept)], design[:, kept], precision)
-        directions = list(_find_isolating_directions(whitened, persons, limit))
+        directions = [direction for _, direction in _find_isolated_people(whitened, persons, limit)]
         if not directions:
             return is_blamed[1:]
 
         without_intercept = np.abs(directions)[:, 1:]
         is_blamed[kept[1 + without_intercept.argmax(axis=1)]] = True
+
+
+def find_isolated_rows(
+    gram: Array, rows: Array, persons: Array, *, limit: float = MAX_LEVERAGE, precision: float = 1e-13
+) -> Array:
+    """Return the mask of the rows whose person has a leverage above ``limit``; see :func:`find_blamed_columns`."""
+    kept = np.flatnonzero(np.diag(gram) > 0)
+    whitened = _whiten(gram[np.ix_(kept, kept)], _build_design(rows, None)[:, kept], precision)
+    return np.isin(persons, [person for person, _ in _find_isolated_people(whitened, persons, limit)])
 
 
 def _build_design(rows: Array, weights: Array | None) -> Array:
@@ -114,15 +123,15 @@ def _whiten(gram: Array, design: Array, precision: float) -> Array:
     return whitened
 
 
-def _find_isolating_directions(whitened: Array, persons: Array | None, limit: float) -> Iterator[Array]:
-    """Yield, for each person with a leverage above the limit, the combination of whitened columns that attains it."""
+def _find_isolated_people(whitened: Array, persons: Array | None, limit: float) -> Iterator[tuple[int, Array]]:
+    """Yield each person with a leverage above the limit, and the combination of whitened columns that attains it."""
     hat_values = np.einsum("ij,ij->i", whitened, whitened)
     if persons is None:
-        yield from whitened[hat_values > limit]
+        yield from ((int(row), whitened[row]) for row in np.flatnonzero(hat_values > limit))
         return
 
     # The trace of a block bounds its eigenvalues, so few people need a decomposition.
     for person in np.flatnonzero(np.bincount(persons, hat_values) > limit):
         _, singular_values, directions = np.linalg.svd(whitened[persons == person], full_matrices=False)
         if singular_values[0] ** 2 > limit:
-            yield directions[0]
+            yield int(person), directions[0]

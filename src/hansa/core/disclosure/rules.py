@@ -41,7 +41,7 @@ class DisclosureRules:
         check_complements: whether the owner is asked if a query's levels or groups make it differ from an earlier one in a
             few people. A second cluster or frequent value is then also suppressed beside a small one.
         check_dominance: whether to suppress a value in which one row may hold more than half of the sample weight.
-        check_training: whether test metrics and boosting histograms are checked too.
+        check_training: whether test metrics, training tables and boosting histograms are checked too.
         require_declarations: whether a query of another package must declare the rows behind its sums.
         columns: if not empty, the only columns that a query may read.
 

@@ -6,6 +6,7 @@ tag of its own, so a report without codes is the same frame as in the releases t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeGuard
 
@@ -59,9 +60,20 @@ class PooledProgressWithCodes(PooledProgress, frozen=True):
 REPORTS: Final = (Progress, ProgressWithCodes, PooledProgress, PooledProgressWithCodes)
 
 
+SPREAD_SUFFIXES: Final = ("_mean", "_median", "_worst_decile")
+"""End the names of the statistics of a metric's spread over the parties."""
 MAX_SUMS: Final = 8192
 """The maximum number of sufficient statistics in a report."""
 _SUMS_PREFIX: Final = "sums:"
+
+
+def drop_hidden_spread(metrics: Mapping[str, float]) -> dict[str, float]:
+    """Return the metrics without the spread over the parties where it is NaN, as it is without ``per_site_output``."""
+    return {
+        name: value
+        for name, value in metrics.items()
+        if not (name.startswith("party_") and name.endswith(SPREAD_SUFFIXES) and math.isnan(value))
+    }
 
 
 def pack_sums(sums: Mapping[str, Sequence[float]]) -> dict[str, float]:

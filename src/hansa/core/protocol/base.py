@@ -127,6 +127,9 @@ class Protocol(ABC):
     contributes: ClassVar[str] = "model update"
     """A noun phrase for the vector that a party contributes to the aggregation."""
 
+    compares_sites: ClassVar[bool] = False
+    """Whether the protocol's result is each site's own metrics."""
+
     contributes_scores: ClassVar[bool] = False
     """Whether that vector holds the outputs of a party's own model on public examples, as in federated distillation."""
 

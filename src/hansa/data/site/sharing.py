@@ -25,10 +25,9 @@ def describe_shared(
     if not has_schema(data) or not has_schema(encoded):
         return None
 
-    # A plan's codebook is the only one that adjusts by default. Its author knows what it says.
-    options = binding.source_options
-    codebook = options.get("codebook")
-    has_plan_codebook = options.get("codebook_mismatch") == "adjust" and isinstance(codebook, Mapping)
+    # The author of a plan's codebook knows what it says.
+    codebook = binding.source_options.get("codebook")
+    has_plan_codebook = _has_plan_codebook(binding)
     public = set(map(fold, codebook)) if has_plan_codebook and codebook else set()
 
     names = [name for name in (*data.recipe["columns"], get_target(data)) if name]
@@ -43,6 +42,22 @@ def describe_shared(
         has_own_codebook=bool(codebook) and not has_plan_codebook,
     )
     return describe_site(data, encoded, sharing)
+
+
+def list_unshared_columns(binding: Binding, data: FederatedData) -> tuple[str, ...]:
+    """Return the columns of the features whose names may not leave the site."""
+    if not has_schema(data):
+        return ()
+
+    names = [name for name in (*data.recipe["columns"], get_target(data)) if name]
+    shared = set(_select_shared_names(binding, data, names, _has_plan_codebook(binding)))
+    return tuple(name for name in names if name not in shared)
+
+
+def _has_plan_codebook(binding: Binding) -> bool:
+    """Return whether a binding's codebook is the plan's, which is the only one that adjusts by default."""
+    options = binding.source_options
+    return options.get("codebook_mismatch") == "adjust" and isinstance(options.get("codebook"), Mapping)
 
 
 def _select_shared_names(binding: Binding, data: Packed, names: list[str], has_plan_codebook: bool) -> list[str]:

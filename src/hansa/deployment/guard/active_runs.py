@@ -141,6 +141,7 @@ class ActiveRuns:
             **binding.plain(codebook),
             **entries,
             **output_checks.make_entries(policy.output_checker),
+            output_checks.ASKS_OWNER: policy.approval == "manual",
             SPLIT_SECRET: secret,
             ENCODING_ONLY: not follows_plan_source(policy),
             **admission.make_entries(self._settings().bundles, offer, self._settings().programs),

@@ -62,7 +62,7 @@ _STATE: Final = rf"audit\.head|audit\.v1\.log|audit\.log(\.torn-[0-9]{{1,18}})?|
 """The files that hubs and nodes both have: the audit log with its companions, and the results and states in the spool."""
 _HUB_FILES: Final = r"authority/authority\.key|hub\.toml|hub\.db|address|cosigned/[a-z0-9-]{1,63}(\.pem)?"
 _NODE_FILES: Final = r"node\.toml|node\.db|token-secret|hub\.head(s|\.other|\.before)?"
-_SIGNATURES: Final = rf"{SIGNATURE_FOLDER}/[0-9a-f]{{16}}/(features|digests)\.json"
+_SIGNATURES: Final = rf"{SIGNATURE_FOLDER}/[0-9a-f]{{16}}/(features|digests|checks)\.json"
 """The columns and encodings that a node recorded for each run, which its fetched models carry."""
 NAMES: Final = {
     "hub": rf"{_IDENTITY}|operator/{_IDENTITY}|{_HUB_FILES}|{_STATE}",

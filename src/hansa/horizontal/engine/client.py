@@ -75,9 +75,11 @@ from hansa.horizontal.engine.party_state import (
 )
 from hansa.horizontal.engine.roster_change import discard_coupled_state, has_coupled_state
 from hansa.horizontal.engine.scoring import NO_SCORES
+from hansa.horizontal.engine.secure_scores import decline_sum, is_sum_request, send_scores
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
 from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics, release_notices
 from hansa.learners.evaluation.metric_distribution import add_total_weight
+from hansa.learners.evaluation.site_metrics import add_notices
 from hansa.learners.metrics import split_count
 
 
@@ -474,7 +476,9 @@ async def _run_client(client: _Client, me: Party) -> None:
                 client.algorithm, client.learner, me, server, invitation, reports=client.allowance is None
             )
         else:
-            await evaluate(client.algorithm, client.learner, client.comparison, me, server, invitation)
+            await evaluate(
+                client.algorithm, client.learner, client.comparison, me, server, invitation, client.aggregation
+            )
         return
 
     saved = me.saved if isinstance(me.saved, PartyState) else load_initial_state(me)
@@ -674,16 +678,21 @@ async def evaluate(
     me: Party,
     server: str,
     task: EvaluateTask,
+    aggregation: Aggregation[Any, Any],
 ) -> None:
     """Answer a request to evaluate a model on this client's test examples."""
+    if is_sum_request(task):  # the program that held the scores has ended
+        await decline_sum(me, server, task)
+        return
+
     try:
         scores = await compute_scores(algorithm, learner, comparison, me, task)
     except Exception:
         # An empty answer stops the server from waiting.
-        await me.send(server, Scores(task.round, NO_METRICS, 0))
+        await send_scores(aggregation, me, server, task, Scores(task.round, NO_METRICS, 0))
         raise
 
-    await me.send(server, scores)
+    await send_scores(aggregation, me, server, task, replaced(scores, metrics=add_notices(scores.metrics, me.data)))
 
 
 async def compute_scores(

@@ -22,21 +22,22 @@ from hansa.core.learner import BatchLearner, Learner, get_full_model, get_learne
 from hansa.core.learner.script_reports import PREFIX, RECEIVED, UNCOUNTED, RunsScripts, do_frozen_weights_differ
 from hansa.core.params import Params
 from hansa.core.party import Party
-from hansa.core.patterns.progress import attach_codes, pack_sums
-from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Progress, Verdict
+from hansa.core.patterns.progress import SPREAD_SUFFIXES, attach_codes, drop_hidden_spread, pack_sums
+from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Aggregation, Progress, Verdict
 from hansa.core.tensor import Tensor
 from hansa.core.terms import PartyCount
 from hansa.core.update import Credit
 from hansa.errors import ConfigError, RunError, nearest
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.finishing import finish_scripts
-from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, compute_win_rates, share_warm_start
+from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, share_warm_start
+from hansa.horizontal.engine.party_metrics import PartyMetrics, evaluate_parties
 from hansa.horizontal.engine.sampling import Uniform
-from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE, collect_scores, is_unweighted, request_scores
+from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE
 from hansa.horizontal.engine.scoring import EvaluateTask as EvaluateTask  # noqa: PLC0414 - also imported from here
 from hansa.horizontal.engine.scoring import Scores as Scores  # noqa: PLC0414 - also imported from here
 from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
-from hansa.learners.evaluation.metric_distribution import distribution, pool_sums, select_measured
+from hansa.learners.evaluation.metric_distribution import pool_sums
 from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
 from hansa.learners.metrics import Metric, own_metrics, split_count, values
 
@@ -255,6 +256,7 @@ async def report(
     *,
     verdict_codes: Mapping[str, Code] | None = None,
     received: Params | None = None,
+    aggregation: Aggregation[Any, Any] | None = None,
 ) -> Best:
     """Run the evaluations that are due, report the round to the observer, and return the best result so far.
 
@@ -276,6 +278,7 @@ async def report(
             there are too many.
         verdict_codes: the code of a verdict's reason, for each contributor whose reason has one.
         received: the model from which all of the round's clients started, if the best model may follow their scores of it.
+        aggregation: the clients' aggregation, whose secure sum also adds up their metrics.
 
     Raises:
         ConfigError: the stopping rule could never trigger.
@@ -332,8 +335,7 @@ async def report(
         )
 
     # Federated evaluation also runs if the central result stops the run early, and may itself change the best result.
-    parties: dict[str, dict[str, float]] = {}
-    counts = pool_counts(())
+    evaluated = PartyMetrics()
     sums: dict[str, float] = {}
     new_best = _update_best(settings, metric_defs, best, round, metrics, received, last)
     if evaluation.parties_due(round, last or rule.reached(new_best)):
@@ -341,18 +343,27 @@ async def report(
         trained, unseen = evaluation.divided(me, me.roster["client"])
         if evaluation.folds and last:  # a fold needs all parties, so the server waits for those that still train
             busy = ()
-        scores = await _evaluate_parties(settings, me, task, trained, unseen, busy)
+        chosen = _sample_parties(evaluation, me, round, trained, busy)
+        evaluated, run_notes = await evaluate_parties(
+            me, task, chosen, unseen, settings.deadline, aggregation, metric_defs
+        )
         n_expected = len(unseen or trained)
-        if evaluation.held_out is not None and len(scores) < n_expected:
-            notes["held-out rows"] = f"the metrics cover {len(scores)} of {n_expected} parties"
+        if evaluation.held_out is not None and evaluated.n_reporting < n_expected:
+            notes["held-out rows"] = f"the metrics cover {evaluated.n_reporting} of {n_expected} parties"
 
-        metrics |= _summarize_scores(scores, unseen, metric_defs)
-        parties = {name: values(client_scores) for name, client_scores in select_measured(scores).items()}
-        counts = pool_counts(client_scores for name, client_scores in scores.items() if name not in unseen)
-        sums = _select_sums(evaluation, scores, unseen)
-        new_best = _update_best(settings, metric_defs, best, round, metrics, received, last)
-        if is_unweighted(scores):
-            notes |= UNWEIGHTED_NOTE
+        metrics |= evaluated.metrics
+        notes |= evaluated.notes
+        sums = _select_sums(evaluation, evaluated)
+
+        monitored = dict(metrics)
+        if evaluated.is_pooled and rule.metric in metrics.keys() - drop_hidden_spread(metrics).keys():
+            pooled_name = next(rule.metric.removesuffix(end) for end in SPREAD_SUFFIXES if rule.metric.endswith(end))
+            monitored[rule.metric] = metrics.get(pooled_name, metrics[rule.metric])
+            run_notes["early stopping"] = f"it followed {pooled_name}, because {rule.metric} needs per_site_output"
+
+        new_best = _update_best(settings, metric_defs, best, round, monitored, received, last)
+        if last or rule.reached(new_best):
+            notes |= run_notes
 
     if last or rule.reached(new_best):
         if new_best.value is not None:
@@ -366,14 +377,14 @@ async def report(
     progress = Progress(
         round=round,
         metrics=metrics | sums,
-        parties=parties,
+        parties=evaluated.parties,
         note="; ".join(f"{party}: {text}" for party, text in notes.items()),
         verdicts=dict(verdicts or {}),
         invited=_limit_invited(invited or {}),
         model=hash_model(params),
         credits=dict(credits or {}),
     )
-    progress = attach_counts(note_withheld(progress), counts)
+    progress = attach_counts(note_withheld(progress), pool_counts(evaluated.trained))
     progress = attach_codes(progress, verdict_codes or {})
     await me.send(OBSERVER, progress)
 
@@ -498,53 +509,29 @@ def hash_model(params: Params) -> str:
     return sha256(params.tensor.stored.data.cast("B")).hexdigest()
 
 
-def _summarize_scores(
-    scores: Mapping[str, Mapping[str, float]], unseen: Collection[str], metric_defs: Mapping[str, Metric]
-) -> dict[str, float]:
-    """Summarize the metrics' distributions across clients, separately for training and held-out clients."""
-    metrics: dict[str, float] = {}
-    for prefix, held_out in (("party_", False), ("party_unseen_", True)):
-        group = {name: client_scores for name, client_scores in scores.items() if (name in unseen) == held_out}
-        summary = distribution(group, metric_defs) | compute_win_rates(group, metric_defs)
-        metrics |= {f"{prefix}{name.removeprefix('party_')}": value for name, value in summary.items()}
-
-    return metrics
-
-
-def _select_sums(
-    evaluation: Evaluation, scores: Mapping[str, Mapping[str, float]], unseen: Collection[str]
-) -> dict[str, float]:
+def _select_sums(evaluation: Evaluation, evaluated: PartyMetrics) -> dict[str, float]:
     """Return the summed sufficient statistics that the run's owner needs, as entries of a report's metrics.
 
     Those of ``calibration_error`` are the calibration table. A cross-validation needs all, to pool the metrics of its runs.
     """
-    reports = [report for name, report in scores.items() if evaluation.held_out_site or name not in unseen]
-    pooled = pool_sums(reports)
+    pooled = pool_sums(evaluated.unseen if evaluation.held_out_site else evaluated.trained)
     if evaluation.held_out is None:
-        pooled = {name: sums for name, sums in pooled.items() if name == "calibration_error"}
+        needed = ("calibration_error", "examples") if evaluated.is_pooled else ("calibration_error",)
+        pooled = {name: sums for name, sums in pooled.items() if name in needed}
     return pack_sums(pooled)
 
 
-async def _evaluate_parties(
-    settings: MonitorSettings,
-    me: Party,
-    task: EvaluateTask,
-    clients: Sequence[str],
-    unseen: Sequence[str],
-    busy: Collection[str],
-) -> dict[str, dict[str, float]]:
-    """Ask a sample of the idle ``clients`` and all ``unseen`` ones to evaluate; return the scores that come in time."""
-    round = task.round
-
+def _sample_parties(
+    evaluation: Evaluation, me: Party, round: int, clients: Sequence[str], busy: Collection[str]
+) -> list[str]:
+    """Return the sample of the idle ``clients`` that evaluates after a round."""
     # Drawing as many more as are busy leaves enough idle clients in the sample.
-    count = min(settings.evaluation.parties, len(clients))
-    if settings.evaluation.held_out_site:  # the others have no test rows
+    count = min(evaluation.parties, len(clients))
+    if evaluation.held_out_site:  # the others have no test rows
         count = 0
     chosen = Uniform().draw(me.rng("evaluate", round), clients, min(count + len(busy), len(clients)))
     if busy:
         idle = [name for name in chosen if name not in busy]
         chosen = Uniform().draw(me.rng("evaluate-idle", round), idle, count)
 
-    chosen = [*chosen, *unseen]
-    answers = await request_scores(me, chosen, task, settings.deadline)
-    return collect_scores(answers)
+    return chosen

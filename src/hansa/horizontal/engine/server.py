@@ -364,6 +364,7 @@ async def serve(
     *,
     noisy: bool = False,
     notes: Mapping[str, str] | None = None,
+    client_aggregation: Aggregation[Any, Any] | None = None,
 ) -> Params:
     """Run the server's program, sampling cohorts from ``clients``, and return the final model.
 
@@ -371,8 +372,10 @@ async def serve(
         protocol, algorithm, learner, aggregation, me, clients: the components of the run.
         noisy: whether the clients' updates already contain DP noise, as those of edge servers do.
         notes: notes for the record of round 0, by topic.
+        client_aggregation: that of the parties that evaluate, if ``clients`` are edge servers.
     """
     allowance = protocol.allowance
+    client_aggregation = client_aggregation or aggregation
     roster = clients
     clients, _ = protocol.evaluation.divided(me, roster)  # the held-out clients only evaluate
     if isinstance(me.saved, RoundState) and not noisy:
@@ -398,7 +401,9 @@ async def serve(
         if _depends_on_clients(algorithm, state, allowance):
             state = replaced(state, counted=roster_change.record_clients(state.counted, clients))
         notes = {**(notes or {}), **scaling_notes, **_name_head(algorithm, state.params.layout)}
-        state = await _finish_round(protocol, algorithm, learner, me, state, {}, notes, last=False)
+        state = await _finish_round(
+            protocol, algorithm, learner, me, state, {}, notes, last=False, aggregation=client_aggregation
+        )
     elif state.agreement != me.agreement:
         if me.has_lost_messages_since(state.agreement) and _depends_on_clients(algorithm, state, allowance):
             state = _adapt_to_clients(algorithm, state, allowance, clients)
@@ -439,7 +444,17 @@ async def serve(
                 round_notes["privacy"] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
 
         state = await _finish_round(
-            protocol, algorithm, learner, me, state, metrics, round_notes, last, received=received, **client_results
+            protocol,
+            algorithm,
+            learner,
+            me,
+            state,
+            metrics,
+            round_notes,
+            last,
+            received=received,
+            aggregation=client_aggregation,
+            **client_results,
         )
 
     return get_full_model(learner, state.params, me.data.test)

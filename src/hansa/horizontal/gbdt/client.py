@@ -115,7 +115,9 @@ async def run_histogram_client(
     """Run the client program for histogram-based training: answer one request."""
     server, task = await me.recv((SumTask, EvaluateTask), within=None)
     if isinstance(task, EvaluateTask):
-        await evaluate(algorithm=_PLAIN, learner=learner, comparison=None, me=me, server=server, task=task)
+        await evaluate(
+            algorithm=_PLAIN, learner=learner, comparison=None, me=me, server=server, task=task, aggregation=aggregation
+        )
         return
 
     assert isinstance(task, BinTask | RangeTask | LeafTask | RiskTask | MedianTask)

@@ -464,6 +464,7 @@ class _Server:
             metrics={},
             notes=self._describe_loss(),
             last=False,
+            aggregation=self.aggregation,
         )
         return GroveState(round=0, params=params, best=best, sums=0, parties=list(self.clients), agreement=me.agreement)
 
@@ -493,6 +494,7 @@ class _Server:
             metrics={"contributors": float(n_contributors)},
             notes=notes,
             last=state.round == protocol.rounds,
+            aggregation=self.aggregation,
         )
         return replaced(state, best=best)
 

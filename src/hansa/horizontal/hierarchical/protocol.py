@@ -41,6 +41,7 @@ from hansa.horizontal.engine.client import TrainTask, answers_once, make_client_
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, Scores, check_stop, make_best_model_getter
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
+from hansa.horizontal.engine.secure_scores import can_sum_scores
 from hansa.horizontal.engine.server import serve
 from hansa.horizontal.hierarchical.edge_tree import SERVER, EdgeTree, build_balanced_tree, build_named_tree
 from hansa.horizontal.hierarchical.latency import add_latency_probing, assign_edges, describe_regions, gather_links
@@ -352,6 +353,9 @@ class Hierarchical(Protocol):
         server_receives = dict(from_children(SERVER))
         server_receives[Scores] = ("client",)
         server_receives[Withdraw] = (*server_receives[Withdraw], "client")
+        if can_sum_scores(aggregation):
+            server_receives = {**sent_by("client", kinds=aggregation.messages), **server_receives}
+
         roles = {
             SERVER: Role(
                 server,
@@ -395,6 +399,8 @@ class Hierarchical(Protocol):
 
         leaf_edges = self.tree.leaves
         receives = {kind: (SERVER,) if kind is EvaluateTask else leaf_edges for kind in role.receives}
+        if can_sum_scores(aggregation):
+            receives |= sent_by(*leaf_edges, SERVER, kinds=aggregation.answers)
         return replace(role, receives=receives)
 
 
@@ -452,6 +458,7 @@ async def _run_server(
             clients=tree.below[SERVER],
             noisy=noisy,
             notes=notes,
+            client_aggregation=aggregation,
         )
     except QuorumNotReached as error:
         has_inner_edges = any(edge in tree.below for edge in tree.below[SERVER])

@@ -1,6 +1,6 @@
 """The output checker's rules for metrics, which a node applies before they leave it.
 
-A party reports its metrics in the clear, so it judges them on its own rows, whatever the scope of its rules:
+The server may see a party's metrics, so the party judges them on its own rows, whatever the scope of its rules:
 
 - All metrics rest on the evaluated rows, which must be those of ``min_rows`` people.
 - Any metric but a mean over all rows may rest on a single class, as a recall does, so each class needs that many too.
@@ -122,6 +122,16 @@ def release_notices(notices: Mapping[str, float]) -> Released:
     return Released(
         {name: value for name, value in notices.items() if name == ENDING or name.startswith(NOTICE_PREFIX)}
     )
+
+
+def add_flags(metrics: Released, notices: Collection[str]) -> Released:
+    """Return the metrics with these notices."""
+    return Released({**metrics, **release_notices(dict.fromkeys(notices, 1.0))})
+
+
+def release_names(metrics: Released) -> Released:
+    """Return entries that say only which metrics a party has, and which of them are undefined there."""
+    return Released({name: math.nan if math.isnan(value) else 0.0 for name, value in metrics.items()})
 
 
 def add_count(metrics: Released, count: float, name: str = "examples") -> Released:

@@ -35,6 +35,15 @@ def select_measured(parties: Mapping[str, Mapping[str, float]]) -> dict[str, Map
     return {name: scores for name, scores in parties.items() if WITHHELD not in scores or scores["examples"]}
 
 
+def count_parties(parties: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
+    """Return the numbers of the parties that withheld metrics and of those that reported some, unless they are 0."""
+    counts = {
+        f"party_{WITHHELD}": sum(WITHHELD in scores for scores in parties.values()),
+        "party_count": len(select_measured(parties)),
+    }
+    return {name: float(count) for name, count in counts.items() if count}
+
+
 def distribution(
     parties: Mapping[str, Mapping[str, float]], custom_metrics: Mapping[str, Metric] | None = None
 ) -> dict[str, float]:
@@ -53,13 +62,8 @@ def distribution(
             are counted in ``party_metrics_withheld``.
         custom_metrics: the learner's custom metrics, by name.
     """
-    n_withholding = sum(WITHHELD in scores for scores in parties.values())
-    result: dict[str, float] = {f"party_{WITHHELD}": float(n_withholding)} if n_withholding else {}
+    result = count_parties(parties)
     parties = select_measured(parties)
-    if not parties:
-        return result
-
-    result["party_count"] = float(len(parties))
     names = dict.fromkeys(name for scores in parties.values() for name in values(scores))
     for name in names:
         if name in ("examples", WITHHELD):

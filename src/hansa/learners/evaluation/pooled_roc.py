@@ -8,7 +8,7 @@ one-vs-rest task, its negatives and positives by score. With k classes and t tas
 A probability p falls into one of ``BINS`` equal bins of asinh(2 logit(p)), which resolves both the scores of a barely
 trained model, all near 1/2, and those of a rare class, all near 0.
 
-*Disclosure*: the evaluating server sees each party's counts. In a small test set, a count of 1 shows one example's class
+*Disclosure*: the evaluating server sees each party's counts, unless they are summed securely. In a small test set, a count of 1 shows one example's class
 and approximate score. A plan must therefore name the metric, and one with differential privacy cannot. A node
 that checks its metrics merges small counts; see :mod:`hansa.learners.evaluation.metric_checks`.
 """
@@ -126,7 +126,7 @@ def pool_counts(parties: Iterable[Mapping[str, float]]) -> list[float]:
     # A node sends zeros for a confusion matrix with a small cell, and the others' sum would not fit the histograms.
     counts = np.array(rows)
     matrix_size = _CLASSES_BY_SIZE[counts.shape[1]] ** 2
-    if not counts[:, :matrix_size].any(axis=1).all():
+    if counts[:, :matrix_size].sum() < counts[:, matrix_size : matrix_size + 2 * BINS].sum():
         counts[:, :matrix_size] = 0
 
     pooled: list[float] = counts.sum(axis=0).tolist()

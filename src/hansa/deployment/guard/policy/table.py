@@ -172,7 +172,7 @@ class Policy:
         expressions: whether a plan may define a cohort, variables, a target or features. ``"none"`` refuses such a plan,
             ``"approved"`` asks the owner unless they have approved the same definitions for the dataset, and ``"any"``
             treats it like any other plan.
-        per_site_output: whether a query's result may show this site's share on its own, as a table by site, a
+        per_site_output: whether a result may show this site's share on its own, as its test metrics, a table by site, a
             meta-analysis or a coefficient of the site does. Secure aggregation does not hide the site from such a result.
         share_reasons: whether a scorecard's predictions may name this node's own features as reason codes.
         rules: grants of datasets to submitters, with settings of their own. Among the rules for a run's submitter and
@@ -334,7 +334,7 @@ class Policy:
     per_site_output: bool = setting(
         False,
         is_higher,
-        "whether a query may show this site's share on its own, as a table by site or a meta-analysis does",
+        "whether a result may show this site's share on its own: a table by site, a meta-analysis, a model's metrics",
         topic=Topic.OUTPUT,
         risk="a result may show this site's share on its own",
     )

@@ -15,6 +15,7 @@ from hansa.data.forms import convert_form
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import PreparedSite
 from hansa.data.site.request import AS_BOUND, DataRequest
+from hansa.data.site.sharing import list_unshared_columns
 from hansa.data.train_test_split import count_test_rows
 from hansa.deployment.wire.data_shape import shape_of
 from hansa.deployment.wire.data_version import DataVersion, VersionCheck
@@ -73,6 +74,8 @@ def load(binding: Binding, many: bool, request: DataRequest = AS_BOUND, *, entri
 
     if owns_data:
         shard = site.get_shard(federated)
+        if request.trains:
+            shard = structs.replace(shard, unshared_columns=list_unshared_columns(site.binding, site.divided))
         signatures.record(federated, federated.names[site.index], entries)
         if (
             request.trains

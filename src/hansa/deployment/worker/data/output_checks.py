@@ -12,6 +12,7 @@ from hansa.core.disclosure.rules import MIN_ROWS_ONLY
 from hansa.core.examples import Shard
 
 OUTPUT_CHECKER: Final = "@output_checker"
+ASKS_OWNER: Final = "@asks_owner"
 
 
 def make_entries(checker: OutputChecker) -> dict[str, Any]:

@@ -31,6 +31,8 @@ from hansa.deployment.worker.data.binding import EARLIER_SIGNATURE, SIGNATURE
 from hansa.errors import ConfigError, DataError
 
 _LISTING: Final = "digests.json"
+_CHECKED: Final = "checks.json"
+"""The file which says that the run began with a release that checks training tables."""
 _MAX_LISTED: Final = 20
 
 
@@ -89,8 +91,19 @@ def record(data: FederatedData, party: str, table: Mapping[str, Any]) -> None:
     folder.parent.mkdir(mode=0o700, exist_ok=True)
     folder.mkdir(mode=0o700, exist_ok=True)
     (folder / _LISTING).unlink(missing_ok=True)  # so that a crash leaves no digest of the previous file
+    if not (folder / prediction.FILE).exists():
+        write_atomically(folder / _CHECKED, b'["leverage"]')
     write_atomically(folder / prediction.FILE, prediction.serialize_schema(signature))
     folder_digests.write_listing(folder, folder / _LISTING)
+
+
+def began_unchecked(table: Mapping[str, Any]) -> bool:
+    """Return whether a release before 0.5.0 began the run, which then resumes with its rows as they were."""
+    if SIGNATURE not in table:
+        return False
+
+    folder = Path(table[SIGNATURE])
+    return (folder / prediction.FILE).exists() and not (folder / _CHECKED).exists()
 
 
 def _has_features(data: FederatedData) -> bool:

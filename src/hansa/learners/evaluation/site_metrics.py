@@ -1,0 +1,137 @@
+"""What the submitter gets of the sites' metrics: each site's own if all of them consent, and otherwise only pooled ones.
+
+One site's refusal applies to all, because its metric would follow from the pooled value and those of the others.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+import numpy as np
+
+from hansa.core.disclosure import Released
+from hansa.core.examples import Shard
+from hansa.core.patterns.progress import SPREAD_SUFFIXES, pack_sums
+from hansa.core.tensor import Array
+from hansa.errors import join_names
+from hansa.learners.evaluation.metric_checks import NOTICE_PREFIX, add_flags
+from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT, distribution, pool_sums, select_measured
+from hansa.learners.metrics import WITHHELD, Metric, values
+
+Reports = Mapping[str, Mapping[str, float]]
+
+POOLED_ONLY: Final = f"{NOTICE_PREFIX}pooled_only"
+_NEUTRALIZED: Final = f"{NOTICE_PREFIX}neutralized:"
+_MAX_NAMED_COLUMNS: Final = 50
+_POOLED_NOTE: Final = "the metrics of single sites are omitted unless every node's policy has per_site_output = true"
+
+
+def hides_own_metrics(shard: Shard) -> bool:
+    """Return whether a site's metrics may be reported only together with those of others."""
+    return shard.output_checker is not None and not shard.output_checker.allows_per_site_output
+
+
+def add_notices(metrics: Released, shard: Shard) -> Released:
+    """Return a site's metrics with the entries that tell the server to pool them, and which columns were neutralized."""
+    notices = [f"{_NEUTRALIZED}{column}" for column in shard.neutralized[:_MAX_NAMED_COLUMNS]]
+    if metrics and hides_own_metrics(shard):
+        notices.append(POOLED_ONLY)
+    return add_flags(metrics, notices)
+
+
+def must_pool(reports: Iterable[Mapping[str, float]]) -> bool:
+    """Return whether some site does not consent to output per site."""
+    return any(POOLED_ONLY in report for report in reports)
+
+
+def describe_notices(reports: Collection[Mapping[str, float]]) -> dict[str, str]:
+    """Return the notes for the submitter that the sites' notices call for, by topic."""
+    notes = {"per_site_output": _POOLED_NOTE} if must_pool(reports) else {}
+
+    keys = set[str]().union(*reports)
+    columns = sorted(repr(key.removeprefix(_NEUTRALIZED)) for key in keys if key.startswith(_NEUTRALIZED))
+    if columns:
+        notes["leverage"] = (
+            f"single people stand out in {join_names(columns)}, so training used typical values in place of theirs"
+        )
+    return notes
+
+
+def list_poolable(reports: Reports, n_sites: int) -> list[str]:
+    """Return the entries that at least two sites report. In a run of one site, every result is that site's anyway."""
+    counts = Counter(name for report in select_measured(reports).values() for name in _list_defined(report))
+    poolable = [name for name, count in counts.items() if count >= min(2, n_sites)]
+    return [name for name in poolable if name not in (WITHHELD, TOTAL_WEIGHT) and not name.startswith(NOTICE_PREFIX)]
+
+
+def _list_defined(report: Mapping[str, float]) -> list[str]:
+    """Return a report's entries, without the metrics that are undefined at its site and cannot be pooled from sums."""
+    return [name for name, value in report.items() if name == "loss" or f"{name}:0" in report or not math.isnan(value)]
+
+
+def tabulate(report: Mapping[str, float], names: Collection[str], largest: float) -> Array:
+    """Return a site's terms of the pooled metrics, shape (3, names).
+
+    The rows hold each value times the site's weight, that weight, and a count of the values whose term is not below
+    ``largest``. Sufficient statistics and the number of examples are not weighted.
+    """
+    weight = report.get(TOTAL_WEIGHT, report["examples"])
+    table = np.zeros((3, len(names)))
+    for column, name in enumerate(names):
+        value = report.get(name)
+        if value is None or (math.isnan(value) and name != "loss"):  # the metric is undefined at this site
+            continue
+
+        summand = value if _is_count(name) else value * weight
+        if abs(summand) < largest:
+            table[:, column] = (summand, weight, 0)
+        else:
+            table[:, column] = (0, weight, 1)
+    return table
+
+
+def compute_means(total: Array, names: Collection[str], digits: int | None) -> dict[str, float]:
+    """Return the report of all sites together, from the sum of their :func:`tabulate`, which has ``digits`` exact decimals."""
+    metrics = {"examples": 0.0}
+    for name, (summed, weight, overflows) in zip(names, total.reshape(3, -1).T.tolist(), strict=True):
+        if round(overflows):  # as when training has diverged, which must show
+            metrics[name] = math.nan
+        elif _is_count(name):
+            metrics[name] = summed if digits is None else round(summed, digits)
+        elif round(weight, 9) > 0:
+            metrics[name] = summed / weight
+    return metrics
+
+
+def _is_count(name: str) -> bool:
+    """Return whether a value is the number of examples or a sufficient statistic, whose name has a colon."""
+    return name == "examples" or ":" in name
+
+
+def keep_poolable(reports: Reports, n_sites: int) -> Reports:
+    """Return the reports without the entries whose pooled value would be a single site's."""
+    kept = {"examples", WITHHELD, TOTAL_WEIGHT, *list_poolable(reports, n_sites)}
+    return {site: {name: report[name] for name in report if name in kept} for site, report in reports.items()}
+
+
+def hide_spread(summary: Mapping[str, float]) -> dict[str, float]:
+    """Return a :func:`distribution` with NaN for each mean, median and worst decile, which give away single sites' values."""
+    pooled = [name for name in summary if f"{name}_median" in summary]
+    spread = {f"{name}{suffix}" for name in pooled for suffix in SPREAD_SUFFIXES}
+    return {name: math.nan if name in spread else value for name, value in summary.items()}
+
+
+def summarize_sites(
+    reports: Reports, n_sites: int, custom_metrics: Mapping[str, Metric]
+) -> tuple[dict[str, float], dict[str, dict[str, float]], Reports]:
+    """Return the ``party_*`` metrics, those of each site that may be named, and the reports that may be added up."""
+    if not must_pool(reports.values()):
+        by_site = {site: values(report) for site, report in select_measured(reports).items()}
+        return distribution(reports, custom_metrics), by_site, reports
+
+    reports = keep_poolable(reports, n_sites)
+    count = pack_sums({"examples": pool_sums(list(reports.values()))["examples"]})
+    return hide_spread(distribution(reports, custom_metrics)) | count, {}, reports
