@@ -315,12 +315,12 @@ def read_settings(learner: Any, *names: str) -> dict[str, TrainingSetting]:
     for name in names:
         definition = learner.__dataclass_fields__[renames.former(name)]
         value = getattr(learner, name)
-        settings[name] = TrainingSetting(value, value == _get_default(definition))
+        settings[name] = TrainingSetting(value, value == _get_shared_default(definition))
 
     return settings
 
 
 @lru_cache(maxsize=256)
-def _get_default(field: dataclasses.Field[Any]) -> Any:
+def _get_shared_default(field: dataclasses.Field[Any]) -> Any:
     """Return a field's default. Cached, because a factory builds and checks a whole component, such as an optimizer."""
-    return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+    return _get_default(field)
