@@ -538,20 +538,22 @@ class Analysis(Protocol):
         if checkpoint.round > 0 and setup.is_secure:
             quorum = all_parties
 
-        tallies: Sums = {}
         request = server.request_tallies(setup, state)
-        if request is not None:
+        if request is None:
+            state = server.add_findings(setup, state, {})
+        else:
             exchange = await self._ask_and_sum(aggregation, me, setup, checkpoint, request, quorum)
             if len(exchange.contributors) < all_parties:
                 return state, exchange
 
             tallies = unflatten(exchange.total, setup.list_shapes(request, all_parties))
+            state = server.add_findings(setup, state, tallies)
+            if state.requested or state.left_out != setup.left_out:  # a round has room for only one exchange of tallies
+                return state, exchange
+
             checkpoint = replace(checkpoint, memory=dict(exchange.memory))
             quorum = all_parties
 
-        state = server.add_findings(setup, state, tallies)
-        if state.requested or state.left_out != setup.left_out:  # a round has room for only one exchange of tallies
-            return state, exchange
         return state, await self._ask_and_sum(aggregation, me, setup, checkpoint, state, quorum)
 
     async def _ask_and_sum(

@@ -132,8 +132,8 @@ class Contingency(Groupable, Weightable, FactorQuery):
             labels = [rows, columns]
             labels[merged.axis] = [f"{name} {level}" for level in merged.label_lines(levels)]
 
-            tables["merged"] = Answer.of(labels[0], dict(zip(labels[1], merged.count.T.tolist(), strict=True)))
-            notes, remarks = run_independence_test(merged.count, [*labels[0], *labels[1]])
+            tables["merged"] = Answer.of(labels[0], dict(zip(labels[1], merged.counts.T.tolist(), strict=True)))
+            notes, remarks = run_independence_test(merged.counts, [*labels[0], *labels[1]])
             remarks.append(
                 "Cells with fewer than min_rows rows are suppressed, with others that would reveal them. The test is that of"
                 f" the table 'merged', which merges their categories of {name}."

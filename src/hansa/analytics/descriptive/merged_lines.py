@@ -70,7 +70,7 @@ def _sum_rows(tally: Array, hidden: Array, criteria: Criteria) -> Array:
 class MergedTable(NamedTuple):
     """A table whose last line along ``axis`` is the sum of the lines that ``is_merged`` marks in the original."""
 
-    count: Array
+    counts: Array
     axis: int
     is_merged: Array
 

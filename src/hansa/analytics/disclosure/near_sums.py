@@ -73,7 +73,7 @@ def _list_gaps(answer: Answer) -> list[str]:
     """Return the lines of a plain table of counts or means that lack a value. Other kinds do not add up over groups."""
     if answer.kind or not answer.names:
         return []
-    return list(compress(answer.rows, np.isnan(answer.values).any(axis=0)))
+    return list(compress(answer.rows, np.asarray(np.isnan(answer.values).any(axis=0))))
 
 
 def round_near_sums(outcome: Outcome, min_rows: int, earlier: Sequence[Footprint] = ()) -> Outcome:

@@ -219,7 +219,7 @@ def _round_table_one(answer: Answer, variables: Collection[str] | None, remark: 
     all_variables = [label.removesuffix(" missing") for label in answer.rows if label.endswith(" missing")]
     selected = all_variables if variables is None else variables
 
-    places = {}
+    places: dict[tuple[int, str], int] = {}
     variable = ""
     for row, label in enumerate(answer.rows):
         line = _TABLE_ONE_LINE.fullmatch(label)

@@ -82,7 +82,7 @@ def _name_part(test: str) -> str:
 
 def _is_nested(smaller: Answer, full: Answer) -> bool:
     """Return whether the models still differ by the tested terms alone, after the output checker has removed columns."""
-    if smaller.fit is None or full.fit is None or not (smaller.fit.left_out or full.fit.left_out):
+    if not smaller.fit or not full.fit or not (smaller.fit.left_out or full.fit.left_out):
         return True
     return set(smaller.fit.names) < set(full.fit.names) and set(smaller.fit.left_out) <= set(full.fit.left_out)
 

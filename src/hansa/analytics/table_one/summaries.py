@@ -72,7 +72,7 @@ def summarize_levels(
     missing = counts[MISSING] if hides_other_values else counts[MISSING] + other_values
 
     lines = list(zip(levels, by_level, strict=True))
-    is_whole = ~np.isnan(by_level).any(axis=1)
+    is_whole = ~np.asarray(np.isnan(by_level).any(axis=1))
     merged = list(compress(levels, ~is_whole))
     parts = [*merged, "other"] if hides_other_values else merged
     is_comparable = not merged or bool(len(parts) > 1 and is_whole.any() and not np.isnan(missing).any())

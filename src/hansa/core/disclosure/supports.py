@@ -400,7 +400,7 @@ class Variation(Support[Source]):
             hidden = hidden | hidden.T
 
         if self.is_required and hidden.any():
-            labels = [self.labels[index] for index in np.nonzero(hidden)[0]]
+            labels = [self.labels[index] for index in np.nonzero(hidden)[0].tolist()]
             raise SingledOut(
                 f"'{labels[0]}' has the same value in all but fewer than min_rows = {criteria.min_rows} rows, so the result"
                 " would single those rows out",
