@@ -96,6 +96,16 @@ def test_a_total_does_not_undo_the_suppression_in_a_group():
 
 
 @pytest.mark.slow
+def test_a_total_does_not_count_the_events_of_a_withheld_group():
+    patients = PATIENTS.assign(ill=PATIENTS.ill.where(PATIENTS.sex == "m", PATIENTS.transplant))
+    model = Regression(formula="ill ~ planned", family="logistic")
+    study = ask(Study({"groups": replace(model, by="sex"), "all": model}), patients)
+
+    assert study.tables["groups"].tables["sex=f"].kind == "withheld"
+    assert list_rounded(study) == ["groups"]
+
+
+@pytest.mark.slow
 def test_the_sizes_of_groups_are_counts_of_an_outcome():
     model = Regression(formula="ill ~ bmi", family="logistic")
     study = ask(Study({"ages": Statistics(("age",), by="ill"), "model": model}))

@@ -69,6 +69,14 @@ def merge_groups(groups: Mapping[str, Outcome]) -> list[Footprint]:
     return merged
 
 
+def mark_incomplete(footprints: Sequence[Footprint]) -> list[Footprint]:
+    """Return the footprints of groups of which one is withheld. Any other sum of their columns may include that group."""
+    return [
+        footprint if footprint.rank == GROUP_SIZES else replace(footprint, rank=WITH_GAPS, people=np.nan)
+        for footprint in footprints
+    ]
+
+
 def _list_gaps(answer: Answer) -> list[str]:
     """Return the lines of a plain table of counts or means that lack a value. Other kinds do not add up over groups."""
     if answer.kind or not answer.names:
@@ -144,7 +152,10 @@ class _Comparison:
             if self.has_checksums:
                 differences = np.count_nonzero(self._checksums[others] != self._checksums[index], axis=1)
             else:
-                differences = np.nan_to_num(size_differences[others], nan=1)
+                differences = size_differences[others]
+
+            is_unknown = np.isnan(size_differences[others]) & (self._columns[others] == self._columns[index])
+            differences = np.where(is_unknown, 1, differences)
 
             fills_gap = self._has_gaps[others] | self._has_gaps[index]
             near = others[((differences > 0) | fills_gap) & (differences < self._min_rows)]

@@ -16,7 +16,7 @@ from msgspec import UNSET, UnsetType
 
 from hansa.analytics.compound.query import CompoundQuery, Outcomes
 from hansa.analytics.disclosure.footprints import Footprint
-from hansa.analytics.disclosure.near_sums import Outcome, add_to_path, merge_groups
+from hansa.analytics.disclosure.near_sums import Outcome, add_to_path, mark_incomplete, merge_groups
 from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.query import Answer, Sums
 from hansa.analytics.rounds import server
@@ -163,8 +163,11 @@ class Schedule:
                     break
 
             if all(part.is_finished for part in run.parts):
+                answer = query.combine(self._list_outcomes(run))
                 run.footprints = _collect_footprints(run, setup, query)
-                run.finish(query.combine(self._list_outcomes(run)))
+                if answer.kind == "groups" and any(part.failure and part.failure.is_withheld for part in run.parts):
+                    run.footprints = mark_incomplete(run.footprints)
+                run.finish(answer)
         except RunError as error:
             run.finish(error)
 
