@@ -52,6 +52,7 @@ from hansa.analytics.noise import Noise
 from hansa.analytics.query import Answer, Query, State, Sums
 from hansa.analytics.rounds import party, server
 from hansa.analytics.rounds.exchange import Exchange, ask_and_sum, make_sum
+from hansa.analytics.rounds.left_out import add_empty_lines
 from hansa.analytics.rounds.messages import Inquiry as Inquiry  # noqa: PLC0414 - 0.3.0 defined the three here
 from hansa.analytics.rounds.messages import LastAnswer as LastAnswer  # noqa: PLC0414
 from hansa.analytics.rounds.messages import Question as Question  # noqa: PLC0414
@@ -443,6 +444,7 @@ class Analysis(Protocol):
 
         outcome = outcome._replace(answer=drop_exact(outcome.answer))
         answer, footprints = round_near_sums(outcome, self.min_rows, earlier or ())
+        answer = add_empty_lines(answer)
         return Outcome(_qualify_answer(answer, aggregation, dropouts=len(clients) - len(parties)), footprints)
 
     async def _run_rounds(

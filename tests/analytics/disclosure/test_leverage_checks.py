@@ -48,8 +48,10 @@ QUERIES = {
 def test_column_that_differs_from_another_for_one_patient_is_left_out(name):
     answer = ask(QUERIES[name](("planned", "given", "age")), variables={"given": "2 * given"})
     expected = ask(QUERIES[name](("planned", "age")))
-    assert answer.rows == expected.rows
-    np.testing.assert_allclose(answer.values, expected.values, rtol=1e-6)
+    empty = {} if name in ("k-means", "mixture", "table") else {"given": np.nan}
+    for column in expected.names:
+        assert answer[column] == pytest.approx(expected[column] | empty, nan_ok=True)
+    assert "given" in answer._repr_html_()
     assert "given is left out" in " ".join(answer.sentences)
 
 
@@ -72,6 +74,14 @@ def test_heavy_tailed_value_keeps_its_mean():
 
 def test_model_without_any_other_covariate_fails():
     assert "'transplant'" in run(an.Regression(formula="cd4 ~ transplant")).cause
+
+
+@pytest.mark.slow
+def test_remark_does_not_name_the_site_of_an_interaction():
+    flag = (np.arange(PATIENTS) % 3 != 1) & (np.arange(PATIENTS) < 120) | (np.arange(PATIENTS) == 1)
+    answer = ask(an.Regression(formula="cd4 ~ age + C(site) * flag"), flag=1 * flag)
+    assert "is left out, with" in " ".join(answer.sentences)
+    assert "south" not in str(answer)
 
 
 def test_open_sums_are_withheld_and_trusted_ones_are_not():

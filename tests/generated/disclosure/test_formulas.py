@@ -5,10 +5,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hansa.analytics import Answer, Regression
+from hansa.analytics import Answer, Correlation, Regression
 from tests.deployment.federation import drive
-from tests.generated.disclosure.hospitals import POLICY, ask, change_rules, make_tables
-from tests.generated.disclosure.test_real_nodes import ask_nodes, make_policy, start_hospitals
+from tests.generated.disclosure.hospitals import POLICY, ask, change_rules, make_plan, make_tables
+from tests.generated.disclosure.test_real_nodes import ask_nodes, make_policy, read_answer, start_hospitals
 
 pytest.importorskip("formulaic")
 pytestmark = pytest.mark.slow
@@ -42,7 +42,7 @@ def test_a_formula_that_leaves_the_patient_out_does_not_depend_on_her_values(ter
 )
 def test_a_term_that_sets_the_patient_apart_is_left_out(term):
     answer = ask(Regression(formula=f"cd4 ~ room + {term}"))
-    assert answer.rows == ["(intercept)", "room"]
+    assert [name for name, value in answer["coefficient"].items() if not np.isnan(value)] == ["(intercept)", "room"]
     assert "is left out" in " ".join(answer.sentences)
 
 
@@ -69,3 +69,16 @@ def test_nodes_fit_a_formula_with_a_spline_and_a_test(tmp_path):
     expected = ask(query)
     np.testing.assert_allclose(answer.values, expected.values, rtol=1e-6)
     np.testing.assert_allclose(*(each.tables["likelihood ratio tests"].values for each in (answer, expected)))
+
+
+def test_server_on_a_node_checks_leverage(tmp_path):
+    plan = make_plan(Correlation(("age", "stated_age")))
+    tables = {
+        site: table.assign(stated_age=table.age.clip(upper=90)) for site, table in make_tables(0, 0, "plain").items()
+    }
+
+    async def scenario():
+        async with start_hospitals(tmp_path, tables, replace(make_policy(), aggregators=("west",))) as fed:
+            return await read_answer(fed, await fed.submit(plan.to_toml(), server="west"))
+
+    assert "'stated_age' gives one person so much leverage" in drive(scenario(), patience=300.0)

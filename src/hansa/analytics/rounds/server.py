@@ -20,7 +20,6 @@ from hansa.analytics.disclosure.leverage_checks import judge_flags, select_desig
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.disclosure.small_sites import describe_small_sites, require_enough_sites
 from hansa.analytics.factors.level_guesses import encode_labels
-from hansa.analytics.formulas.supports import find_subject
 from hansa.analytics.noise import Noise, describe_noise
 from hansa.analytics.query import (
     CURRENT_PARTIES,
@@ -32,6 +31,7 @@ from hansa.analytics.query import (
     State,
     Sums,
 )
+from hansa.analytics.rounds.left_out import leave_out, mark_left_out
 from hansa.analytics.rounds.person_sums import describe_bound
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup
 from hansa.analytics.spelling_rules import SpellingRule
@@ -39,7 +39,7 @@ from hansa.analytics.vectors import snap_to_integers
 from hansa.core.disclosure import Criteria, DisclosureError, assess
 from hansa.core.disclosure.supports import SingledOut
 from hansa.core.tensor import Array
-from hansa.errors import MessageRefused, RunError
+from hansa.errors import RunError
 from hansa.presentation.accounting import Accounting
 
 _NOT_COUNTED_UNDER_NOISE: Final = (
@@ -107,47 +107,18 @@ def add_findings(setup: QuerySetup, state: PublicState, tallies: Sums) -> Public
     try:
         findings |= assess(tallied, tallies, criteria)
     except SingledOut as finding:
-        return _leave_out(setup, state, finding)
+        return leave_out(setup, state, finding)
 
     requested = tuple(design.name for design in select_designs(unknown)) if criteria.check_inference else ()
     return dataclasses.replace(state, findings={**state.findings, **findings}, requested=requested)
 
 
-def _leave_out(setup: QuerySetup, state: PublicState, finding: SingledOut) -> PublicState:
-    """Return the state from which the query goes on without the variables that single out a few people.
-
-    Raises:
-        DisclosureError: the query cannot do without them, or a party of 0.4.0 could not follow.
-    """
-    for labels in finding.choices:
-        if not state.peers_have_0_5 or not set(labels).isdisjoint(state.left_out):
-            continue
-
-        left_out = (*state.left_out, *dict.fromkeys(labels))
-        try:
-            query = setup.narrow(left_out).query
-        except MessageRefused:
-            continue
-
-        query_state = query.restart(state.query)
-        if query_state is not None:
-            rules = dict(zip(setup.query.list_hashed_columns(), state.spelling_rules or (), strict=True))
-            kept_rules = tuple(rules[name] for name in query.list_hashed_columns())
-            return dataclasses.replace(state.with_query(query_state), spelling_rules=kept_rules, left_out=left_out)
-
-    raise DisclosureError(finding.what, remedy=finding.remedy)
-
-
 def _describe_leverage(setup: QuerySetup, state: PublicState, total: Sums) -> list[str]:
-    """Return a remark on each variable that is left out, or one that the leverages could not be checked."""
+    """Return a remark if the leverages could not be checked."""
     lacks_check = setup.pools_tallies and not state.peers_have_0_5 and _read_criteria(setup, total).check_inference
     if lacks_check and select_designs(setup.query.supports(state.query)):
         return ["Leverage is not checked, because a machine of the run may have a release before 0.5.0."]
-
-    return [
-        f"{name} is left out, with all that is computed from it, because it would single out fewer than min_rows people."
-        for name in dict.fromkeys(map(find_subject, state.left_out))
-    ]
+    return []
 
 
 def finish_round(
@@ -186,7 +157,7 @@ def finish_round(
         try:
             findings = judge_flags(setup.list_supports(state), state.findings, total, _read_criteria(setup, total))
         except SingledOut as finding:
-            return NextRound(_leave_out(setup, state, finding), accounting)
+            return NextRound(leave_out(setup, state, finding), accounting)
         state = dataclasses.replace(state, findings=findings)
 
     state = _count_partial_parties(setup, state, total, len(sites), quorum)
@@ -197,7 +168,7 @@ def finish_round(
         return NextRound(next_state, accounting)
 
     result = result.with_remarks(*describe_small_sites(total))
-    result = result.with_remarks(*_describe_leverage(setup, state, total))
+    result = mark_left_out(setup, result).with_remarks(*_describe_leverage(setup, state, total))
     if setup.has_noise:
         result = replace(result, remarks=[describe_noise(noise), *result.sentences])
     if setup.has_row_noise:
