@@ -21,6 +21,7 @@ from hansa.analytics import (
     Study,
     Validation,
 )
+from hansa.analytics.rounds.setup import QuerySetup
 from hansa.errors import HansaError
 from hansa.privacy.threat_models import Situation, find_threat_model
 from tests.generated.disclosure.hospitals import POLICY, SITES, change_rules, simulate_at_nodes
@@ -252,6 +253,20 @@ def test_an_interaction_with_site_hides_the_effect_at_the_reference_site():
 def test_other_uses_of_the_site_and_stricter_nodes_need_per_site_output(settings, policy):
     with pytest.raises(HansaError, match="per_site_output"):
         ask(logistic("bleed ~ arm + site", **settings), draw_trial(), policy)
+
+
+@pytest.mark.slow
+def test_with_an_older_machine_the_answer_says_what_is_not_checked(monkeypatch):
+    make_first_state = QuerySetup.make_first_state
+    monkeypatch.setattr(
+        QuerySetup,
+        "make_first_state",
+        lambda self, **flags: make_first_state(self, **flags | {"peers_have_0_5": False}),
+    )
+
+    assert "not checked for small counts" in " ".join(ask(logistic("bleed ~ frail"), draw_trial()).sentences)
+    with pytest.raises(HansaError, match="per_site_output"):
+        ask(logistic("bleed ~ arm + site"), draw_trial())
 
 
 @pytest.mark.slow

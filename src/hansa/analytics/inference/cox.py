@@ -434,7 +434,11 @@ class Cox(CheckedModel):
         n_coefficients = len(total["moments"])
         require_rows(rows, n_coefficients + 1)
         if not n_coefficients:
-            raise RunError("Cox: every covariate is a factor with a single level", remedy="add another covariate")
+            names = ", ".join(self.list_covariates())
+            raise RunError(
+                f"Cox: every covariate is a factor with a single level that has min_rows rows: {names}",
+                remedy="add another covariate",
+            )
 
         if not total["died"] > 0.5:  # also true for a suppressed count, which is NaN
             if self.grid:
