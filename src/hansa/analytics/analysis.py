@@ -287,7 +287,8 @@ class Analysis(Protocol):
         # Output per site is left to the first exchange, whose refusal can tell the submitter the reason.
         checker = party.get_checker(shard, self.min_rows)
         checker.require_allowed_columns(PartyRows(shard, site="").list_columns_read(table) - {SITE})
-        checker.require_allowed(self._outline_first_round(aggregation))
+        if shard.output_checker is not None:  # a site without rules of its own allows every outline
+            checker.require_allowed(self._outline_first_round(aggregation))
         return table.reading
 
     def list_row_sets(self, shard: Shard) -> tuple[TypedTable, list[RowSet]]:

@@ -7,7 +7,6 @@ Training and queries use the messages of their own protocols. The field ``round`
 from __future__ import annotations
 
 import numpy as np
-from msgspec import UNSET, UnsetType
 
 from hansa.analytics.disclosure.footprints import Footprint
 from hansa.analytics.query import Answer
@@ -120,7 +119,7 @@ class CoordinatorState(Message, frozen=True):
         record: the latest round's record. It is reported when the next round begins, since the driver may add to it.
         params: the final model; empty until the driver has returned one.
         calls, rounds, evaluations, samples: the numbers of all calls so far, and of those of each kind.
-        answers, footprints: the answers to the queries so far, and the footprints of their exact numbers.
+        answers: the answers to the queries so far, each with the footprints of its exact numbers unless 0.4.0 stored it.
         checkpoint, checkpoint_call: the bytes of the driver's last checkpoint, and the number of the call that stored it.
         counted, memory: as in :class:`~hansa.horizontal.engine.round.RoundState`.
         is_finished: whether the driver has returned.
@@ -138,13 +137,12 @@ class CoordinatorState(Message, frozen=True):
     rounds: int = 0
     evaluations: int = 0
     samples: int = 0
-    answers: dict[str, Answer] = {}
+    answers: dict[str, Answer | tuple[Answer, list[Footprint]]] = {}
     checkpoint: Tensor | None = None
     checkpoint_call: int = 0
     counted: dict[str, int] = {}
     memory: dict[str, Tensor] = {}
     is_finished: bool = False
-    footprints: list[Footprint] | UnsetType = UNSET
 
     @property
     def round(self) -> int:

@@ -110,7 +110,7 @@ def test_the_sizes_of_groups_are_counts_of_an_outcome():
     model = Regression(formula="ill ~ bmi", family="logistic")
     study = ask(Study({"ages": Statistics(("age",), by="ill"), "model": model}))
     assert list_rounded(study) == ["model"]
-    assert study.tables["model"].notes["events"] % 10 == 0
+    assert np.isnan(study.tables["model"].notes["events"])
 
 
 def test_only_the_variant_of_a_column_is_rounded():

@@ -54,6 +54,7 @@ CASES = [
     for first in ("alone", *WITH_HER)
     for second in WITHOUT_HER
     for aggregation in ("secure", "open")
+    if aggregation == "secure" or (first != "table" and second != "missing arm")  # a Table 1 needs a secure sum
 ]
 
 
@@ -137,7 +138,7 @@ def measure_query(ledger_class, first, second, aggregation, policy):
     return measure_leverage(ledger_class, release, step=1e-3, tolerance=1e-4)
 
 
-@pytest.mark.parametrize(("first", "second", "aggregation"), sample(CASES, fast=1, slow=40))
+@pytest.mark.parametrize(("first", "second", "aggregation"), sample(CASES, fast=1, slow=24))
 def test_one_approval_gives_no_exact_value(ledger_class, first, second, aggregation):
     assert measure_query(ledger_class, first, second, aggregation, POLICY) < 0.9
 

@@ -150,7 +150,8 @@ def list_named_columns(query: Query) -> list[str]:
         names += [name for name in candidates if isinstance(name, str) and name]
 
     names += [name for name in getattr(query, "formula_columns", ()) if name not in names]
-    return [name for name in names if name not in getattr(query, "left_out", ())]
+    left_out = getattr(query, "left_out", ())
+    return [name for name in names if name not in left_out]
 
 
 def list_indicators(query: Query) -> list[str]:

@@ -198,5 +198,10 @@ def _round_at(answer: Answer, path: _Path, lines: Sequence[str], reason: str) ->
         table = _round_at(answer.tables[path[0]], path[1:], lines, reason)
         return replace(answer, tables={**answer.tables, path[0]: table})
 
+    # Beside 165 events in all rows, even a rounded 160 would tell that the one person who is left out had an event.
+    if "events" in answer.notes:
+        hidden = {name: np.nan for name in answer.notes if name.endswith("events")}
+        answer = replace(answer, notes=answer.notes | hidden)
+
     has_lines = answer.kind == "table_one" or set(lines) <= set(answer.rows)
     return round_answer(answer, reason, lines=lines if has_lines else None)

@@ -175,7 +175,7 @@ def _compares_stored_means(support: Support[Table], study: StudyOutline) -> bool
         return False
 
     variables = {name for name, _ in study.sources}
-    return variables.isdisjoint(map(fold_name, support.labels))
+    return not variables or variables.isdisjoint(map(fold_name, support.labels))
 
 
 def select_read_columns(query: Query, names: Sequence[str]) -> tuple[str, ...]:

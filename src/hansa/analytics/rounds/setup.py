@@ -73,7 +73,7 @@ class QuerySetup:
     left_out: tuple[str, ...] = ()
     has_siblings: bool = False
 
-    @property
+    @cached_property
     def checks_outputs(self) -> bool:
         """Whether the parties' sums pass the output checker. Noise replaces it, and a node's policy bounds that."""
         return self.min_rows > 1 and not self.has_noise

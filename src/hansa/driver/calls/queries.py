@@ -24,11 +24,11 @@ async def query(coordinator: Coordinator, name: str) -> Answer:
         summation = make_summation(limits.aggregation, analysis.terms())
         me = NestedParty(coordinator.me, offset=numbers.start - 1)
 
-        earlier = list(coordinator.state.footprints or ())
+        answers = coordinator.state.answers
+        earlier = [footprint for entry in answers.values() if isinstance(entry, tuple) for footprint in entry[1]]
         has_siblings = len(limits.analyses) > 1
         answer, footprints = await analysis.run_server(summation, me, earlier=earlier if has_siblings else None)
-        coordinator.update(
-            answers={**coordinator.state.answers, name: answer}, footprints=earlier + add_to_path(name, footprints)
-        )
+        coordinator.update(answers={**answers, name: (answer, add_to_path(name, footprints))})
 
-    return coordinator.state.answers[name]
+    entry = coordinator.state.answers[name]
+    return entry[0] if isinstance(entry, tuple) else entry
