@@ -154,7 +154,7 @@ def test_default_knots_are_pooled_quantiles_and_reach_the_predictions(tmp_path):
 def test_knots_around_a_few_rows_are_refused(tmp_path):
     query = Regression(formula="pressure ~ cr(age, knots=[60, 60.05, 70], lower_bound=40, upper_bound=80)")
     cohort = COHORT.assign(age=np.append(COHORT.age[1:], 60.02))
-    with pytest.raises(RunError, match=r"60 < age <= 60\.05"):
+    with pytest.raises(RunError, match=r"between the knots 60 and 60\.05"):
         ask(query, load(cohort, tmp_path), secure=True)
 
 

@@ -159,9 +159,9 @@ async def has_withdrawn(fed, run):
     return any("so it withdraws" in event.text for event in await fed.events(run))
 
 
-@pytest.mark.parametrize(("visits", "withdraws"), [(2, False), (30, True)])
-def test_changed_rows_must_meet_the_floor_for_persons(tmp_path, visits, withdraws):
-    """Noise of epsilon 1 replaces min_rows for a patient with two rows, but not for one with thirty."""
+@pytest.mark.parametrize("visits", [2, 30])
+def test_further_visits_of_a_person_do_not_end_a_private_run(tmp_path, visits):
+    """The noise covers all rows of a patient, so a withdrawal would only reveal that one has many."""
     path = tmp_path / "visits.csv"
     query = """
     [protocol]
@@ -183,8 +183,8 @@ def test_changed_rows_must_meet_the_floor_for_persons(tmp_path, visits, withdraw
 
             run = await fed.submit(query, parties=["node-0"])
             view = await fed.end(run)
-            assert view.status == ("failed" if withdraws else "completed"), view.cause
-            assert await has_withdrawn(fed, run) == withdraws
+            assert view.status == "completed", view.cause
+            assert not await has_withdrawn(fed, run)
 
     drive(scenario())
 

@@ -260,8 +260,10 @@ async def check_others(fed: Federation) -> None:
     _, text = await review_and_run(fed, GOSSIP)
     assert "To node-1 and node-2 (peer)" in text["leaves"]
 
+    budgets = fed.nodes["node-1"].budgets
+    earlier = budgets.balance("labels").unbudgeted  # those under the other names of the same file
     request, text = await review_and_run(fed, SECUREBOOST, roles=VERTICAL)
-    assert fed.nodes["node-1"].budgets.balance("labels").unbudgeted == 1, "the guest's ledger must record the run"
+    assert budgets.balance("labels").unbudgeted == earlier + 1, "the guest's ledger must record the run"
     assert "ldl" in text["data"] and "age" not in text["data"].partition("table.csv")[2]
     assert "To node-1 (guest)" in text["leaves"] and "histograms" in text["leaves"]
     assert "which rows share a leaf" not in text["leaves"] and "random group" not in text["leaves"]
