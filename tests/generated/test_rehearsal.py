@@ -190,12 +190,11 @@ def test_query(tmp_path, query, options):
     protocol = {"name": "analysis", "query": QUERIES[query]}
     rehearsed, fetched = run_both(tmp_path, {"protocol": protocol}, (OPTIONS | SPLITS)[options])
 
+    first, second = (read_answer(hs.read_run(folder).status) for folder in (rehearsed, fetched))
+    assert first.notes == pytest.approx(second.notes, nan_ok=True)
+    np.testing.assert_allclose(first.values, second.values, rtol=1e-6)
     if query == "rare level":
-        assert "min_rows" in rehearsed and "min_rows" in fetched
-    else:
-        first, second = (read_answer(hs.read_run(folder).status) for folder in (rehearsed, fetched))
-        assert first.notes == pytest.approx(second.notes, nan_ok=True)
-        np.testing.assert_allclose(first.values, second.values, rtol=1e-6)
+        assert "min_rows" in " ".join(second.remarks)
 
 
 @pytest.mark.parametrize(("refusal", "learner"), sample(itertools.product(REFUSALS, LEARNERS), fast=0, slow=8))
