@@ -6,6 +6,10 @@ Training and queries use the messages of their own protocols. The field ``round`
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
 import numpy as np
 
 from hansa.analytics.disclosure.footprints import Footprint
@@ -109,6 +113,9 @@ class ClientState(Message, frozen=True):
     held: HeldMetrics | None = None
 
 
+_FOOTPRINTS: Final = "@footprints"
+
+
 class CoordinatorState(Message, frozen=True):
     """The server role's state after a call.
 
@@ -119,9 +126,10 @@ class CoordinatorState(Message, frozen=True):
         record: the latest round's record. It is reported when the next round begins, since the driver may add to it.
         params: the final model; empty until the driver has returned one.
         calls, rounds, evaluations, samples: the numbers of all calls so far, and of those of each kind.
-        answers: the answers to the queries so far, each with the footprints of its exact numbers unless 0.4.0 stored it.
+        answers: the answers to the queries so far.
         checkpoint, checkpoint_call: the bytes of the driver's last checkpoint, and the number of the call that stored it.
-        counted, memory: as in :class:`~hansa.horizontal.engine.round.RoundState`.
+        counted, memory: as in :class:`~hansa.horizontal.engine.round.RoundState`. ``memory`` also holds the
+            :attr:`footprints`, because a sixteenth field would change the encoding of this released message.
         is_finished: whether the driver has returned.
     """
 
@@ -137,12 +145,31 @@ class CoordinatorState(Message, frozen=True):
     rounds: int = 0
     evaluations: int = 0
     samples: int = 0
-    answers: dict[str, Answer | tuple[Answer, list[Footprint]]] = {}
+    answers: dict[str, Answer] = {}
     checkpoint: Tensor | None = None
     checkpoint_call: int = 0
     counted: dict[str, int] = {}
     memory: dict[str, Tensor] = {}
     is_finished: bool = False
+
+    @property
+    def stage_memory(self) -> dict[str, Tensor]:
+        """The state of the aggregation's stages."""
+        return {name: tensor for name, tensor in self.memory.items() if name != _FOOTPRINTS}
+
+    @property
+    def footprints(self) -> list[Footprint]:
+        """The footprints of the exact numbers in ``answers``."""
+        if _FOOTPRINTS not in self.memory:
+            return []
+        return msgspec.msgpack.decode(self.memory[_FOOTPRINTS].array.tobytes(), type=list[Footprint])
+
+
+def pack_memory(stage_memory: Mapping[str, Tensor], footprints: list[Footprint]) -> dict[str, Tensor]:
+    """Return the ``memory`` of a :class:`CoordinatorState`."""
+    if not footprints:
+        return dict(stage_memory)
+    return {**stage_memory, _FOOTPRINTS: wrap_bytes(msgspec.msgpack.encode(footprints))}
 
     @property
     def round(self) -> int:

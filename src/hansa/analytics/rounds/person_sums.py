@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Final
 
 import numpy as np
 
@@ -15,6 +16,11 @@ from hansa.analytics.query import Sums
 from hansa.core.table import IN_COHORT, Table
 from hansa.core.tensor import Array
 from hansa.privacy.persons import count_own_rows
+
+PERSONS_COUNT_ONCE: Final = (
+    "At a site of release 0.5 or later with a person column, each person counts once, as the average of their rows."
+)
+"""The answer's remark on what was bounded. The server does not know which sites name their persons."""
 
 
 def sum_over_persons(table: Table, compute_sums: Callable[[Table], Sums]) -> Sums:
@@ -59,9 +65,3 @@ def _take(table: Table, rows: Array) -> Table:
     part = table.take(np.flatnonzero(np.isin(cohort_rows, rows)))
     part.attrition = replace(attrition, before=attrition.before.take(rows), excluded_by=attrition.excluded_by[rows])
     return part
-
-
-def describe_bound(peers_have_0_5: bool) -> str:
-    """Return the answer's remark on what was bounded. The server does not know which sites name their persons."""
-    site = "a site" if peers_have_0_5 else "a site of release 0.5 or later"
-    return f"At {site} with a person column, each person counts once, as the average of their rows."

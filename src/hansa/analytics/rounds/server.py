@@ -32,7 +32,7 @@ from hansa.analytics.query import (
     Sums,
 )
 from hansa.analytics.rounds.left_out import leave_out, mark_left_out
-from hansa.analytics.rounds.person_sums import describe_bound
+from hansa.analytics.rounds.person_sums import PERSONS_COUNT_ONCE
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup
 from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.vectors import snap_to_integers
@@ -172,7 +172,7 @@ def finish_round(
     if setup.has_noise:
         result = replace(result, remarks=[describe_noise(noise), *result.sentences])
     if setup.has_row_noise:
-        result = result.with_remarks(describe_bound(state.peers_have_0_5))
+        result = result.with_remarks(PERSONS_COUNT_ONCE)
 
     answer = _add_accounting(setup, state, result, accounting)
     if not state.partial_parties:

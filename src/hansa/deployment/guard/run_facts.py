@@ -153,7 +153,7 @@ class RiskFacts(msgspec.Struct, frozen=True):
     bounds_persons: bool = False
 
 
-class RunFacts(msgspec.Struct, frozen=True):
+class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     """The facts behind an approval, all derived on the node from the offer, its plan and ``node.toml``.
 
     Args:
@@ -196,14 +196,15 @@ class RunFacts(msgspec.Struct, frozen=True):
     is_vertical: bool
     reports_metrics: bool
     is_canonical: bool
-    bundle: str = ""
-    weaker_settings: tuple[WeakerSetting, ...] = ()
-    population: str = ""
-    driver: str = ""
-    coordinator_key: str = ""
-    definitions: DefinitionFacts | None = None
-    min_rows: int = 0
-    requires_release: bool = False
+    # A lambda keeps a released field in the encoding despite omit_defaults.
+    bundle: str = msgspec.field(default_factory=lambda: "")
+    weaker_settings: tuple[WeakerSetting, ...] = msgspec.field(default_factory=lambda: ())
+    population: str = msgspec.field(default_factory=lambda: "")
+    driver: str = msgspec.field(default_factory=lambda: "")
+    coordinator_key: str = msgspec.field(default_factory=lambda: "")
+    definitions: DefinitionFacts | None = msgspec.field(default_factory=lambda: None)
+    min_rows: int = msgspec.field(default_factory=lambda: 0)
+    requires_release: bool = msgspec.field(default_factory=lambda: False)
     risks: RiskFacts | msgspec.UnsetType = msgspec.UNSET
 
     @property

@@ -6,6 +6,7 @@ from hansa.aggregation.statistics.exact_sum import make_summation
 from hansa.analytics.disclosure.near_sums import add_to_path
 from hansa.analytics.query import Answer
 from hansa.driver.coordinator import Coordinator
+from hansa.driver.messages import pack_memory
 from hansa.driver.nested_party import NestedParty
 from hansa.errors import ConfigError, nearest
 
@@ -24,11 +25,12 @@ async def query(coordinator: Coordinator, name: str) -> Answer:
         summation = make_summation(limits.aggregation, analysis.terms())
         me = NestedParty(coordinator.me, offset=numbers.start - 1)
 
-        answers = coordinator.state.answers
-        earlier = [footprint for entry in answers.values() if isinstance(entry, tuple) for footprint in entry[1]]
+        state = coordinator.state
+        earlier = state.footprints
         has_siblings = len(limits.analyses) > 1
         answer, footprints = await analysis.run_server(summation, me, earlier=earlier if has_siblings else None)
-        coordinator.update(answers={**answers, name: (answer, add_to_path(name, footprints))})
 
-    entry = coordinator.state.answers[name]
-    return entry[0] if isinstance(entry, tuple) else entry
+        memory = pack_memory(state.stage_memory, earlier + add_to_path(name, footprints))
+        coordinator.update(answers={**state.answers, name: answer}, memory=memory)
+
+    return coordinator.state.answers[name]

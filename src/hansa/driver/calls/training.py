@@ -18,7 +18,7 @@ from hansa.core.update import Seen
 from hansa.driver.calls.arguments import Settings, list_departed, prepare_settings, require_finite, require_replies
 from hansa.driver.client import SETTINGS, make_algorithm
 from hansa.driver.coordinator import Coordinator
-from hansa.driver.messages import wrap_bytes
+from hansa.driver.messages import pack_memory, wrap_bytes
 from hansa.driver.metric_sums import bind_to_call, collect_metrics
 from hansa.driver.nested_party import NestedParty
 from hansa.driver.replies import describe_failures, list_failures
@@ -151,7 +151,7 @@ async def _send_tasks(coordinator: Coordinator, model: Params, settings: Mapping
     """Invite the parties in ``settings`` to the current round, and return the last task."""
     state = coordinator.state
     limits = coordinator.limits
-    hints = dict(limits.aggregation.get_broadcast_settings(state.memory))
+    hints = dict(limits.aggregation.get_broadcast_settings(state.stage_memory))
 
     # A runtime stores a message only once if it is sent to several parties in a row.
     groups: dict[tuple[bytes, int], list[str]] = {}
@@ -192,7 +192,7 @@ async def _collect_updates(
         seen=seen if return_updates else None,
     )
     receiver = NestedParty(me, on_receive=keep_metrics) if return_updates else me
-    collected = await limits.aggregation.collect(receiver, request, coordinator.state.memory)
+    collected = await limits.aggregation.collect(receiver, request, coordinator.state.stage_memory)
 
     updates = {}
     for name in parties:
@@ -221,5 +221,5 @@ def _apply_aggregate(coordinator: Coordinator, model: Params, collected: Collect
         frozen=FrozenTensors.of(limits.learner, algorithm.derived_layers),
     )
 
-    coordinator.update(counted=after.counted, memory=after.memory)
+    coordinator.update(counted=after.counted, memory=pack_memory(after.memory, state.footprints))
     return after.params
