@@ -153,6 +153,11 @@ class CoordinatorState(Message, frozen=True):
     is_finished: bool = False
 
     @property
+    def round(self) -> int:
+        """The last round, which with ``params`` makes this the state from which personalized models are built."""
+        return self.rounds
+
+    @property
     def stage_memory(self) -> dict[str, Tensor]:
         """The state of the aggregation's stages."""
         return {name: tensor for name, tensor in self.memory.items() if name != _FOOTPRINTS}
@@ -170,11 +175,6 @@ def pack_memory(stage_memory: Mapping[str, Tensor], footprints: list[Footprint])
     if not footprints:
         return dict(stage_memory)
     return {**stage_memory, _FOOTPRINTS: wrap_bytes(msgspec.msgpack.encode(footprints))}
-
-    @property
-    def round(self) -> int:
-        """The last round, which with ``params`` makes this the state from which personalized models are built."""
-        return self.rounds
 
 
 def wrap_bytes(content: bytes) -> Tensor:

@@ -9,6 +9,7 @@ import pytest
 from hansa.data.site.binding import Binding
 from hansa.deployment.guard.ledger.accounts import list_keys, share_limits
 from hansa.deployment.guard.ledger.owner_messages import ConfirmBudget
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.budget_handlers import confirm_budget
@@ -36,7 +37,7 @@ def test_names_of_one_table_get_its_strictest_limit(tmp_path):
     limits = {"a": 8.0, "copy": 2.0, "new": 1.0, "labs": 3.0}
 
     keys = list_keys(data)
-    settings = NodeSettings(data=data, policy=replace(ANYTHING, max_epsilon=limits))
+    settings = NodeSettings(data=data, policy=replace(ANYTHING, profile="checked", max_epsilon=limits))
     shared = share_limits(settings, lambda name: find_names(name, keys)).policy.max_epsilon
     assert shared == limits | {"labs2": 3.0} | dict.fromkeys(["a", "link", "options", "pattern"], 2.0)
 
@@ -53,7 +54,7 @@ def test_another_name_refunds_nothing(tmp_path, event):
 
             def bind(limits, **files):
                 data = {name: Binding(f"csv:{path}?target=target") for name, path in files.items()}
-                return replace(fed.settings(NODE, replace(ANYTHING, max_epsilon=limits)), data=data)
+                return replace(fed.settings(NODE, replace(ANYTHING, profile="checked", max_epsilon=limits)), data=data)
 
             async def start(settings):
                 fed.workers[NODE] = InlineWorkers(loading.load_serialized)
@@ -97,3 +98,13 @@ def test_another_name_refunds_nothing(tmp_path, event):
             assert b"content:" not in (home / "audit.log").read_bytes()
 
     drive(scenario())
+
+
+@pytest.mark.parametrize(("profile", "limit"), [("", None), ("checked", 2.0)])
+def test_name_without_a_limit_stays_open_until_the_policy_names_a_profile(tmp_path, profile, limit):
+    (tmp_path / "rows.csv").write_text("age\n50\n")
+    data = dict.fromkeys(("noisy", "exact"), Binding(f"csv:{tmp_path / 'rows.csv'}"))
+    settings = NodeSettings(data=data, policy=Policy(max_epsilon={"noisy": 2.0}, profile=profile))
+
+    assert share_limits(settings, lambda _: list(data)).policy.limit_of("exact") == limit
+    assert ("escape the budget" in str(list(check_budgets(tmp_path, settings)))) == (limit is None)
