@@ -138,7 +138,7 @@ def measure_query(ledger_class, first, second, aggregation, policy):
     return measure_leverage(ledger_class, release, step=1e-3, tolerance=1e-4)
 
 
-@pytest.mark.parametrize(("first", "second", "aggregation"), sample(CASES, fast=1, slow=24))
+@pytest.mark.parametrize(("first", "second", "aggregation"), sample(CASES, fast=0, slow=24))
 def test_one_approval_gives_no_exact_value(ledger_class, first, second, aggregation):
     assert measure_query(ledger_class, first, second, aggregation, POLICY) < 0.9
 

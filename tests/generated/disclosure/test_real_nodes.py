@@ -94,16 +94,20 @@ def test_nodes_agree_with_the_simulation(tmp_path, layout, scope):
     under_secure_sum = [name for name in ATTEMPTS if not name.endswith((" by site", "per site"))]
     names = ["secret/narrow bins", *choose(under_secure_sum, 5)]
 
+    # With equal columns and almost no penalty, the order of a sum decides a coefficient's sixth digit.
+    queries = {name: ATTEMPTS[name] for name in names}
+    queries |= {name: replace(query, ridge=1.0) for name, query in queries.items() if getattr(query, "ridge", 0)}
+
     async def scenario():
         async with start_hospitals(tmp_path, make_tables(0, 0, layout), policy, **OPTIONS[layout]) as fed:
-            return {name: await ask_nodes(fed, ATTEMPTS[name]) for name in names}
+            return {name: await ask_nodes(fed, queries[name]) for name in names}
 
     outcomes = drive(scenario(), patience=30.0 * len(names))
     if layout != "weights":  # in which the planted patient's weight prevents the answer
         assert np.isnan(outcomes["secret/narrow bins"].values).any(), "the sample must include suppressed cells"
 
     for name, outcome in outcomes.items():
-        expected = ask_simulation(ATTEMPTS[name], layout, policy)
+        expected = ask_simulation(queries[name], layout, policy)
         assert isinstance(outcome, Answer) == isinstance(expected, Answer), (name, outcome, expected)
         if isinstance(expected, Answer):
             assert (outcome.rows, outcome.names, outcome.sentences) == (
