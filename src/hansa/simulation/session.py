@@ -55,6 +55,7 @@ from hansa.data import FederatedData
 from hansa.data.neighbours import list_public_sizes
 from hansa.errors import (
     ConfigError,
+    DeadlineExpired,
     HansaError,
     QuorumNotReached,
     RunError,
@@ -419,10 +420,12 @@ class Session:
 
     def _require_trained_model(self) -> None:
         """Fail a run in which parties raised errors and no round counted, which ``missed_quorum = "skip"`` would hide."""
-        if not self.failures or not has_skipped_every_round(self.history):
+        # A timeout comes from the simulated faults, whose effect the user is studying.
+        failures = [failure for failure in self.failures if not isinstance(failure.error, DeadlineExpired)]
+        if not failures or not has_skipped_every_round(self.history):
             return
 
-        first = self.failures[0]
+        first = failures[0]
         text = " ".join(str(first.error).split())[:MAX_ERROR_CHARS]
         raise QuorumNotReached(
             f"every round missed its quorum, so the model is untrained; {first.party}: {type(first.error).__name__}: {text}",
