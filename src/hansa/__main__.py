@@ -3,4 +3,9 @@
 from hansa.cli import main
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    finally:
+        # CPython remembers a Ctrl+C that interrupted generated code, such as that of a dataclass, even if it was handled, and
+        # then ends by the signal instead of with the exit code. Evaluating any string clears that.
+        eval("None")  # noqa: S307

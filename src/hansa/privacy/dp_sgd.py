@@ -18,7 +18,7 @@ import math
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Final, TypeAlias, final
+from typing import TYPE_CHECKING, Final, TypeAlias, final
 
 import numpy as np
 import numpy.typing as npt
@@ -34,7 +34,9 @@ from hansa.core.tensor import Array
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
 from hansa.privacy.calibration import noise_multiplier
-from hansa.privacy.persons import PersonRows
+
+if TYPE_CHECKING:
+    from hansa.privacy.persons import PersonRows
 
 Ints: TypeAlias = npt.NDArray[np.int64]
 
@@ -134,7 +136,12 @@ class PrivateSteps:
     def for_data(self, data: Examples) -> PrivateSteps:
         """Return the steps that sample the people of ``data``, if it names them."""
         persons = data.persons
-        return self if persons is None else replace(self, people=PersonRows(persons))
+        if persons is None:
+            return self
+
+        from hansa.privacy.persons import PersonRows
+
+        return replace(self, people=PersonRows(persons))
 
     @property
     def release(self) -> DPSGDEvent:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from hashlib import sha256
-from typing import Any, Final, Protocol, final
+from typing import TYPE_CHECKING, Any, Final, Protocol, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -31,7 +31,6 @@ from hansa.errors import ConfigError, RunError, nearest
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.finishing import finish_scripts
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, share_warm_start
-from hansa.horizontal.engine.party_metrics import PartyMetrics, evaluate_parties
 from hansa.horizontal.engine.sampling import Uniform
 from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE
 from hansa.horizontal.engine.scoring import EvaluateTask as EvaluateTask  # noqa: PLC0414 - also imported from here
@@ -40,6 +39,9 @@ from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
 from hansa.learners.evaluation.metric_distribution import pool_sums
 from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
 from hansa.learners.metrics import Metric, own_metrics, split_count, values
+
+if TYPE_CHECKING:
+    from hansa.horizontal.engine.party_metrics import PartyMetrics
 
 MAX_FEATURE_SCALE: Final = 20.0
 """The mean absolute feature value above which a run warns. Standardized features have about 1, pixels at most 16."""
@@ -333,6 +335,8 @@ async def report(
             f"EarlyStopping: under this protocol, '{rule.metric}' is not the score of one common model;"
             " watch a party_ metric with evaluation.parties_every = 1"
         )
+
+    from hansa.horizontal.engine.party_metrics import PartyMetrics, evaluate_parties  # reading a plan needs neither
 
     # Federated evaluation also runs if the central result stops the run early, and may itself change the best result.
     evaluated = PartyMetrics()

@@ -22,7 +22,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.aggregation.statistics.exact_sum import ExactSum, make_summation
-from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs, sum_to_limbs
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.pipeline import stages
@@ -81,6 +80,8 @@ class _Request:
 
     def make_sum(self, aggregation: Aggregation[Any, Any], task: EvaluateTask, seconds: float) -> ExactSum:
         """Return the sum. It has wide limbs, because a squared error in the target's own units can have any magnitude."""
+        from hansa.aggregation.statistics.wide_sums import LIMBS  # most runs never sum their metrics
+
         quorum = 1.0 if self.parties <= _MAX_WITHOUT_DROPOUT else 0.5
         return ExactSum(
             make_summation(aggregation, Terms(1, seconds, self.parties, quorum)),
@@ -121,6 +122,8 @@ async def send_scores(
         await me.send(server, replace(scores, round=second_task.round))
     if not request.names:
         return
+
+    from hansa.aggregation.statistics.wide_sums import sum_to_limbs
 
     report = {**scores.metrics, "examples": float(scores.examples)}
     if request.is_unweighted and scores.examples:
@@ -173,6 +176,8 @@ async def sum_scores(
     task = request.to_task(_FIRST_NUMBER + round)
     await broadcast(me, sites, task)
     limbs, contributors, _ = await request.make_sum(aggregation, task, seconds).collect(me, sites, NOTHING)
+
+    from hansa.aggregation.statistics.wide_sums import from_limbs
 
     covered = {site: reports[site] for site in contributors if site in reports}
     total = from_limbs(limbs).reshape(3, -1)
