@@ -14,6 +14,7 @@ from hansa.analytics.compound.weighted import Weighted, read_weights
 from hansa.analytics.factors.labels import encode_levels
 from hansa.analytics.factors.query import FactorQuery
 from hansa.analytics.query import Query, get_weights
+from hansa.analytics.row_selection import RowSelection
 from hansa.analytics.studies.study import Study
 from hansa.analytics.table import Label, Table
 from hansa.core.disclosure.row_sets import RowSet
@@ -68,11 +69,8 @@ def _apply_filters(query: Query, table: Table) -> tuple[Array, tuple[str, ...]]:
     if isinstance(query, FactorQuery):
         return query.preview_rows(table)
 
-    is_used = np.ones(len(table), bool)
-    selection = query.select_rows(query.first())
-    for row_filter in selection.filters if selection else ():
-        is_used &= row_filter.keeps(table)
-    return is_used, ()
+    selection = query.select_rows(query.first()) or RowSelection()
+    return selection.apply_filters(table), ()
 
 
 def _find_listed(query: Query, table: Table, is_used: Array) -> Array:

@@ -48,6 +48,13 @@ class RowSelection:
     subsets: Sequence[Callable[[Table], Array]] = ()
     is_total_revealing: Callable[[AnswerColumns, int, int], bool] | None = None
 
+    def apply_filters(self, table: Table) -> Array:
+        """Return the mask of the rows that every filter keeps."""
+        is_kept = np.ones(len(table), bool)
+        for row_filter in self.filters:
+            is_kept &= row_filter.keeps(table)
+        return is_kept
+
     def count_outside_subsets(self, table: Table, is_used: Array) -> Array:
         """Return, for each subset, the number of people who have a used row outside it."""
         outside = np.zeros(len(self.subsets))

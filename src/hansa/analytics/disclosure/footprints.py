@@ -39,7 +39,7 @@ THREAT_MODEL: Final = ThreatModel(
 )
 
 MODULUS: Final = 2**16
-"""That of a checksum. It travels divided by :data:`_SCALE`, so that it is no larger than an ordinary count."""
+"""That of a checksum. It is sent divided by :data:`_SCALE`, so that it is no larger than an ordinary count."""
 _SCALE: Final = 2**12
 _CHECKSUMS: Final = "@checksums"
 _SIZES: Final = "@checksum sizes"
@@ -59,7 +59,7 @@ class Footprint(msgspec.Struct, frozen=True, omit_defaults=True):
     Args:
         column: the column that is summed.
         rank: of two nearly equal sums, that with the lower rank stays exact.
-        people: their number, in which a person counts with the share of their rows that is summed; NaN if it is unknown.
+        people: their number, in which a person counts with the fraction of their rows that is summed; NaN if it is unknown.
         checksums: one for each bucket; none if a site sent none.
         within: names the group or the covariate to which the sum is limited; empty for a total.
         has_own_line: whether the answer has a line for the column, which can be rounded alone.
@@ -154,12 +154,9 @@ class FootprintLayout:
         if selection is None or not self._sums:
             return sent
 
-        weights = get_weights(table)
-        for row_filter in selection.filters:
-            weights = weights * row_filter.keeps(table)
-
+        weights = get_weights(table) * selection.apply_filters(table)
         persons = table.persons
-        row_secrets, person_secrets, shares = _identify_rows(table, key or b"")
+        row_secrets, person_secrets, fractions = _identify_rows(table, key or b"")
         buckets = (person_secrets % np.uint64(self._buckets)).astype(np.intp)
         read_values = cache(partial(_read_values, table))
         read_levels = cache(lambda name: encode_levels(table, name, self._levels[name]))
@@ -178,7 +175,7 @@ class FootprintLayout:
             if people < min_people:
                 continue
 
-            sent[_SIZES][index] = people, shares[is_summed].sum(), table.is_variable(column)
+            sent[_SIZES][index] = people, fractions[is_summed].sum(), table.is_variable(column)
             if key is not None:
                 hashes = _hash_rows(row_secrets[is_summed], values[is_summed], factors[is_summed])
                 sent[_CHECKSUMS][index] = np.bincount(buckets[is_summed], hashes, self._buckets) % MODULUS / _SCALE
@@ -191,10 +188,10 @@ class FootprintLayout:
 
         footprints = []
         for term, checksums, sizes in zip(self._sums, all_checksums.tolist(), total[_SIZES].tolist(), strict=True):
-            people, shares, deriving_sites = sizes
+            people, fractions, deriving_sites = sizes
             if round(people) >= self.min_rows:
                 footprints.append(
-                    self._describe(term, shares, checksums if has_checksums else [], deriving_sites > 0.5)
+                    self._describe(term, fractions, checksums if has_checksums else [], deriving_sites > 0.5)
                 )
         return footprints
 
@@ -225,15 +222,15 @@ class FootprintLayout:
 
 
 def _identify_rows(table: Table, key: bytes) -> tuple[Array, Array, Array]:
-    """Return for each row 64 secret bits, those of its person, and its share of that person's rows at the site."""
+    """Return for each row 64 secret bits, those of its person, and its fraction of that person's rows at the site."""
     rows = table.to_typed().source_rows
     persons = table.persons
     all_persons = table.before_criteria().persons
     if persons is None or all_persons is None:
         return _draw_secrets(b"row" + key, rows), _draw_secrets(b"person" + key, rows), np.ones(len(rows))
 
-    shares = 1 / np.bincount(all_persons)[persons]
-    return _draw_secrets(b"row" + key, rows), _draw_secrets(b"person" + key, persons), shares
+    fractions = 1 / np.bincount(all_persons)[persons]
+    return _draw_secrets(b"row" + key, rows), _draw_secrets(b"person" + key, persons), fractions
 
 
 def _draw_secrets(key: bytes, indices: Array) -> Array:

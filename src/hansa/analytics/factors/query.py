@@ -179,7 +179,7 @@ class FactorQuery(Query):
         selection = self.select_rows(design.to_state())
         if selection is None or not selection.filters:
             return self._select_rows(table, design)[0], factors
-        return np.all([row_filter.keeps(table) for row_filter in selection.filters], axis=0), factors
+        return selection.apply_filters(table), factors
 
     def _describe_incomplete_rows(self) -> str:
         """Return the reason for leaving out the rows that :meth:`_find_complete_rows` does not find."""

@@ -1,6 +1,6 @@
 """Leverage: no linear combination of a design's columns may rest on one person.
 
-For a design X with an intercept and weights W, row i has the hat value h_i = w_i x_i^T (X^T W X)^+ x_i. That is the share
+For a design X with an intercept and weights W, row i has the hat value h_i = w_i x_i^T (X^T W X)^+ x_i. That is the weight
 of its own outcome in its fitted value, so a model with h_i = 1 reproduces that outcome. A flag that one person has, two
 columns that differ for one person, and a value that dwarfs all others each give about 1. The leverage of a person with
 several rows is the largest eigenvalue of their block of the hat matrix.
@@ -62,25 +62,25 @@ def find_blamed_columns(
     is_blamed = np.zeros(len(gram), bool)
 
     while True:
-        kept = np.flatnonzero(~is_blamed & (np.diag(gram) > 0))
-        if len(kept) < 2:
+        columns = np.flatnonzero(~is_blamed & (np.diag(gram) > 0))
+        if len(columns) < 2:
             return is_blamed[1:]
 
-        whitened = _whiten(gram[np.ix_(kept, kept)], design[:, kept], precision)
+        whitened = _whiten(gram[np.ix_(columns, columns)], design[:, columns], precision)
         directions = [direction for _, direction in _find_isolated_people(whitened, persons, limit)]
         if not directions:
             return is_blamed[1:]
 
         without_intercept = np.abs(directions)[:, 1:]
-        is_blamed[kept[1 + without_intercept.argmax(axis=1)]] = True
+        is_blamed[columns[1 + without_intercept.argmax(axis=1)]] = True
 
 
 def find_isolated_rows(
     gram: Array, rows: Array, persons: Array, *, limit: float = MAX_LEVERAGE, precision: float = 1e-13
 ) -> Array:
     """Return the mask of the rows whose person has a leverage above ``limit``; see :func:`find_blamed_columns`."""
-    kept = np.flatnonzero(np.diag(gram) > 0)
-    whitened = _whiten(gram[np.ix_(kept, kept)], _build_design(rows, None)[:, kept], precision)
+    columns = np.flatnonzero(np.diag(gram) > 0)
+    whitened = _whiten(gram[np.ix_(columns, columns)], _build_design(rows, None)[:, columns], precision)
     return np.isin(persons, [person for person, _ in _find_isolated_people(whitened, persons, limit)])
 
 

@@ -78,21 +78,21 @@ def describe_identifiers(table: Table) -> str:
         patterns += [KEY, _POSSIBLE_KEY]
 
     # Parsing every column of a wide table would be slow, and a key with an unknown name usually comes first.
-    found = []
+    identifiers = []
     for index, name in enumerate(table.names):
         is_candidate = any(is_named(pattern, name) for pattern in patterns) or (index == 0 and not has_persons)
         if is_candidate and name != table.target:
             with suppress(DataError):  # no plan can read such a column either
                 if _identifies_people(name, table[name]):
-                    found.append(repr(name))
+                    identifiers.append(repr(name))
 
-    if not found:
+    if not identifiers:
         return ""
 
     remedy = "list each under drop in the binding's options"
     if not has_persons:
         remedy = f"set person in the binding, so that thresholds and epsilon count people, or {remedy}"
-    return f"{join_names(found)} may identify people; {remedy}"
+    return f"{join_names(identifiers)} may identify people; {remedy}"
 
 
 def _identifies_people(name: str, column: Column) -> bool:

@@ -96,22 +96,22 @@ class _Cohort:
 
     def sketch(self, row_sets: Sequence[RowSet]) -> RunSketches:
         """Return the distinct sketches of some queries, each with all the columns for which it holds."""
-        found = [pair for row_set in row_sets for pair in self._sketch_rows(row_set)]
+        covered = [pair for row_set in row_sets for pair in self._sketch_rows(row_set)]
 
         summed = {(name, row_set.weights) for row_set in row_sets for name in self._resolve(row_set.columns)}
-        found += [(self._sketch_values(name, weights), [name]) for name, weights in sorted(summed)]
+        covered += [(self._sketch_values(name, weights), [name]) for name, weights in sorted(summed)]
 
         read = self._resolve(name for each in row_sets for name in (*each.columns, *each.factors, each.weights))
         content = self._sketch_content(read)
-        found.append((content, read))
+        covered.append((content, read))
         for name in read:
-            found += [(sketch, [name]) for sketch in self._sketch_conditions(name)]
+            covered += [(sketch, [name]) for sketch in self._sketch_conditions(name)]
             column = self._table[name]
             if len(read) > 1 and len(np.unique(column.values[column.valid])) >= _MIN_DISTINCT:
-                found.append((self._sketch_content([name]), [name]))
+                covered.append((self._sketch_content([name]), [name]))
 
         columns: dict[RowSketch, set[str]] = {}
-        for sketch, names in found:
+        for sketch, names in covered:
             columns.setdefault(sketch, set()).update(map(fold_name, self._study.trace_columns(names)))
 
         study = make_digest(json.dumps(self._study.to_dict()))
