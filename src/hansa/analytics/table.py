@@ -200,6 +200,12 @@ class Table:
             return name == TARGET
         return table.resolve(name) == table.target or (name == TARGET and name not in table)
 
+    def is_person(self, name: str) -> bool:
+        """Return whether ``name`` denotes the source's person column, which can be read only as :attr:`persons`."""
+        omitted = {} if self._table is None else self._table.omitted
+        spellings = [column.casefold().split() for column, option in omitted.items() if option == "person"]
+        return name.casefold().split() in spellings
+
     def is_site(self, name: str) -> bool:
         """Return whether ``name`` denotes the party's name. A stored column called ``site`` hides the alias."""
         if name != SITE_ALIAS:

@@ -46,6 +46,7 @@ class Accounting(msgspec.Struct, frozen=True, kw_only=True):
         excluded: for each criterion of the plan's cohort, the rows that it excluded.
         left_out: the rows of the cohort that the query cannot use, for each reason that applies to some.
         rows_used: the rows that enter the answer.
+        people_used: the people in those rows; unset unless some have several. A person at two sites counts twice.
         sites: the number of sites that answered.
         contributing_sites: the number of those with a usable row. A node whose policy hides empty cells counts itself
             only if it has ``min_rows`` usable rows.
@@ -56,6 +57,7 @@ class Accounting(msgspec.Struct, frozen=True, kw_only=True):
     excluded: list[Exclusion] = []
     left_out: list[Exclusion] = []
     rows_used: int | None
+    people_used: int | msgspec.UnsetType = msgspec.UNSET
     sites: int
     contributing_sites: int | None
     absent_labels: list[AbsentLabel] = []
@@ -66,6 +68,7 @@ class Accounting(msgspec.Struct, frozen=True, kw_only=True):
             ("rows read", self.rows_read),
             *self._list_steps(),
             ("rows used", self.rows_used),
+            *([("people in the rows used", self.people_used)] if self.people_used else []),
             ("sites that answered", self.sites),
             ("sites that contributed", self.contributing_sites),
             *((f"sites without {absent.column} = {absent.label}", absent.sites) for absent in self.absent_labels),
@@ -79,9 +82,10 @@ class Accounting(msgspec.Struct, frozen=True, kw_only=True):
     def __str__(self) -> str:
         read = _format_count(self.rows_read)
         used = _format_count(self.rows_used)
+        people = f" ({self.people_used} people)" if self.people_used else ""
         sites = f"{_format_count(self.contributing_sites)} of {self.sites} {'site' if self.sites == 1 else 'sites'}"
 
-        lines = [f"Rows: {read} read, {used} used, from {sites}"]
+        lines = [f"Rows: {read} read, {used} used{people}, from {sites}"]
         lines += [f"  {description}: {_format_count(rows)}" for description, rows in self._list_steps()]
         if any(count is None for _, count in self.list_counts()):
             lines.append("  A dash is a count that is below min_rows, or that would reveal such a count.")

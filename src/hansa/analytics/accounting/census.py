@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Final, final
 
 import numpy as np
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from hansa.analytics.accounting.absent_labels import PlanLabel, flag_absent_labels, list_absent_labels
@@ -126,17 +127,20 @@ class Census:
         return rows
 
     def build_accounting(self, total: Sums, rules: Criteria, sites: int) -> Accounting:
-        """Return the accounting, from the sums of this many sites."""
+        """Return the accounting, from the sums of this many sites. It has the people even if it withholds the rows."""
         pooled = self.read_counts(total, rules).sum(axis=0)
         counts = [None if np.isnan(count) else int(count) for count in pooled]
 
         excluded = map(Exclusion, self.flow.criteria, counts[self.flow.criteria_positions])
         left_out = map(Exclusion, self.flow.reasons, counts[self.flow.reason_positions])
+        people = round(total[_PEOPLE][:, USED].sum())
+        has_repeated_people = people < round(total[_ROWS][:, USED].sum())
         return Accounting(
             rows_read=counts[READ],
             excluded=list(excluded),
             left_out=[step for step in left_out if step.rows != 0],
             rows_used=counts[USED],
+            people_used=people if has_repeated_people else UNSET,
             sites=sites,
             contributing_sites=round(total[_CONTRIBUTES].item()),
             absent_labels=list_absent_labels(self.labels, total[_ABSENT_LABELS]),

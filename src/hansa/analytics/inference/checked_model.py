@@ -62,6 +62,7 @@ class CheckedModel(RegressionQuery):
         has_levels = any(self._declare_levels().get(name) for name in (SITE, SITE_ALIAS))
         others = [name for arithmetic in self._formula.arguments for name in arithmetic.columns]
         others += [*self._name_numbers(), *getattr(self, "strata", ()), self.by or "", self.weights or ""]
+        others.append(getattr(self, "cluster", None) or "")
 
         reads_site_elsewhere = SITE in others or SITE_ALIAS in others
         return bool(sites) and not has_levels and not reads_site_elsewhere
@@ -85,12 +86,16 @@ class CheckedModel(RegressionQuery):
         if FLAG_VALUES in state:
             state = self._judge_cells(state, total).write(state)
 
-        result = super().next(state, total)
+        result = self._complete_round(state, total, super().next(state, total))
         if isinstance(result, Answer):
             return protect(result, Finding.read(state))
 
         is_summary_round = "centre" in result and "centre" not in state
         return self._request_counts(result, total) if is_summary_round else result
+
+    def _complete_round(self, state: State, total: Sums, result: State | Answer) -> State | Answer:
+        """Return a round's result with whatever a subclass adds before the answer is protected."""
+        return result
 
     def _request_counts(self, state: State, summary: Sums) -> State:
         """Return the state after the summary round, with the request for the counts if the model has cells."""

@@ -21,7 +21,7 @@ from hansa.analytics.inference.newton import INTERCEPT
 from hansa.analytics.query import Answer
 
 _EXACT: Final = "@exact"
-_TOTALS: Final = ("rows", "sites", "events", "weighted_events")
+_TOTALS: Final = ("rows", "sites", "clusters", "events", "weighted_events")
 """The notes that do not depend on how the events are divided among the cells."""
 LAST_DIGITS: Final = "further digits would give a count below min_rows"
 

@@ -14,6 +14,7 @@ from hansa.analytics import spelling_rules
 from hansa.analytics.accounting.absent_labels import describe_absent_labels
 from hansa.analytics.accounting.census import withhold_counts, withhold_totals
 from hansa.analytics.attrition import Attrition
+from hansa.analytics.cluster_robust import warn_of_repeated_people
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.footprints import Footprint, FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import judge_flags, select_designs
@@ -27,6 +28,7 @@ from hansa.analytics.query import (
     NOISY,
     PARTIES_HAVE_0_5,
     PUBLIC_LABELS,
+    REPEATED_PEOPLE,
     Answer,
     State,
     Sums,
@@ -162,6 +164,9 @@ def finish_round(
 
     state = _count_partial_parties(setup, state, total, len(sites), quorum)
     accounting = accounting or _build_accounting(setup, state, total, len(sites))
+    if accounting and accounting.people_used and state.peers_have_0_5:
+        total = {**total, REPEATED_PEOPLE: np.array(float(accounting.people_used))}
+
     result = _advance_query(setup, state, total, sites, noise)
     if not isinstance(result, Answer):
         next_state = dataclasses.replace(_carry_over(setup, state, result), spelling_rules=rules)
@@ -274,7 +279,7 @@ def _prepare_totals(
     if state.peers_have_0_5:
         sums[PARTIES_HAVE_0_5] = np.ones(())
 
-    query_sums = {*query.shapes(state.query), *optional}
+    query_sums = {*query.shapes(state.query), *optional, REPEATED_PEOPLE}
     for name, part in total.items():
         is_omitted_by_all = name in optional and not part.any()
         if is_omitted_by_all or name not in query_sums:
@@ -317,6 +322,11 @@ def _add_accounting(
     elif is_total_revealing is not None and accounting.rows_used is not None and setup.min_rows > 1:
         if is_total_revealing(answer.columns, accounting.rows_used, setup.min_rows):
             accounting = withhold_totals(accounting)
+
+    if accounting.people_used and setup.query.tests:
+        answer = warn_of_repeated_people(answer)
+    if accounting.rows_used is None or not state.peers_have_0_5:
+        accounting = replace(accounting, people_used=UNSET)
 
     remarks = describe_absent_labels(accounting.absent_labels, accounting.sites, setup.min_rows)
     return replace(answer, accounting=accounting).with_remarks(*remarks)
