@@ -11,7 +11,7 @@ from typing import Final, final
 
 MARK: Final = "~"
 _MARKED_NUMBER: Final = re.compile(rf"{MARK}-?\d+(\.\d+)?(e[+-]\d+)?", re.ASCII)
-_SIZES: Final = ("rows", "sites", "parties", "rounds", "missing", "degrees_of_freedom")
+_SIZES: Final = ("rows", "sites", "clusters", "parties", "rounds", "missing", "degrees_of_freedom")
 _ORDER_STATISTICS: Final = ("median", "median_low", "median_high")
 
 

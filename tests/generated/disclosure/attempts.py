@@ -111,6 +111,7 @@ def aim_at_groups(column, levels):
     yield "table", TableOne(("cd4", "hiv"), by=column, groups=levels)
     yield "transposed table", TableOne((column,), by="hiv", categorical=(column,), levels={column: levels})
     yield "regression", Regression((column,), target="cd4", **factor)
+    yield "clusters", Regression(formula="cd4 ~ 1", cluster=column)
     yield "mixed", MixedModel(columns=(column,), target="cd4", **factor)
     yield "cox", Cox((column,), "days", COARSE, **factor)
     yield "cox strata", Cox(("cd4",), "days", COARSE, strata=column)

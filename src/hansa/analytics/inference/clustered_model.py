@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
@@ -12,14 +12,37 @@ from hansa.analytics import cluster_robust
 from hansa.analytics.cluster_robust import CLUSTERED, SEVERAL_ROWS
 from hansa.analytics.factors.query import Design
 from hansa.analytics.inference.checked_model import CheckedModel
-from hansa.analytics.query import REPEATED_PEOPLE, Answer, State, Sums
+from hansa.analytics.inference.cluster_checks import align_clusters
+from hansa.analytics.inference.model_output import protect_clusters
+from hansa.analytics.query import CHECKS_INFERENCE, REPEATED_PEOPLE, Answer, State, Sums, get_min_rows
 from hansa.analytics.table import Table
+from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 
-_CLUSTERS: Final = "clusters"
-_SPLITS_PEOPLE: Final = "splits people"
-"""The sums that count the clusters, and the parties at which a person has rows in several."""
+THREAT_MODEL: Final = ThreatModel(
+    "If standard errors are clustered, the server also sees the number of clusters, and the exact pooled products of their"
+    " scores.",
+    extends="hansa.analytics.inference.checked_model",
+)
+
+_COUNTS: Final = "cluster counts"
+
+
+class _Counts(NamedTuple):
+    """What a party tells of its clusters. In the sum over the parties, each flag counts those that set it.
+
+    Args:
+        clusters: their number.
+        is_chosen: whether they come from a column other than the person's.
+        splits_people: whether a person has rows in several.
+        is_aligned: whether :func:`~.cluster_checks.align_clusters` has moved a row.
+    """
+
+    clusters: int
+    is_chosen: bool
+    splits_people: bool
+    is_aligned: bool
 
 
 class ClusteredModel(CheckedModel):
@@ -27,7 +50,7 @@ class ClusteredModel(CheckedModel):
 
     A subclass declares the field ``cluster``. If :meth:`_needs_clusters`, every state after the first of its own rounds has
     ``CLUSTERED``. It then adds up its scores by :meth:`_read_clusters`, and reports the sandwich covariance. This class
-    leaves out the rows without a cluster, counts the clusters, and adds the remarks.
+    leaves out the rows without a cluster, counts the clusters, adds the remarks and protects the answer.
     """
 
     cluster: str | None = None
@@ -38,15 +61,42 @@ class ClusteredModel(CheckedModel):
 
     def _read_clusters(self, table: Table, design: Design) -> Array:
         """Return the cluster of each row of the design matrix, numbered from 0 without gaps."""
+        codes, _ = self._recall_clusters(table, design)
+        return codes
 
-        def number_clusters() -> Array:
-            mask, _, _ = self._select_rows(table, design)
-            codes = cluster_robust.read_clusters(table, self.cluster)
-            if codes is None:
-                return np.arange(np.count_nonzero(mask))
-            return np.unique(codes[mask], return_inverse=True)[1]
+    def _recall_clusters(self, table: Table, design: Design) -> tuple[Array, _Counts]:
+        checker = table.checker
+        min_rows = checker.min_rows if checker is not None and checker.check_inference else 1
+        key = (self._identify(design), min_rows)
+        return table.remember("clusters", key, lambda: self._find_clusters(table, design, min_rows))
 
-        return table.remember("clusters", self._identify(design), number_clusters)
+    def _find_clusters(self, table: Table, design: Design, min_rows: int) -> tuple[Array, _Counts]:
+        mask, _, _ = self._select_rows(table, design)
+        persons = None if table.persons is None else table.persons[mask]
+        values = cluster_robust.read_clusters(table, self.cluster)
+        given = _renumber(np.flatnonzero(mask) if values is None else values[mask])
+
+        codes = given
+        is_chosen = self.cluster is not None and not table.is_person(self.cluster)
+        if is_chosen and min_rows > 1 and mask.any():
+            x, _, _ = self._build_matrix(table, design)
+            codes = _renumber(align_clusters(given, x, self._number_strata(table, mask), persons, min_rows))
+
+        splits_people = False
+        if is_chosen and persons is not None:
+            _, first_rows, person_of_row = np.unique(persons, return_index=True, return_inverse=True)
+            splits_people = bool((codes != codes[first_rows][person_of_row]).any())
+
+        clusters = int(codes.max(initial=-1)) + 1
+        return codes, _Counts(clusters, is_chosen, splits_people, is_aligned=not np.array_equal(codes, given))
+
+    def _number_strata(self, table: Table, mask: Array) -> Array:
+        """Return the stratum of each row in ``mask``; all are 0 in a model without strata."""
+        strata: Array = np.zeros(np.count_nonzero(mask), np.int64)
+        for name in getattr(self, "strata", ()):
+            if not table.is_site(name):
+                strata = _renumber(strata * len(strata) + _renumber(table.read_column(name).values[mask]))
+        return strata
 
     def check(self, table: Table) -> None:
         super().check(table)
@@ -64,27 +114,24 @@ class ClusteredModel(CheckedModel):
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         shapes = super().shapes(state)
-        return {**shapes, _CLUSTERS: (), _SPLITS_PEOPLE: ()} if CLUSTERED in state else shapes
+        return {**shapes, _COUNTS: (len(_Counts._fields),)} if CLUSTERED in state else shapes
 
     def sums(self, table: Table, state: State) -> Sums:
         sums = super().sums(table, state)
         if CLUSTERED not in state:
             return sums
 
-        design = self._read_design(state)
-        counts = table.remember("cluster counts", self._identify(design), lambda: self._count_clusters(table, design))
-        return {**sums, _CLUSTERS: np.asarray(counts[0]), _SPLITS_PEOPLE: np.asarray(counts[1])}
+        _, counts = self._recall_clusters(table, self._read_design(state))
+        return {**sums, _COUNTS: np.array(counts, np.float64)}
 
-    def _count_clusters(self, table: Table, design: Design) -> tuple[int, bool]:
-        """Return a party's number of clusters, and whether a person has rows in several."""
-        codes = self._read_clusters(table, design)
-        count = int(codes.max(initial=-1)) + 1
-        if table.persons is None:
-            return count, False
+    def next(self, state: State, total: Sums) -> State | Answer:
+        """Return the next round's public state, or the answer, from the aggregated sums."""
+        result = super().next(state, total)
+        if not isinstance(result, Answer) or CLUSTERED not in state:
+            return result
 
-        mask, _, _ = self._select_rows(table, design)
-        _, first_rows, person_of_row = np.unique(table.persons[mask], return_index=True, return_inverse=True)
-        return count, bool((codes != codes[first_rows][person_of_row]).any())
+        needs_rounding = CHECKS_INFERENCE in total and get_min_rows(total) > 1 and _read_counts(total).is_chosen
+        return protect_clusters(result) if needs_rounding else result
 
     def _complete_round(self, state: State, total: Sums, result: State | Answer) -> State | Answer:
         if isinstance(result, Answer):
@@ -100,20 +147,26 @@ class ClusteredModel(CheckedModel):
         Raises:
             RunError: there is only one cluster, whose scores add up to zero.
         """
-        clusters = float(np.rint(total[_CLUSTERS]))
+        counts = _read_counts(total)
+        clusters = float(counts.clusters)
         if clusters < 2:
             raise RunError(
                 "all rows are in one cluster, which gives no standard error", remedy="choose smaller clusters"
             )
 
-        answer = replace(answer, notes={**answer.notes, _CLUSTERS: clusters})
+        answer = replace(answer, notes={**answer.notes, "clusters": clusters})
         if self.cluster is None:
             return answer.with_remarks(*cluster_robust.describe_person_clusters(clusters, parameters=len(answer.rows)))
 
         answer = answer.with_remarks(
             f"Standard errors are clustered by {self.cluster} (sandwich, HC0). Equal values at two sites are two clusters."
         )
-        if total[_SPLITS_PEOPLE] > 0.5:
+        if counts.is_aligned:
+            answer = answer.with_remarks(
+                "A cluster differed from a site, stratum or level by fewer than min_rows people, whose outcomes a standard"
+                " error could show. That group takes the cluster's place."
+            )
+        if counts.splits_people:
             answer = answer.with_remarks(
                 f"{SEVERAL_ROWS}, and some are in more than one cluster, where their rows are treated as independent. To"
                 " cluster by person, remove cluster."
@@ -121,3 +174,12 @@ class ClusteredModel(CheckedModel):
         elif REPEATED_PEOPLE in total:
             answer = answer.with_remarks(f"{SEVERAL_ROWS}, and each person is in one cluster, which accounts for that.")
         return answer.with_remarks(*cluster_robust.describe_few_clusters(clusters, len(answer.rows)))
+
+
+def _read_counts(total: Sums) -> _Counts:
+    return _Counts(*np.rint(total[_COUNTS]).tolist())
+
+
+def _renumber(values: Array) -> Array:
+    _, codes = np.unique(values, return_inverse=True)
+    return codes

@@ -184,7 +184,8 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
                     f"{owner}: the contrast {contrast!r} names no coefficient; {nearest(contrast, names)}"
                 )
 
-        for setting in ("robust", "ridge", "firth"):
+        has_wald_tests = getattr(self, "cluster", None) is not None
+        for setting in ("ridge",) if has_wald_tests else ("robust", "ridge", "firth"):
             if self.likelihood_ratio_tests and getattr(self, setting, False):
                 raise ConfigError(
                     f"{owner}: likelihood_ratio_tests are not valid with {setting}; use contrasts, which are Wald tests"

@@ -19,11 +19,14 @@ from hansa.analytics.inference.contrasts import parse_contrast
 from hansa.analytics.inference.model_cells import Finding
 from hansa.analytics.inference.newton import INTERCEPT
 from hansa.analytics.query import Answer
+from hansa.presentation.rounded_numbers import MARK
 
 _EXACT: Final = "@exact"
 _TOTALS: Final = ("rows", "sites", "clusters", "events", "weighted_events")
 """The notes that do not depend on how the events are divided among the cells."""
 LAST_DIGITS: Final = "further digits would give a count below min_rows"
+CHOSEN_CLUSTERS: Final = "the difference from a fit with slightly different clusters would describe a few people"
+_SMALLEST_P_VALUE: Final = 0.0005
 
 
 def protect(exact: Answer, finding: Finding) -> Answer:
@@ -52,6 +55,34 @@ def protect(exact: Answer, finding: Finding) -> Answer:
         answer = round_answer(answer, LAST_DIGITS)
 
     return replace(answer, tables={**answer.tables, _EXACT: exact})
+
+
+def protect_clusters(answer: Answer) -> Answer:
+    """Round the answer of a model whose clusters the plan chooses, since merging i and j adds s_i s_j^T + s_j s_i^T."""
+    rounded = _round_small_p_values(round_answer(drop_exact(answer), CHOSEN_CLUSTERS))
+    totals = {name: value for name, value in answer.notes.items() if name in _TOTALS}
+    return replace(rounded, notes=rounded.notes | totals, tables={**rounded.tables, _EXACT: get_exact(answer)})
+
+
+def round_like(table: Answer, models: Collection[Answer]) -> Answer:
+    """Return a table that was computed from the exact fits of some models, rounded if one of their answers is."""
+    if any(CHOSEN_CLUSTERS in remark for model in models for remark in model.sentences):
+        return _round_small_p_values(round_answer(table, CHOSEN_CLUSTERS))
+    return round_answer(table, LAST_DIGITS) if any(map(is_rounded, models)) else table
+
+
+def _round_small_p_values(table: Answer) -> Answer:
+    """Round tiny p-values to zero. With the exact coefficient, two digits of one would give five of its standard error."""
+    columns = table.columns
+    texts = dict(table.texts or {})
+    for name in table.names:
+        if name.endswith("p_value") and table.names != table.rows:
+            is_small = np.less(columns[name], _SMALLEST_P_VALUE)
+            columns[name] = np.where(is_small, 0.0, columns[name]).tolist()
+            texts[name] = np.where(is_small, f"{MARK}0.000", table.get_texts(name)).tolist()
+
+    tables = {name: _round_small_p_values(inner) for name, inner in table.tables.items()}
+    return replace(table, values=list(columns.values()), texts=texts or UNSET, tables=tables)
 
 
 def get_exact(answer: Answer) -> Answer:

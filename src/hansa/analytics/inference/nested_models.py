@@ -5,6 +5,9 @@ not depend on reference levels or on the origin of a covariate. The smaller mode
 fits have the same rows. Twice the difference of their log-likelihoods is chi-squared, with the difference of their numbers
 of coefficients as its degrees of freedom. All fits share their exchanges.
 
+With clustered rows, that difference is not chi-squared. The robust Wald statistic b^T V^-1 b of the coefficients that the
+smaller model lacks then takes its place.
+
 Reference: Wilks, "The large-sample distribution of the likelihood ratio for testing composite hypotheses", Annals of
 Mathematical Statistics 9(1), 1938.
 """
@@ -16,18 +19,24 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, final
 
+import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
-from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.formulas.parser import name_term
-from hansa.analytics.inference.model_output import LAST_DIGITS, get_exact, is_rounded, list_shown
+from hansa.analytics.inference.model_output import get_exact, list_shown, round_like
+from hansa.analytics.inference.newton import invert
 from hansa.analytics.inference.refitting import Refittable
 from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.table import Table
 
 _FULL: Final = "full model"
+_WALD_TESTS: Final = "These are cluster-robust Wald tests, because a likelihood-ratio test needs independent rows."
+_NO_WALD_TEST: Final = (
+    "A test is missing if its coefficients are hidden, the clusters are too few for them, or leaving them out recodes"
+    " another term."
+)
 
 
 @final
@@ -65,9 +74,12 @@ class NestedModels(CompoundQuery):
 
         columns = {name: [result[name] for result in results] for name in results[0]}
         remarks = [remark for test in tests for remark in self._describe_test(test)]
-        table = Answer.of(tests, columns, remarks=remarks)
-        if is_rounded(full):
-            table = round_answer(table, LAST_DIGITS)
+        if _is_clustered(full):
+            remarks.insert(0, _WALD_TESTS)
+            if np.isnan(columns["p_value"]).any():
+                remarks.append(_NO_WALD_TEST)
+
+        table = round_like(Answer.of(tests, columns, remarks=remarks), [full])
         return replace(full, tables={**full.tables, "likelihood ratio tests": table})
 
     def _describe_test(self, test: str) -> list[str]:
@@ -87,6 +99,23 @@ def _is_nested(smaller: Answer, full: Answer) -> bool:
     return set(smaller.fit.names) < set(full.fit.names) and set(smaller.fit.left_out) <= set(full.fit.left_out)
 
 
+def _is_clustered(model: Answer) -> bool:
+    return "clusters" in model.notes
+
+
+def _compute_wald_statistic(full: Answer, smaller_names: Sequence[str]) -> float:
+    """Return the statistic of the coefficients that a smaller model lacks; NaN if they have no test."""
+    is_tested = np.array([name not in smaller_names for name in full.rows])
+    errors = np.array(full.columns["standard_error"])[is_tested]
+    if not set(smaller_names) < set(full.rows) or not (errors > 0).all() or len(errors) >= full.notes["clusters"]:
+        return math.nan
+
+    z = np.array(full.columns["coefficient"])[is_tested] / errors
+    covariance = np.array(full.tables["covariance"].values)[np.ix_(is_tested, is_tested)]
+    inverse = invert(covariance / np.outer(errors, errors))
+    return math.nan if inverse is None else float(z @ inverse @ z)
+
+
 def _compare(full: Answer, outcomes: Outcomes, part: str) -> dict[str, float]:
     """Return the test of a smaller model. One that has no coefficient was not fitted, since it is the null model."""
     exact = get_exact(full)
@@ -101,6 +130,8 @@ def _compare(full: Answer, outcomes: Outcomes, part: str) -> dict[str, float]:
 
     # A linear model that fits perfectly has no finite log-likelihood.
     statistic = 2 * (exact.notes.get("log_likelihood", math.nan) - smaller_likelihood)
+    if _is_clustered(exact) and not math.isnan(statistic):
+        statistic = _compute_wald_statistic(exact, smaller_names)
     result = run_chi_squared_test(0.0 if statistic < 0 else statistic, len(exact.rows) - len(smaller_names))
 
     # The test of a hidden coefficient would tell as much as the coefficient.

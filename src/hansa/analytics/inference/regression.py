@@ -2,7 +2,8 @@
 
 For the canonical links used here, iteratively reweighted least squares (IRLS) is Newton's method. With the sample
 weights W, the fitted means mu and their variances V, each party sends its log-likelihood, the gradient X^T W (y - mu)
-and the information I = X^T W V X. The robust covariance is I^-1 M I^-1 with M = X^T W^2 diag(y - mu)^2 X.
+and the information I = X^T W V X. The robust covariance is I^-1 M I^-1 with M = X^T W^2 diag(y - mu)^2 X. With clusters, M is
+that of :mod:`~hansa.analytics.cluster_robust`.
 
 An earlier round pools each column's mean and standard deviation. The fit runs on standardized columns, so no result
 depends on a unit or an offset.
@@ -31,11 +32,12 @@ from typing import ClassVar, Final, Literal, final
 
 import numpy as np
 
+from hansa.analytics.cluster_robust import CLUSTERED, sum_by_cluster
 from hansa.analytics.factors.labels import Label
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference import events, families, firth, newton
-from hansa.analytics.inference.checked_model import CheckedModel
+from hansa.analytics.inference.clustered_model import ClusteredModel
 from hansa.analytics.inference.coefficients import Estimates, describe_ridge, estimate_residual_rounding
 from hansa.analytics.inference.design_matrix import describe_errors, flag_weights
 from hansa.analytics.inference.events import EventValue
@@ -61,7 +63,7 @@ THREAT_MODEL: Final = ThreatModel(
     " each column's pooled mean and standard deviation, and every step's coefficients and log-likelihood. With"
     " ``firth``, the server also sees the sums of the products of any three columns, and the parties receive each step's"
     " Hessian.",
-    extends="hansa.analytics.inference.checked_model",
+    extends="hansa.analytics.inference.clustered_model",
     only_if={"With ``firth``": lambda run: run.component.firth},
 )
 
@@ -87,10 +89,11 @@ _OFFSET: Final = -1
 
 @final
 @dataclass(frozen=True)
-class Regression(CheckedModel):
+class Regression(ClusteredModel):
     """Linear, logistic or Poisson regression, with the coefficients of the pooled fit.
 
-    Rows with a missing value are excluded. The source's weights count as frequencies unless ``robust`` is set.
+    Rows with a missing value are excluded. The source's weights count as frequencies unless ``robust`` is set. If people
+    have several rows, the standard errors are clustered by person, except with ``firth``.
 
     Args:
         columns: the covariates. An intercept is added. A column of strings is a factor.
@@ -107,11 +110,13 @@ class Regression(CheckedModel):
         reference: for some factors, the reference level. Otherwise it is the first.
         formula: the model in place of ``columns`` and ``target``, such as ``"ill ~ age * sex + C(ward)"``.
         robust: whether to report sandwich (HC0) standard errors, which sampling weights need.
+        cluster: the column by which to cluster the standard errors, in place of the person. Equal values at two sites are
+            two clusters, and a row without a value is left out.
         firth: for logistic regression, whether to reduce the bias by Firth's penalty, which gives finite coefficients
             under separation.
         contrasts: linear combinations of coefficients to estimate and test, such as ``"age + age:sex[T.male]"``.
         likelihood_ratio_tests: terms to test, such as ``"ward"``, ``"age:sex"`` or ``"age + sex"``. Each is left out
-            together with the interactions that contain it.
+            together with the interactions that contain it. With clusters, the tests are robust Wald tests.
     """
 
     columns: tuple[str, ...] = ()
@@ -127,6 +132,7 @@ class Regression(CheckedModel):
     levels: Mapping[str, tuple[Label, ...]] = field(default_factory=dict, hash=False)
     reference: Mapping[str, Label] = field(default_factory=dict, hash=False)
     robust: bool = False
+    cluster: str | None = None
     firth: bool = False
     contrasts: tuple[str, ...] = ()
     likelihood_ratio_tests: tuple[str, ...] = ()
@@ -144,8 +150,8 @@ class Regression(CheckedModel):
             raise ConfigError(f"Regression: exposure needs family='poisson', not {self.family!r}; use offset instead")
         if self.firth and self.family != "logistic":
             raise ConfigError(f"Regression: firth needs family='logistic', not {self.family!r}")
-        if self.firth and (self.ridge or self.robust):
-            raise ConfigError("Regression: firth cannot be combined with ridge or robust; remove one")
+        if self.firth and (self.ridge or self.robust or self.cluster is not None):
+            raise ConfigError("Regression: firth cannot be combined with cluster, ridge or robust; remove one")
 
         object.__setattr__(self, "event_value", events.normalize_event("Regression", self.event_value))
         self._normalize_factors()
@@ -166,6 +172,10 @@ class Regression(CheckedModel):
     @property
     def rounds(self) -> int:
         return PREPARATION_ROUNDS + _OTHER_ROUNDS + newton.MAX_STEPS
+
+    def _needs_clusters(self, total: Sums) -> bool:
+        # Under separation, which Firth's method is for, the residuals vanish, and so would a sandwich estimate.
+        return not self.firth and super()._needs_clusters(total)
 
     def _is_binary(self, table: Table) -> bool:
         return self.family == "logistic" or self.event_value is not None or events.is_coded_as_text(table, self.target)
@@ -240,7 +250,7 @@ class Regression(CheckedModel):
             "gradient": (size,),
             "information": (size, size),
         }
-        if self.robust:
+        if self.robust or CLUSTERED in state:
             shapes["meat"] = (size, size)  # M, the middle of the sandwich covariance
         if self.firth:
             shapes |= firth.list_shapes(size)
@@ -254,7 +264,8 @@ class Regression(CheckedModel):
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
         x, numbers, weights = self._build_matrix(table, design)
         if _is_fitting(state):
-            return self._compute_derivatives(x, numbers, weights, state)
+            clusters = self._read_clusters(table, design) if CLUSTERED in state else None
+            return self._compute_derivatives(x, numbers, weights, clusters, state)
 
         is_invalid = not families.find_valid_responses(self.family, numbers[:, 0]).all()
         return {
@@ -265,13 +276,17 @@ class Regression(CheckedModel):
             "event": events.spell_event(table, self.target, self.event_value),
         }
 
-    def _compute_derivatives(self, x: Array, numbers: Array, weights: Array, state: State) -> Sums:
+    def _compute_derivatives(
+        self, x: Array, numbers: Array, weights: Array, clusters: Array | None, state: State
+    ) -> Sums:
         """Return the log-likelihood and its derivatives on standardized columns; zeros if they overflow."""
+        block_rows = _BLOCK_ROWS if clusters is None else max(len(x), 1)  # no block may divide a cluster
+
         sums: dict[str, Array] = {}
         with np.errstate(all="ignore"):
-            for start in range(0, max(len(x), 1), _BLOCK_ROWS):  # a party without rows has one empty block
-                rows = slice(start, start + _BLOCK_ROWS)
-                block = self._sum_block(x[rows], numbers[rows], weights[rows], state)
+            for start in range(0, max(len(x), 1), block_rows):  # a party without rows has one empty block
+                rows = slice(start, start + block_rows)
+                block = self._sum_block(x[rows], numbers[rows], weights[rows], clusters, state)
                 sums = {name: sums.get(name, 0.0) + value for name, value in block.items()}
 
         overflow = not all((np.abs(value) < _MAX_SUM).all() for value in sums.values())
@@ -279,7 +294,9 @@ class Regression(CheckedModel):
             sums = {name: np.zeros_like(value) for name, value in sums.items()}
         return {"rows": np.asarray(len(x)), "overflow": np.asarray(overflow), **sums}
 
-    def _sum_block(self, covariates: Array, numbers: Array, weights: Array, state: State) -> Sums:
+    def _sum_block(
+        self, covariates: Array, numbers: Array, weights: Array, clusters: Array | None, state: State
+    ) -> Sums:
         """Return the share of some rows in :meth:`_compute_derivatives`."""
         centre = state["centre"]
         scale = state["scale"]
@@ -299,9 +316,9 @@ class Regression(CheckedModel):
             "information": (x * (weights * variance)[:, None]).T @ x,
         }
 
-        if self.robust:
-            scores = x * (weights * residual)[:, None]
-            sums["meat"] = scores.T @ scores
+        if self.robust or CLUSTERED in state:
+            scores = sum_by_cluster(x * (weights * residual)[:, None], clusters)
+            sums["meat"] = scores.T @ scores / _choose_meat_unit(state)
         if self.firth:
             sums |= firth.compute_sums(x, weights, y - residual, variance, state["inverse"])
         return sums
@@ -383,8 +400,11 @@ class Regression(CheckedModel):
         design = design.add_remarks(
             *events.describe_event(self.target, self.event_value, total["event"]),
             *self._describe_factors(design),
-            *describe_errors(total["weighted"], self.robust),
         )
+        is_clustered = self._needs_clusters(total)
+        is_weighted = total["weighted"][0] > 0.5
+        if is_weighted or not is_clustered:
+            design = design.add_remarks(*describe_errors(total["weighted"], self.robust or is_clustered))
         self._require_contrasts(names[self._free])
 
         centre, scale = self._choose_standardization(moments)
@@ -479,8 +499,8 @@ class Regression(CheckedModel):
             assert inverse is not None  # or the penalty would have rejected this step
             covariance = inverse / state["unit"]
             remarks.append(firth.REMARK)
-        elif self.robust:
-            covariance = newton.compute_sandwich(fit.covariance, total["meat"])
+        elif self.robust or CLUSTERED in state:
+            covariance = newton.compute_sandwich(fit.covariance, total["meat"] * _choose_meat_unit(state))
 
             # A robust variance depends on the residuals of only some rows, such as those of one group.
             negligible_variance = rounding_variance + _SANDWICH_PRECISION * abs(mean_deviance)
@@ -567,6 +587,12 @@ class Regression(CheckedModel):
         beta = transform @ beta
         beta[0] += self._get_intercept_shift(state)
         return beta, transform @ covariance @ transform.T
+
+
+def _choose_meat_unit(state: State) -> float:
+    """Return the divisor that keeps M below ``_MAX_SUM``, since with large clusters it grows with the square of the rows."""
+    rows = float(state["weight"] / state["unit"])
+    return max(1.0, rows**2 / 2**28) if CLUSTERED in state else 1.0
 
 
 def _forget_first_step(state: State, result: State) -> State:

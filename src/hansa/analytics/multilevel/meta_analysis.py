@@ -19,11 +19,10 @@ from msgspec.structs import replace
 
 from hansa.analytics.compound.groups import PerSite, count_rows_used, list_groups
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
-from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.coefficients import add_ratios
 from hansa.analytics.inference.cox import Cox
-from hansa.analytics.inference.model_output import LAST_DIGITS, get_exact, is_rounded, list_shown
+from hansa.analytics.inference.model_output import CHOSEN_CLUSTERS, LAST_DIGITS, get_exact, list_shown, round_like
 from hansa.analytics.inference.newton import INTERCEPT
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.multilevel import pooling
@@ -229,8 +228,7 @@ class MetaAnalysis(CompoundQuery):
         table = _tabulate(term, rows, ratio).with_remarks(*remarks)
 
         # The pooled estimates and the weights would restore the digits of a single rounded site.
-        has_rounded_site = any(is_rounded(site_fit.answer) for site_fit in fits if site_fit.site in rows)
-        return round_answer(table, LAST_DIGITS) if has_rounded_site else table
+        return round_like(table, [site_fit.answer for site_fit in fits if site_fit.site in rows])
 
 
 def _choose_references(fits: Sequence[_SiteFit]) -> dict[str, str]:
@@ -270,7 +268,8 @@ def _merge_remarks(fits: Sequence[_SiteFit]) -> list[str]:
     sites_by_remark: dict[str, list[str]] = {}
     for site_fit in fits:
         for remark in site_fit.answer.sentences:
-            if LAST_DIGITS not in remark:  # each term's table says for itself whether it is rounded
+            # Each term's table says for itself whether it is rounded.
+            if LAST_DIGITS not in remark and CHOSEN_CLUSTERS not in remark:
                 sites_by_remark.setdefault(remark, []).append(site_fit.site)
 
     return [

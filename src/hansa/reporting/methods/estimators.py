@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
 from hansa.config.built_in_entries import QUERIES
+from hansa.presentation.answer_view import AnswerView
 from hansa.reporting.facts import format_setting, get_table, look_up
 
 Settings: TypeAlias = Mapping[str, Any]
@@ -77,6 +78,18 @@ def describe_estimator(query: Settings, variables: Settings) -> str:
     if query.get("by") and not has_own_groups:
         phrase += f", separately for each value of {query['by']}"
     return phrase
+
+
+def describe_clusters(query: Settings, answer: AnswerView) -> list[str]:
+    """Return the sentence on a model's clusters. Only its answer shows whether people had several rows."""
+    is_clustered = any("clusters" in table.notes for _, table in answer.walk())
+    if get_name(query) not in ("regression", "cox") or not is_clustered:
+        return []
+
+    sentence = f"Its standard errors were clustered by {query.get('cluster') or 'person'} (sandwich, HC0)"
+    if query.get("likelihood_ratio_tests"):
+        sentence += ", and robust Wald tests took the place of likelihood-ratio tests"
+    return [f"{sentence}."]
 
 
 def describe_variable(name: str, variable: Settings) -> str:

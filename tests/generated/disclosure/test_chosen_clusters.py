@@ -1,0 +1,63 @@
+"""Clusters that a plan derives give away no patient's residual. Each attempt succeeds without the checks of inference."""
+
+import numpy as np
+import pytest
+from scipy import stats
+
+import hansa as hs
+from hansa.analytics import Analysis, Regression
+from tests.analytics.cohorts import SECURE, split_by_site
+from tests.analytics.visits import make_visits
+
+pytestmark = pytest.mark.slow
+
+PATIENTS = make_visits(people=600).drop_duplicates("mrn").drop(columns="mrn").sort_values("site", kind="stable")
+PATIENTS = PATIENTS.assign(number=np.arange(600), ward=np.arange(600) // 20, linear=PATIENTS.linear + 0.5)
+
+
+def fit(query, clusters, *, is_checked, rows=PATIENTS):
+    edition = {"defaults": "0.5"} if is_checked else {}
+    plan = hs.Plan(Analysis(query=query, min_rows=5), aggregation=SECURE, variables={"unit": clusters}, **edition)
+    return hs.simulate(plan, hs.data.load(split_by_site(rows)), progress=False).raise_if_failed().results["server"]
+
+
+def read_variances(answer):
+    """Return the variance of the mean, as each number of the answer implies it. Another fit gives the exact mean."""
+    mean = PATIENTS.linear.mean()
+    errors = [
+        answer.columns["standard_error"][0],
+        answer.tables["contrasts"].columns["standard_error"][0] / 2,
+        (answer.columns["high"][0] - mean) / stats.norm.isf(0.025),
+        mean / stats.norm.isf(answer.columns["p_value"][0] / 2),
+    ]
+    return np.append(np.square(errors), answer.tables["covariance"].values)
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+def test_merging_two_clusters_does_not_give_the_product_of_their_residuals(is_checked):
+    query = Regression(formula="linear ~ 1", cluster="unit", contrasts=("2 * Intercept",))
+    apart = fit(query, "number + 0", is_checked=is_checked)
+    merged = fit(query, "CASE WHEN number = 1 THEN 0 ELSE number END", is_checked=is_checked)
+
+    residuals = PATIENTS.linear - PATIENTS.linear.mean()
+    guesses = (read_variances(merged) - read_variances(apart)) * len(PATIENTS) ** 2 / 2
+    relative_errors = np.abs(guesses / residuals.iloc[:2].prod() - 1)
+    assert relative_errors.min() > 0.5 if is_checked else relative_errors.max() < 1e-4
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+@pytest.mark.parametrize("other_cluster", [1, 99])
+def test_a_level_without_one_patient_does_not_give_her_residual(is_checked, other_cluster):
+    query = Regression(formula="linear ~ C(ward)", cluster="unit")
+    answer = fit(query, f"CASE WHEN number = 0 THEN {other_cluster} ELSE ward END", is_checked=is_checked)
+
+    ward = PATIENTS.linear[PATIENTS.ward == 0]
+    guess = answer["standard_error"]["(intercept)"] * len(ward) / np.sqrt(2)
+    assert guess == pytest.approx(0 if is_checked else abs(ward.iloc[0] - ward.mean()))
+
+
+def test_wald_tests_are_rounded_too():
+    query = Regression(formula="linear ~ dose", cluster="unit", likelihood_ratio_tests=("dose",))
+    tests = fit(query, "number + 0", is_checked=True).tables["likelihood ratio tests"]
+    assert tests.get_texts("p_value") == ["~0.000"]
+    assert tests["chi_squared"]["dose"].is_integer()
