@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.analytics import Analysis, Regression
+from hansa.analytics import Analysis, Regression, TableOne
 from hansa.analytics.factors import query as factors
 from tests.analytics.pooled import SECURE, load, make_cohort
+from tests.analytics.simulation import ask
 
 COHORT = make_cohort(rows=300)
 
@@ -37,3 +38,11 @@ def test_a_guess_changes_only_the_number_of_rounds(tmp_path, monkeypatch, lookal
     expected, searched_rounds = fit(cohort, tmp_path)
     assert answer == expected
     assert searched_rounds - rounds == saved_rounds
+
+
+@pytest.mark.slow
+def test_a_guess_that_no_row_has_is_not_reported_as_a_rare_value():
+    # The name of a site is a public label, and this one is also a guess for sex.
+    cohort = COHORT.replace({"hospital": {"a": find_lookalike("male")}})
+    answer = ask(TableOne(("age",), by="sex"), cohort, at_nodes=True)
+    assert factors.describe_rare_values("sex") not in answer.sentences

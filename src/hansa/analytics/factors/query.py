@@ -249,7 +249,15 @@ class FactorQuery(Query):
         find_levels = self._number_levels if design.stage == "count" else self._number_hashes
         shape = self.shapes(state)["level rows"]
         covers = ("level rows", "bytes", *spelling_votes.BY_KEY)
-        levels = Cells[Table]("level rows", shape, lambda table: find_levels(table, design), covers=covers)
+
+        # A guess that no row has is no level. If it looked like a small cell, the answer would report rows as excluded.
+        levels = Cells[Table](
+            "level rows",
+            shape,
+            lambda table: find_levels(table, design),
+            covers=covers,
+            are_categories=not design.first_bytes,
+        )
         return [whole_table, levels]
 
     def _number_levels(self, table: Table, design: Design) -> Array:
