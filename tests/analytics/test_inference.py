@@ -340,7 +340,8 @@ def test_independence_test_leaves_out_empty_categories(ask):
     frame = COHORT[:40]
     answer = ask(Contingency("arm", "ward", ("drug", "none", "placebo", "sürgery")), frame)
     expected = stats.chi2_contingency(pd.crosstab(frame.arm, frame.ward))
-    assert [*answer.notes.values()] == pytest.approx([expected.statistic, expected.dof, expected.pvalue])
+    pearson = [answer.notes[name] for name in ("chi_squared", "degrees_of_freedom", "p_value")]
+    assert pearson == pytest.approx([expected.statistic, expected.dof, expected.pvalue])
     assert "empty categories arm none" in str(answer) and "expected counts are below 5" in str(answer)
 
 

@@ -23,6 +23,14 @@ def import_scipy_stats() -> ModuleType:
     return stats
 
 
+def compute_log_factorials(counts: Array) -> Array:
+    """Return log(n!) for each count n."""
+    import_scipy_stats()  # names the extra if SciPy is missing
+    from scipy.special import gammaln
+
+    return np.asarray(gammaln(counts + 1))
+
+
 def run_chi_squared_test(statistic: float, dof: int) -> dict[str, float]:
     """Return a chi-squared test's statistic, degrees of freedom and p-value.
 

@@ -22,6 +22,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from hansa.analytics.descriptive.contingency import FRACTIONAL_WEIGHTS, allows_exact_test
 from hansa.analytics.disclosure.declarations import QuantileSpacing, declare_means
 from hansa.analytics.factors.labels import (
     Label,
@@ -36,6 +37,7 @@ from hansa.analytics.options import Weightable
 from hansa.analytics.query import (
     CHECKS_INFERENCE,
     PARTIES_HAVE_0_5,
+    REPEATED_PEOPLE,
     Answer,
     Reveals,
     State,
@@ -50,6 +52,7 @@ from hansa.analytics.ranks import order_statistics, search
 from hansa.analytics.ranks.statistics import format_bound, run_kruskal_wallis_test
 from hansa.analytics.row_selection import RowFilter, RowSelection, describe_missing
 from hansa.analytics.table import Table
+from hansa.analytics.table_one.people import count_people_by_column, read_people
 from hansa.analytics.table_one.summaries import QUARTILES, Summary, summarize_levels, summarize_values
 from hansa.analytics.table_one.suppression import JointCells, Layout, RelatedVariables, Rows
 from hansa.analytics.table_one.tables import build_answer
@@ -68,7 +71,7 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 
 THREAT_MODEL: Final = ThreatModel(
-    "The server also learns the levels as in a regression, and sees the pooled moments by group. With ``min_rows > 1`` it"
+    "The server also learns the levels as in a regression, and sees the pooled moments and people by group. With ``min_rows > 1`` it"
     " sees the pooled number of rows for each level in each group and for each pair of levels, even one, from which it chooses"
     " the cells to suppress. The parties receive what the answer holds, and its quartiles before their suppression.",
     extends="hansa.analytics.ranks.search",
@@ -88,6 +91,7 @@ class _Progress(msgspec.Struct, frozen=True):
         dates: the continuous variables that hold dates.
         summaries: those of all variables.
         peers_have_0_5: whether all machines know the layout and the supports of that release.
+        people: those of each column, with NaN if they are suppressed; empty if each has one row.
     """
 
     stage: Literal["sizes", "cells", "ranks", "spacing"] = "sizes"
@@ -96,6 +100,7 @@ class _Progress(msgspec.Struct, frozen=True):
     dates: list[str] = []
     summaries: list[Summary] = []
     peers_have_0_5: bool = False
+    people: list[float] = []
 
     @staticmethod
     def from_state(state: State) -> _Progress:
@@ -125,8 +130,8 @@ class TableOne(Weightable, FactorQuery):
 
     A continuous column gets its missing values, mean, standard deviation and quartiles, and a categorical one its missing
     values and each level's count and percentage. The table ``tests`` compares the groups by Welch's t-test or ANOVA, the
-    Kruskal-Wallis test, the chi-squared test and standardized differences. The table ``formatted`` has cells such as
-    ``54.4 (9.0)``. Weights count as frequencies.
+    Kruskal-Wallis test, the tests of :class:`Contingency` and standardized differences. The table ``formatted`` has cells such as
+    ``54.4 (9.0)``. Weights count as frequencies. If people have several rows, it gives their number and prints no p-values.
 
     With ``min_rows > 1`` the query needs secure aggregation. Small cells are then suppressed jointly, so that the table's
     totals, percentages, means and tests do not reveal one. Levels with such cells are merged if that leaves two lines
@@ -280,10 +285,13 @@ class TableOne(Weightable, FactorQuery):
                 "dates": (n_continuous,),
             }
         if stage == "cells":
-            return {
+            shapes: dict[str, tuple[int, ...]] = {
                 "counts": (layout.n_categories, layout.n_columns, FLOAT_LIMBS),
                 "moments": (n_continuous, layout.n_columns, *MOMENTS_SHAPE),
             }
+            if progress.peers_have_0_5:
+                shapes |= {"people": (3, layout.n_columns), FRACTIONAL_WEIGHTS: ()}
+            return shapes
         return search.list_shapes(state, n_groups) if stage == "ranks" else {}
 
     def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
@@ -351,7 +359,12 @@ class TableOne(Weightable, FactorQuery):
             return self._sum_sizes(table, design)
         if progress.stage == "cells":
             layout = self._make_layout(design, progress)
-            return _sum_cells(self._read_rows(table, design, layout), layout)
+            rows = self._read_rows(table, design, layout)
+            sums = dict(_sum_cells(rows, layout))
+            if progress.peers_have_0_5:
+                sums["people"] = count_people_by_column(rows, table.persons, layout.n_columns)
+                sums[FRACTIONAL_WEIGHTS] = np.asarray((rows.weights % 1).any())
+            return sums
         if progress.stage == "spacing":
             return {}
 
@@ -383,6 +396,8 @@ class TableOne(Weightable, FactorQuery):
 
         if progress.stage == "cells":
             progress = replace(progress, summaries=self._summarize(design, progress, total))
+            if REPEATED_PEOPLE in total and progress.peers_have_0_5:
+                progress = replace(progress, people=read_people(total["people"], get_min_rows(total)))
             if progress.continuous:
                 first_bins = search.start(len(progress.continuous), progress.weight_unit)
                 return replace(progress, stage="ranks").to_state(design, first_bins)
@@ -434,12 +449,15 @@ class TableOne(Weightable, FactorQuery):
         hidden_counts, hidden_moments = np.split(finding, [layout.n_categories])
         sizes = np.array(progress.sizes)
         counts = np.where(hidden_counts, np.nan, join_floats(np.moveaxis(total["counts"], -1, 0)))
+        allows_exact = allows_exact_test(total, is_weighted=progress.weight_unit is not None)
 
         summaries = []
         for name, lines in zip(self.columns, layout.lines, strict=True):
             if name in design.levels:
                 levels = list(map(format_level, design.levels[name]))
-                summaries.append(summarize_levels(name, levels, counts[lines], sizes, self._label_groups(design)))
+                summaries.append(
+                    summarize_levels(name, levels, counts[lines], sizes, self._label_groups(design), allows_exact)
+                )
                 continue
 
             index = self._list_continuous(design).index(name)
@@ -469,7 +487,7 @@ class TableOne(Weightable, FactorQuery):
                 remarks.append("A group's weights sum to at most 1, so it has no standard deviations; scale them up.")
 
         labels = ["all"] if self.by is None else ["all", *self._label_groups(design)]
-        return build_answer(labels, np.array(progress.sizes), progress.summaries, remarks)
+        return build_answer(labels, np.array(progress.sizes), progress.people, progress.summaries, remarks)
 
 
 def _sum_cells(rows: Rows, layout: Layout) -> Sums:

@@ -42,7 +42,7 @@ class Summary(msgspec.Struct, frozen=True):
         quartiles: for each column, the three of a continuous variable.
         is_related: whether other variables nearly determine it, so that it is rounded and has no tests.
         is_date: whether the values are days since 1970.
-        tests: the p-values and the standardized difference that there are.
+        tests: the results of the tests, and the standardized difference, as far as there are any.
         remarks: sentences on the tests.
     """
 
@@ -63,7 +63,7 @@ class Summary(msgspec.Struct, frozen=True):
 
 
 def summarize_levels(
-    name: str, levels: Sequence[str], counts: Array, sizes: Array, group_labels: Sequence[str]
+    name: str, levels: Sequence[str], counts: Array, sizes: Array, group_labels: Sequence[str], allows_exact_test: bool
 ) -> Summary:
     """Return the summary of a categorical variable from its counts, shape (categories, columns), and the columns' sizes."""
     by_level = counts[: len(levels)]
@@ -86,10 +86,10 @@ def summarize_levels(
     if is_comparable and len(group_labels) > 1:
         compared = {label: line[1:] for label, line in lines if label not in merged}
         by_group = np.array(list(compared.values()))
-        notes, remarks = run_independence_test(by_group, [*compared, *group_labels])
+        notes, remarks = run_independence_test(by_group, [*compared, *group_labels], allows_exact_test)
         shares = [column / column.sum() for column in by_group.T if column.any()]
         differences = [_standardize_shares(first, second) for first, second in combinations(shares, 2)]
-        tests = {"p_value": notes["p_value"], "smd": _combine_differences(differences)}
+        tests = {**notes, "smd": _combine_differences(differences)}
 
     return Summary(
         name,

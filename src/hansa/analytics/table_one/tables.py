@@ -8,6 +8,8 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from hansa.analytics.cluster_robust import SEVERAL_ROWS
+from hansa.analytics.descriptive.contingency import FISHER_DRAWS, FISHER_P_VALUE
 from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.query import Answer, format_date
 from hansa.analytics.table_one.summaries import QUARTILES, Summary
@@ -19,6 +21,13 @@ _NO_VALUE: Final = "–"
 _BLANK: Final = " "
 """The text of an empty cell. An empty text would show the cell's number."""
 _TESTS: Final = ("p_value", "p_kruskal", "smd")
+_DESCRIBES_ROWS: Final = (
+    f"{SEVERAL_ROWS}, and the statistics describe rows. For a baseline table, select one row per person."
+)
+_INVALID_TESTS: Final = (
+    "The tests treat the rows as independent, so the formatted table omits their p-values. A group comparison or a"
+    " regression accounts for people."
+)
 
 
 class _Line(NamedTuple):
@@ -31,9 +40,17 @@ class _Line(NamedTuple):
     is_comparable: bool = True
 
 
-def build_answer(labels: Sequence[str], sizes: Array, summaries: Sequence[Summary], remarks: Sequence[str]) -> Answer:
-    """Return the answer, given the label and the size of each column. The first column is that of all rows."""
+def build_answer(
+    labels: Sequence[str], sizes: Array, people: list[float], summaries: Sequence[Summary], remarks: Sequence[str]
+) -> Answer:
+    """Return the answer, given the label and the size of each column. The first column is that of all rows.
+
+    ``people`` has each column's number of people, and is empty if each has one row.
+    """
     lines = {"rows": sizes.tolist()}
+    if people:
+        lines["people"] = people
+
     dates: dict[str, list[str]] = {}
     for summary in summaries:
         for label, values in _list_numbers(summary, sizes).items():
@@ -45,13 +62,15 @@ def build_answer(labels: Sequence[str], sizes: Array, summaries: Sequence[Summar
     texts = {name: [dates[line][index] if line in dates else "" for line in lines] for index, name in enumerate(labels)}
 
     has_groups = len(labels) > 2
-    tables = {"formatted": _format_table(labels, sizes, summaries, has_groups)}
+    tables = {"formatted": _format_table(labels, sizes, people, summaries, has_groups)}
     if has_groups:
-        tests = {name: [summary.tests.get(name, math.nan) for summary in summaries] for name in _TESTS}
+        names = (*_TESTS, FISHER_P_VALUE) if _name_variables_with(FISHER_P_VALUE, summaries) else _TESTS
+        tests = {name: [summary.tests.get(name, math.nan) for summary in summaries] for name in names}
         test_remarks = [remark for summary in summaries for remark in summary.remarks]
+        test_remarks += _describe_people(people, has_groups)
         tables["tests"] = Answer.of([summary.name for summary in summaries], tests, remarks=test_remarks)
 
-    all_remarks = [*remarks, *_describe_suppression(summaries, has_groups)]
+    all_remarks = [*remarks, *_describe_people(people, has_groups), *_describe_suppression(summaries, has_groups)]
     answer = Answer.of(list(lines), columns, remarks=all_remarks, texts=texts, kind="table_one", tables=tables)
 
     related = [summary.name for summary in summaries if summary.is_related]
@@ -117,6 +136,40 @@ def _describe_suppression(summaries: Sequence[Summary], has_groups: bool) -> lis
     return remarks
 
 
+def _describe_people(people: Sequence[float], has_groups: bool) -> list[str]:
+    if not people:
+        return []
+    if not has_groups:
+        return [_DESCRIBES_ROWS]
+
+    remarks = [f"{_DESCRIBES_ROWS} {_INVALID_TESTS}"]
+    if math.isnan(people[1]):
+        remarks.append(
+            "The groups' people are suppressed, because fewer than min_rows have several rows in a group, or several groups."
+        )
+    return remarks
+
+
+def _describe_tests(summaries: Sequence[Summary], n_groups: int) -> list[str]:
+    """Return the footnotes that name the tests of the formatted table."""
+    test_of_means = "Welch's t-test" if n_groups == 2 else "one-way ANOVA"
+    usual_tests = (
+        f"The p-values are those of {test_of_means} for means, of the Kruskal-Wallis test for medians, and of Pearson's"
+        " chi-squared test for counts."
+    )
+
+    remarks = [usual_tests]
+    if names := _name_variables_with(FISHER_P_VALUE, summaries):
+        remarks.append(f"For {names}, Fisher's exact test replaces Pearson's, because an expected count is below 5.")
+    if names := _name_variables_with(FISHER_DRAWS, summaries):
+        remarks.append(f"For {names}, its p-value is a Monte Carlo estimate.")
+    return remarks
+
+
+def _name_variables_with(result: str, summaries: Sequence[Summary]) -> str:
+    return ", ".join(summary.name for summary in summaries if result in summary.tests)
+
+
 def _describe_merging(summaries: Sequence[Summary]) -> list[str]:
     names = ", ".join(summary.name for summary in summaries if summary.merged)
     if not names:
@@ -130,8 +183,13 @@ def _lacks_quartiles(summary: Summary) -> bool:
     return bool(np.isnan(summary.quartiles)[has_mean].any())
 
 
-def _format_table(labels: Sequence[str], sizes: Array, summaries: Sequence[Summary], has_groups: bool) -> Answer:
+def _format_table(
+    labels: Sequence[str], sizes: Array, people: Sequence[float], summaries: Sequence[Summary], has_groups: bool
+) -> Answer:
     lines = [_Line("rows", sizes.tolist(), list(map(_format_count, sizes.tolist())), {})]
+    if people:
+        lines.append(_Line("people", people, list(map(_format_count, people)), {}))
+
     for summary in summaries:
         lines += _format_values(summary) if summary.means else _format_levels(summary, sizes)
         if any(summary.missing):  # also true for NaN
@@ -145,14 +203,13 @@ def _format_table(labels: Sequence[str], sizes: Array, summaries: Sequence[Summa
         for name, format_number in (("p_value", _format_p_value), ("smd", "{:.2f}".format)):
             columns[name] = [line.tests.get(name, math.nan) for line in lines]
             texts[name] = [_format_test(line, name, format_number) for line in lines]
+        if people:
+            columns["p_value"] = [math.nan] * len(lines)
+            texts["p_value"] = [_NO_VALUE if line.tests else _BLANK for line in lines]
 
-    remarks = _describe_merging(summaries)
-    if has_groups:
-        test_of_means = "Welch's t-test" if len(labels) == 3 else "one-way ANOVA"
-        remarks.append(
-            f"The p-values are those of {test_of_means} for means, of the Kruskal-Wallis test for medians, and of Pearson's"
-            " chi-squared test for counts."
-        )
+    remarks = [*_describe_merging(summaries), *_describe_people(people, has_groups)]
+    if has_groups and not people:
+        remarks += _describe_tests(summaries, len(labels) - 1)
     if any(_SUPPRESSED in text for column in texts.values() for text in column):
         remarks.append(f"{_SUPPRESSED} marks a number that is suppressed to protect small groups of rows.")
     return Answer.of([line.label for line in lines], columns, texts=texts, remarks=remarks)
@@ -170,7 +227,7 @@ def _format_levels(summary: Summary, sizes: Array) -> list[_Line]:
             percentage_text = _SUPPRESSED if math.isnan(percentage) else f"{percentage:.1f}"
             texts.append(_SUPPRESSED if math.isnan(count) else f"{_format_count(count)} ({percentage_text})")
 
-        tests = {} if lines else _select_tests(summary, "p_value", "smd")
+        tests = {} if lines else _select_tests(summary)
         label = f"{summary.name}={level}, n (%)"
         lines.append(_Line(label, counts, _mark_empty_columns(summary, texts), tests, summary.is_comparable))
     return lines
@@ -199,7 +256,7 @@ def _format_values(summary: Summary) -> list[_Line]:
         label=f"{summary.name}, mean (SD)",
         values=summary.means,
         texts=_mark_empty_columns(summary, means),
-        tests=_select_tests(summary, "p_value", "smd"),
+        tests=_select_tests(summary),
         is_comparable=summary.is_comparable,
     )
     median_line = _Line(
@@ -212,8 +269,10 @@ def _format_values(summary: Summary) -> list[_Line]:
     return [mean_line, median_line]
 
 
-def _select_tests(summary: Summary, *names: str) -> dict[str, float]:
-    return {name: summary.tests.get(name, math.nan) for name in names}
+def _select_tests(summary: Summary) -> dict[str, float]:
+    """Return what a variable's first line shows, with Fisher's p-value if there is one."""
+    test = FISHER_P_VALUE if FISHER_P_VALUE in summary.tests else "p_value"
+    return {"p_value": summary.tests.get(test, math.nan), "smd": summary.tests.get("smd", math.nan)}
 
 
 def _mark_empty_columns(summary: Summary, texts: Sequence[str]) -> list[str]:

@@ -223,7 +223,7 @@ def _describe_table_one(query: Settings, _: Settings) -> str:
     if query.get("by"):
         phrase += (
             f", by {query['by']}, compared by Welch's t-test or ANOVA, the Kruskal-Wallis test, the chi-squared test"
-            " and standardized differences"
+            " or Fisher's exact test, and standardized differences"
         )
     return phrase
 
