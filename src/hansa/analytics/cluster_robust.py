@@ -17,6 +17,7 @@ import re
 from typing import Final
 
 import numpy as np
+from msgspec.structs import replace
 
 from hansa.analytics.answer import Answer
 from hansa.analytics.table import Table
@@ -95,6 +96,9 @@ def warn_of_repeated_people(answer: Answer) -> Answer:
     """Return the answer with that warning, unless it has no inference or already says how it treats people."""
     if any(remark.startswith(SEVERAL_ROWS) for remark in answer.sentences) or not _has_inference(answer):
         return answer
+
+    if answer.kind == "table_one":  # its formatted table is printed alone
+        answer = replace(answer, tables={name: warn_of_repeated_people(table) for name, table in answer.tables.items()})
     return answer.with_remarks(describe_independent_rows())
 
 

@@ -32,12 +32,13 @@ from hansa.analytics.disclosure.declarations import (
     find_counted_values,
     read_variables,
 )
-from hansa.analytics.disclosure.flags import find_revealing_correlations
+from hansa.analytics.disclosure.flags import FlagPairs, find_revealing_correlations
 from hansa.analytics.disclosure.leverage_checks import Leverage
 from hansa.analytics.noise import Estimates, Noise, add_uncertainty
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.query import (
     NOISY,
+    REPEATED_PEOPLE,
     WEIGHTED,
     Answer,
     Reveals,
@@ -473,6 +474,7 @@ class Correlation(CrossProducts):
     def supports(self, state: State) -> Sequence[Support[Table]]:
         values = partial(read_variables, names=self.columns)
         is_pairwise = _is_second_pass(state)
+        flag_pairs = [FlagPairs("flag pairs", state["mean"], values)] if REPEATED_PEOPLE in state else []
         return [
             Subset(
                 "rows",
@@ -492,6 +494,7 @@ class Correlation(CrossProducts):
                 is_pairwise=is_pairwise,
             ),
             Leverage("leverage", self.columns, values, screen="variation"),
+            *flag_pairs,
         ]
 
     def sums(self, table: Table, state: State) -> Sums:
@@ -526,7 +529,8 @@ class Correlation(CrossProducts):
         weight = get_weighted(total)
         with np.errstate(divide="ignore", invalid="ignore"):
             if not _is_second_pass(state):
-                return {"mean": total["sum"] / weight}
+                repeated_people = {REPEATED_PEOPLE: np.ones(())} if REPEATED_PEOPLE in total else {}
+                return {"mean": total["sum"] / weight, **repeated_people}
             correlation = _correlate_pairs(total, weight, state["mean"])
             shift = total["sum"] / weight
             variance = total["squares"] / weight - shift**2
@@ -536,7 +540,10 @@ class Correlation(CrossProducts):
             remarks.append(_NEARLY_CONSTANT)
 
         means = state["mean"][:, None] + shift
-        is_revealing = find_revealing_correlations(correlation, weight, means, variance, get_min_rows(total))
+        has_few_people = get_suppressed(total, "flag pairs", correlation.shape)
+        is_revealing = find_revealing_correlations(
+            correlation, weight, means, variance, has_few_people, get_min_rows(total)
+        )
         correlation[is_revealing] = np.nan
         if is_revealing.any():
             flags = ", ".join(name for name, row in zip(self.columns, is_revealing, strict=True) if row.any())

@@ -3,12 +3,56 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from dataclasses import dataclass
 from itertools import combinations
+from typing import final
 
 import numpy as np
 
+from hansa.analytics.table import Table
+from hansa.core.disclosure import Criteria, Support
 from hansa.core.disclosure.suppression import find_small_cells
+from hansa.core.disclosure.tallies import tally_cells
 from hansa.core.tensor import Array
+
+
+@final
+@dataclass(frozen=True)
+class FlagPairs(Support[Table]):
+    """The people in the four cells of each pair of flags, since their moments count only rows.
+
+    The finding marks the pairs (i, j) with i < j that have a small cell. It means nothing for columns that are no flags.
+
+    Args:
+        means: each column's pooled mean, which separates a flag's values.
+        values: returns the columns, with NaN where a row is left out.
+    """
+
+    means: Array
+    values: Callable[[Table], Array]
+
+    @property
+    def tally_shape(self) -> tuple[int, ...]:
+        return (len(self.means), len(self.means), 4)
+
+    def tally(self, source: Table) -> Array:
+        values = self.values(source).T
+        has_value = ~np.isnan(values)
+        is_high = values > self.means[:, None]
+        flags = [index for index, column in enumerate(values) if len(np.unique(column[has_value[index]])) <= 2]
+
+        people = np.zeros(self.tally_shape)
+        for i, j in combinations(flags, 2):
+            cells = np.where(has_value[i] & has_value[j], 2 * is_high[i] + is_high[j], -1)
+            people[i, j], _, _ = tally_cells(cells, 4, source.persons, None)
+        return people
+
+    def assess(self, tally: Array, criteria: Criteria) -> Array:
+        return np.asarray(find_small_cells(np.rint(tally), criteria.min_rows).any(axis=-1))
+
+    def pass_all(self) -> Array:
+        return np.zeros(self.tally_shape[:-1], bool)
 
 
 def find_flag_values(mean: float, variance: float) -> tuple[int, int] | None:
@@ -48,10 +92,13 @@ def has_small_count(cells: Array, min_rows: int) -> bool:
     return bool(are_counts and find_small_cells(counts, min_rows).any())
 
 
-def find_revealing_correlations(correlation: Array, rows: Array, mean: Array, variance: Array, min_rows: int) -> Array:
+def find_revealing_correlations(
+    correlation: Array, rows: Array, mean: Array, variance: Array, has_few_people: Array, min_rows: int
+) -> Array:
     """Return the mask of the correlations of two flags whose two-way table has a small cell.
 
     In ``rows``, ``mean`` and ``variance``, entry (i, j) describes column i over the rows that also have column j.
+    ``has_few_people`` is the finding of :class:`FlagPairs`.
     """
     is_revealing = np.zeros(correlation.shape, bool)
     for i, j in combinations(range(len(correlation)), 2):
@@ -60,5 +107,5 @@ def find_revealing_correlations(correlation: Array, rows: Array, mean: Array, va
         if 0 < p < 1 and 0 < q < 1:
             both = p * q + correlation[i, j] * math.sqrt(p * (1 - p) * q * (1 - q))
             cells = rows[i, j] * np.array([both, p - both, q - both, 1 - p - q + both])
-            is_revealing[i, j] = has_small_count(cells, min_rows)
+            is_revealing[i, j] = has_few_people[i, j] or has_small_count(cells, min_rows)
     return is_revealing | is_revealing.T

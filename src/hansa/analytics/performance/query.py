@@ -17,12 +17,22 @@ from typing import ClassVar, Final, Literal, NamedTuple, final
 import numpy as np
 
 from hansa.analytics.disclosure.declarations import declare_products
-from hansa.analytics.disclosure.flags import has_small_count
+from hansa.analytics.disclosure.flags import FlagPairs, has_small_count
 from hansa.analytics.inference import events, newton
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.performance import bands, calibration_fit
-from hansa.analytics.query import Answer, State, Sums, get_min_rows, get_weights, list_weight_remarks, require_rows
+from hansa.analytics.query import (
+    REPEATED_PEOPLE,
+    Answer,
+    State,
+    Sums,
+    get_min_rows,
+    get_suppressed,
+    get_weights,
+    list_weight_remarks,
+    require_rows,
+)
 from hansa.analytics.ranks import search
 from hansa.analytics.ranks.statistics import AUC, compute_auc, format_bound
 from hansa.analytics.row_selection import RowFilter, RowSelection, describe_missing
@@ -44,7 +54,7 @@ THREAT_MODEL: Final = ThreatModel(
 _MAX_BANDS: Final = 100
 _MIN_LOCAL_ROWS: Final = 20
 """As in a regression, a party whose sums are visible needs 10 rows for each of the calibration line's coefficients."""
-_RESULTS: Final = ("small cell", "summary", "event", "auc", "correlation", "band edges", "band table")
+_RESULTS: Final = ("small cell", "summary", "event", "auc", "correlation", "band edges", "band table", REPEATED_PEOPLE)
 """The entries of the state that are kept for the answer."""
 _VALID_VALUES: Final = {
     "logistic": ("0 or 1", "between 0 and 1"),
@@ -184,6 +194,10 @@ class Performance(Groupable, Weightable):
             supports += bands.declare(state, self._is_logistic, self._read_pairs)
         if search.is_running(state):
             supports.append(search.declare_counts())
+        if REPEATED_PEOPLE in state:
+            summary = _Summary(*state["summary"].tolist())
+            means = np.array([summary.mean_outcome, summary.mean_prediction])
+            supports.append(FlagPairs("flag pairs", means, self._read_pairs, is_fixed=True))
         return supports
 
     def _read_pairs(self, table: Table) -> Array:
@@ -319,6 +333,8 @@ class Performance(Groupable, Weightable):
         state = {"summary": np.array(summary), "event": total["event"], "band edges": edges}
         if self._is_logistic:
             state |= search.start(columns=1, weight_unit=summary.weight_unit if summary.is_weighted else None)
+            if REPEATED_PEOPLE in total:
+                state[REPEATED_PEOPLE] = np.ones(())
 
         has_one_outcome = not outcome_squares if self._is_logistic else not mean_outcome
         if self.family != "linear" and not has_one_outcome:
@@ -412,7 +428,8 @@ def _advance_auc(state: State, total: Sums) -> State:
 
     # The AUC of a prediction with two values is the mean of its sensitivity and specificity, and so gives their counts.
     result = {"auc": np.array(compute_auc(bins))}
-    if np.count_nonzero(bins.rows) == 2 and has_small_count(bins.counts, get_min_rows(total)):
+    has_few_people = get_suppressed(total, "flag pairs", ()).any()
+    if np.count_nonzero(bins.rows) == 2 and (has_few_people or has_small_count(bins.counts, get_min_rows(total))):
         result["small cell"] = np.ones(())
     return result
 
