@@ -21,7 +21,7 @@ from typing import Final
 from bench import peers
 from bench.analytics import descriptive as analytics
 from bench.analytics import queries, regression, study
-from bench.data import expressions, tables
+from bench.data import expressions, linked, tables
 from bench.deployment import console, failover, secure_memory, tunnel
 from bench.deployment import rounds as deployment
 from bench.figure import Disagreement, Figure, Size, Unavailable, as_json, as_row, as_text
@@ -96,6 +96,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "data/tables": tables.measure,
     "cli/starter": starter.measure,
     "data/expressions": expressions.measure,
+    "data/linked": linked.measure,
     "analytics/statistics": analytics.measure,
     "analytics/regression": regression.measure,
     "analytics/study": study.measure,

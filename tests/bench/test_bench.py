@@ -45,6 +45,7 @@ _SLOW_PREFIXES = (
     "simulation/cnn",
     "learners/boosting",
     "data/expressions",
+    "data/linked",
     "data/tables",
     "cli/starter",
     "crypto/norm_proof",

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from hansa.config import registry
 from hansa.config.built_in_entries import COMPONENTS
 from hansa.config.respell import to_standard
-from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.config.source_strings import TABLE_SCHEMES, list_linked_sources, split_source
 from hansa.errors import ConfigError, MissingExtra
 
 MODULES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -169,8 +169,10 @@ def list_sources(table: Mapping[str, Any]) -> list[object]:
     for roles in _walk_tables(data.get("roles")):
         sources += roles.values()
 
+    sources += list_linked_sources(data.get("options"))
     scheme, _, _ = split_source(str(data.get("source")))
     for options in subtable(data, "sites").values():
+        sources += list_linked_sources(options)
         if isinstance(options, Mapping) and "path" in options:
             sources.append(f"{scheme}:{options['path']}")
     return sources

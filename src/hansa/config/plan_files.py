@@ -169,7 +169,22 @@ def resolve_option_paths(source: str, options: Mapping[str, Any], folder: Path) 
     for key, value in options.items():
         if key in FILE_OPTIONS and scheme in FILES and isinstance(value, str):
             resolved[key] = _resolve_path(value, folder, scheme)
+        if key == "tables" and scheme in FILES and isinstance(value, Mapping):
+            resolved[key] = {name: _resolve_linked_table(entry, folder) for name, entry in value.items()}
     return resolved
+
+
+def _resolve_linked_table(entry: Any, folder: Path) -> Any:
+    """Resolve the paths of an entry of the option ``tables``. An invalid one is left for the reader to report."""
+    match entry:
+        case str():
+            return resolve_source_paths(entry, folder)
+        case {"source": str(source), "options": {**options}}:
+            options = resolve_option_paths(source, options, folder)
+            return {**entry, "source": resolve_source_paths(source, folder), "options": options}
+        case {"source": str(source)}:
+            return {**entry, "source": resolve_source_paths(source, folder)}
+    return entry
 
 
 def resolve_lazy_source(source: str, folder: Path, search_cwd: bool = False) -> str:

@@ -127,6 +127,18 @@ def split_path(scheme: str, location: str) -> tuple[str, str]:
     return ("", location) if scheme in FILE_SCHEMES else (location, "")
 
 
+def list_linked_sources(options: object) -> list[str]:
+    """Return the source strings of the linked tables among a source's options, which need not be valid.
+
+    >>> list_linked_sources({"tables": {"labs": "labs.csv", "drugs": {"source": "sql:env:DSN"}}})
+    ['labs.csv', 'sql:env:DSN']
+    """
+    tables = options.get("tables") if isinstance(options, Mapping) else None
+    entries = tables.values() if isinstance(tables, Mapping) else ()
+    sources = [entry.get("source") if isinstance(entry, Mapping) else entry for entry in entries]
+    return [source for source in sources if isinstance(source, str)]
+
+
 def list_variables(sources: Iterable[str]) -> list[str]:
     """Return the environment variables that ``sql:env:NAME`` sources read."""
     variables = []

@@ -99,6 +99,9 @@ def parse_mapping(columns: str | Mapping[str, Any]) -> tuple[Definition, ...]:
     mapping = parse_definitions(
         table, "columns", lambda place, text: mistakes.append(f"{place}: {text}"), max_entries=MAX_MAPPED_COLUMNS
     )
+    mistakes += [
+        f"columns.{column.name}: only a plan's variable can read a linked table" for column in mapping if column.link
+    ]
     if mistakes:
         raise DataError("\n".join(mistakes))
     return mapping

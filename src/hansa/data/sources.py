@@ -23,7 +23,7 @@ from zipfile import BadZipFile
 import numpy as np
 
 from hansa.config import registry
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact, split_path, split_source
+from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, list_linked_sources, redact, split_path, split_source
 from hansa.core.introspection import get_signature
 from hansa.core.study import Study
 from hansa.data.dataset import Dataset, arrays
@@ -156,6 +156,13 @@ def list_addresses(source: Any, options: Mapping[str, Any]) -> dict[str, Address
     prefix, pattern = split_path(scheme, location)
     if scheme not in TABLE_SCHEMES or not glob.has_magic(pattern):
         return {"": whole}
+
+    for linked in list_linked_sources(options):
+        if glob.has_magic(split_path(*split_source(linked)[:2])[1]):
+            raise DataError(
+                f"{scheme}:{pattern} and its linked table {redact(linked)} are both patterns, so one site's people could"
+                " get another's rows; give each site its own path and tables under [data.sites]"
+            )
 
     paths = expand_glob(pattern, scheme)
     names = name_files([get_stem(path) for path in paths], paths, f"{scheme}:{pattern}")

@@ -9,7 +9,7 @@ from typing import Any, final
 
 from hansa.config import schema
 from hansa.config.respell import to_canonical
-from hansa.config.source_strings import has_password
+from hansa.config.source_strings import has_password, list_linked_sources
 from hansa.errors import ConfigError
 
 
@@ -42,7 +42,7 @@ class DataSpec:
     sites: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
 
     def __post_init__(self) -> None:
-        if has_password([self.source, self.roles, self.sites]):
+        if has_password([self.source, self.roles, self.sites, list_linked_sources(self.options)]):
             raise ConfigError(
                 "a plan is stored and shared, so it cannot hold a password; use sql:env:NAME or sql:file:PATH"
             )

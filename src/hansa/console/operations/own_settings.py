@@ -42,6 +42,7 @@ def _describe_dataset(settings: NodeSettings, name: str) -> list[tuple[str, str]
         ("Source", redact(binding.source)),
         ("Version", binding.version),
         ("Person column", binding.person),
+        *((f"Linked table {table}", redact(linked.source)) for table, linked in binding.linked.items()),
         ("In the catalogue", "yes" if binding.publish else "no"),
     ]
 

@@ -6,7 +6,8 @@ A definition is SQL text, or a table in one of three forms::
     sex = { from = "geschl", recode = { w = "female", m = "male" } }
     age_group = { from = "age", cut = [35, 50, 60, 76], labels = ["35-49", "50-59", "60-75"] }
 
-Each form becomes an ordinary :class:`~hansa.core.expressions.Expression`.
+Each form becomes an ordinary :class:`~hansa.core.expressions.Expression`. A plan's variable can also summarize a linked
+table; see :mod:`hansa.core.study.links`.
 """
 
 from __future__ import annotations
@@ -15,16 +16,20 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date
-from typing import Any, Final, TypeAlias, final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
 from hansa.core.expressions import Expression, cut, parse_expression, recode, select_column
 from hansa.errors import ConfigError, nearest
+
+if TYPE_CHECKING:
+    from hansa.core.study.links import Link
 
 Note: TypeAlias = Callable[[str, str], None]
 """Receives the place of a mistake, such as ``variables.age``, and its description."""
 
 MAX_NAME_CHARS: Final = 100
 _KEYS_BY_FORM: Final = {
+    "table": ("table", "take", "value", "where", "time", "around", "window", "unit"),
     "sql": ("sql", "unit"),
     "recode": ("from", "recode", "default", "unit"),
     "cut": ("from", "cut", "labels", "right"),
@@ -45,6 +50,7 @@ class Definition:
         unit: the unit of that value, if the definition states one.
         recoded: for a recoding without a default, the values that it lists; it turns any other into NULL.
         written: the definition as plain data, from which it can be parsed again.
+        link: how it summarizes a linked table, if it does. ``expression`` then only describes that.
     """
 
     name: str
@@ -52,6 +58,7 @@ class Definition:
     unit: str = ""
     recoded: tuple[str, ...] = field(default=(), compare=False)
     written: Any = field(default=None, compare=False, repr=False)
+    link: Link | None = field(default=None, repr=False, kw_only=True)
 
 
 def parse_definitions(table: object, place: str, note: Note, *, max_entries: int) -> tuple[Definition, ...]:
@@ -99,6 +106,12 @@ def _parse_definition(name: str, written: object) -> Definition:
 
     form = _find_form(written)
     unit = _get_text(written, "unit", required=False)
+    if form == "table":
+        from hansa.core.study.links import parse_link  # few plans need it
+
+        link = parse_link(written)
+        plain = {key: list(value) if key == "window" else value for key, value in written.items()}
+        return Definition(name, link.describe(), unit, written=plain, link=link)
     if form == "recode":
         return _parse_recoding(name, written, unit)
     if form == "cut":
@@ -120,7 +133,9 @@ def _find_form(written: Mapping[str, Any]) -> str:
 
     form = next((form for form in _KEYS_BY_FORM if form in written), None)
     if form is None:
-        raise ConfigError("a definition needs sql, or from with the name of a column")
+        raise ConfigError(
+            "a definition needs sql, or from with the name of a column, or table with that of a linked table"
+        )
 
     for key in written:
         if key not in _KEYS_BY_FORM[form]:

@@ -21,6 +21,14 @@ def find_study_problems(study: Study, table: Table) -> list[str]:
     """
     sentences = []
     for variable in study.variables:
+        if variable.link:
+            from hansa.core.study.link_evaluation import find_link_problems  # few plans need it
+
+            table = add_variables([variable], table)
+            problems = find_link_problems(variable.link, table)
+            sentences += [f"the variable '{variable.name}': {problem}" for problem in problems]
+            continue
+
         read_column = make_column_reader(variable, "variable", table)
         unlisted = count_unlisted(variable, read_column)
         if unlisted:

@@ -2,6 +2,7 @@
 
 Every value depends on its own row alone. The result is therefore the same whether a table is divided among parties before
 or afterwards, and one changed row changes at most one row of the cohort, as row-level differential privacy requires.
+A variable from a linked table also depends on its person's rows there, and the unit of privacy is then the person.
 """
 
 from __future__ import annotations
@@ -39,9 +40,16 @@ def select_cohort(study: Study, table: Table) -> Table:
 def add_variables(variables: Sequence[Definition], table: Table) -> Table:
     """Return the table with these variables. Each is computed for all rows of the source, when it is first read.
 
+    One from a linked table is computed at once, so that no file is read in the middle of a run.
+
     Raises:
         ColumnError: a variable reads a column that the table lacks or hides, or redefines a reserved one.
     """
+    if any(variable.link for variable in variables):
+        from hansa.core.study.link_evaluation import read_linked_tables  # few plans need it
+
+        read_linked_tables(variables, table)
+
     source = table.take_all()
     readers: dict[str, Callable[[], Column]] = {}
     for variable in variables:
@@ -49,14 +57,26 @@ def add_variables(variables: Sequence[Definition], table: Table) -> Table:
 
         # A variable sees the table as it is before its own definition.
         earlier = source.with_variables(readers)
-        read_column = make_column_reader(variable, "variable", earlier)
 
         # A variable that replaces a column takes that column's spelling, so that the table does not have both.
         name = earlier.resolve(variable.name)
-        derived = _list_derived(variable, earlier)
-        readers[name] = cache(partial(evaluate, variable.expression, read_column, len(source), variables=derived))
+        readers[name] = _make_variable_reader(variable, earlier)
 
     return table.with_variables(readers)
+
+
+def _make_variable_reader(variable: Definition, table: Table) -> Callable[[], Column]:
+    link = variable.link
+    if link is None:
+        read_column = make_column_reader(variable, "variable", table)
+        derived = _list_derived(variable, table)
+        return cache(partial(evaluate, variable.expression, read_column, len(table), variables=derived))
+
+    from hansa.core.study.link_evaluation import evaluate_link
+
+    around = _make_variable_reader(Definition(variable.name, link.around), table)() if link.around else None
+    column = evaluate_link(variable.name, link, table, around)
+    return lambda: column
 
 
 def find_exclusions(criteria: Sequence[Definition], table: Table) -> Array:

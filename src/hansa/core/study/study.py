@@ -137,6 +137,10 @@ def parse_study(settings: Mapping[str, Any], note: Note) -> Study:
             note(f"cohort.{criterion.name}", 'a criterion is a SQL condition in quotes, such as "age >= 18"')
 
     variables = parse_definitions(settings.get("variables", {}), "variables", note, max_entries=MAX_VARIABLES)
+    if any(variable.link for variable in variables):
+        from hansa.core.study.links import check_variable_names
+
+        check_variable_names(variables, note)
 
     target = settings.get("target", "")
     if not isinstance(target, str):

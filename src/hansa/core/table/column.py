@@ -18,6 +18,8 @@ Mask: TypeAlias = npt.NDArray[np.bool_]
 
 _MAX_EXACT_INTEGER: Final = 2**53
 """Up to this magnitude, float64 holds every integer."""
+_HEAD_ROWS: Final = 100
+"""Most columns of reals show a fraction in their first rows, which spares a test of the others."""
 
 
 @final
@@ -55,11 +57,13 @@ class Column:
             return Column("integer", numbers.astype(np.int64, copy=False), np.ones(len(numbers), bool))
 
         valid = ~np.isnan(numbers)
-        if kind is None:
-            filled = np.where(valid, numbers, 0.0)
-            are_integers = (np.abs(filled) <= _MAX_EXACT_INTEGER).all() and (filled == np.floor(filled)).all()
-            if are_integers:
-                return Column("integer", filled.astype(np.int64), valid)
+        head = numbers[:_HEAD_ROWS]
+        if kind is None and not (np.floor(head) < head).any():
+            filled = numbers if valid.all() else np.where(valid, numbers, 0.0)
+            if float(max(-filled.min(initial=0), filled.max(initial=0))) <= _MAX_EXACT_INTEGER:
+                integers = filled.astype(np.int64)
+                if (integers == filled).all():
+                    return Column("integer", integers, valid)
 
         return Column(kind or "real", numbers.astype(np.float64, copy=False), valid)
 

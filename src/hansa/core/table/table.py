@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, final
+from typing import Final, Protocol, final
 
 import numpy as np
 
@@ -18,6 +18,8 @@ from hansa.errors import DataError, nearest
 
 IN_COHORT: Final = -1
 """The entry of :attr:`Attrition.excluded_by` for a row that meets every criterion."""
+LINKED_ROWS: Final = "(rows)"
+"""Stands among a linked table's columns for the rows themselves, which a count reads even if it names no column."""
 
 
 class ColumnError(DataError):
@@ -56,6 +58,28 @@ class Attrition:
         return [len(self.before), *remaining.tolist()]
 
 
+class LinkedTable(Protocol):
+    """A further table of a site, whose rows belong to the persons of its main table.
+
+    Attributes:
+        main_persons: after :meth:`read`, the person of each row of the main table's source.
+        results: a cache for the variables that were computed from it.
+    """
+
+    main_persons: Array
+    results: dict[object, Column]
+
+    @property
+    def digest(self) -> str:
+        """A digest of its content."""
+
+    def read(self, columns: Collection[str] | None) -> Table:
+        """Return it with the values of at least these columns, or of all, and with the numbers of ``main_persons``."""
+
+    def require_single_rows(self) -> Array:
+        """Return each row's person, after checking that nobody has several rows."""
+
+
 @final
 class Table:
     """Named, typed columns of equal length.
@@ -78,6 +102,7 @@ class Table:
 
     Attributes:
         peers: the tables of all parties, if they were read separately in one process.
+        linked: the linked tables, by name.
         hidden: the columns that a query may not name.
         source_key: an object that is the same for all selections of one source's rows.
         attrition: how the plan's criteria selected these rows; None if the plan has no criteria.
@@ -98,6 +123,7 @@ class Table:
         "hidden",
         "ids",
         "infers_ordinal",
+        "linked",
         "omitted",
         "ordinal",
         "outcomes",
@@ -146,6 +172,7 @@ class Table:
         self.outcomes = outcomes
         self.omitted = omitted or {}
         self.hidden: frozenset[str] = frozenset()
+        self.linked: Mapping[str, LinkedTable] = {}
         self.peers: tuple[Table, ...] = ()
         self.attrition: Attrition | None = None
         self.variables: frozenset[str] = frozenset()

@@ -36,6 +36,7 @@ _SPELLING: Final = re.compile(
     re.ASCII,
 )
 _MAX_SHAPES: Final = 128
+_MIN_REPEATING_ROWS: Final = 100_000
 _SECONDS_PER_DAY: Final = 86400
 _LAST_SECOND: Final = 253402300799
 """The end of the year 9999, after which the general parser has no dates."""
@@ -67,13 +68,29 @@ def read_dates(source: ColumnSource) -> tuple[Floats, tuple[ColumnFormat, ...]] 
     days = np.empty(len(strings))
     formats = []
     for rows in split_by_file(source.origins):
-        reading = parse_dates(strings[rows], source.numeric_markers)
+        distinct, codes = _find_distinct(strings[rows])
+        reading = parse_dates(distinct, source.numeric_markers)
         if reading is None:
             return None
-        days[rows], order = reading
+
+        distinct_days, order = reading
+        days[rows] = distinct_days[codes]
         formats.append(ColumnFormat(dates=order))
 
     return days, tuple(formats)
+
+
+def _find_distinct(strings: Array) -> tuple[Array, Array | slice]:
+    """Return the byte strings to parse, and each row's index into them. Dates without a time repeat in a long table."""
+    if len(strings) < _MIN_REPEATING_ROWS or np.char.str_len(strings[:100]).max() > len("2024-12-31"):
+        return strings, slice(None)
+
+    import pyarrow as pa
+
+    buffers = [None, pa.py_buffer(np.ascontiguousarray(strings))]
+    encoded = pa.Array.from_buffers(pa.binary(strings.itemsize), len(strings), buffers).dictionary_encode()
+    distinct = np.frombuffer(encoded.dictionary.buffers()[1], strings.dtype, len(encoded.dictionary))
+    return distinct, np.frombuffer(encoded.indices.buffers()[1], np.int32, len(strings))
 
 
 def parse_dates(strings: Array, missing: frozenset[str]) -> tuple[Floats, str] | None:

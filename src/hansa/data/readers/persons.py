@@ -33,7 +33,7 @@ def number_persons(table: RawTable, options: TableOptions) -> Array:
         DataError: no row has an identifier.
     """
     cells = DictionaryCells.encode(table.columns[options.person])
-    markers = _list_markers(options)
+    markers = list_markers(options)
 
     number_by_identifier: dict[str, int] = {}
     numbers = []
@@ -42,7 +42,7 @@ def number_persons(table: RawTable, options: TableOptions) -> Array:
             numbers.append(UNIDENTIFIED)
         else:
             next_number = UNIDENTIFIED + 1 + len(number_by_identifier)
-            numbers.append(number_by_identifier.setdefault(_normalize(text), next_number))
+            numbers.append(number_by_identifier.setdefault(normalize_identifier(text), next_number))
 
     if numbers and not number_by_identifier:
         raise DataError(f"column '{options.person}' for person is empty in every row; name the column of identifiers")
@@ -55,21 +55,25 @@ def hash_persons(table: RawTable, options: TableOptions) -> Array:
     Unlike a person's number, it depends on no other row. A split by it is therefore stable under DP, and the same at all sites.
     """
     cells = DictionaryCells.encode(table.columns[options.person])
-    markers = _list_markers(options)
+    markers = list_markers(options)
     is_missing = [text in markers for text in cells.distinct]
-    hashes: Array = np.where(is_missing, UNIDENTIFIED, hash_names(b"person", map(_normalize, cells.distinct)))
+    hashes: Array = np.where(is_missing, UNIDENTIFIED, hash_names(b"person", map(normalize_identifier, cells.distinct)))
     return hashes[cells.codes]
 
 
-def _list_markers(options: TableOptions) -> frozenset[str]:
+def list_markers(options: TableOptions) -> frozenset[str]:
+    """Return the cells of the person column that mean a missing identifier."""
     return options.spelling.missing_markers(options.person) | NUMERIC_MISSING | {""}
 
 
-def _normalize(identifier: str) -> str:
+def normalize_identifier(identifier: str) -> str:
     """Return one spelling for the variants of an identifier.
 
-    >>> [_normalize(text) for text in ("00170", "170.0", "'170", "Ab-7")]
+    >>> [normalize_identifier(text) for text in ("00170", "170.0", "'170", "Ab-7")]
     ['170', '170', '170', 'ab-7']
     """
+    if identifier.isdecimal():
+        return identifier.lstrip("0") or "0"
+
     number = _WHOLE_NUMBER.fullmatch(identifier)
     return fold(identifier) if number is None else number[1]

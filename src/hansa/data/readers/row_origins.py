@@ -34,8 +34,9 @@ class RowOrigins:
     @staticmethod
     def of(file: str, numbers: Sequence[int] | npt.NDArray[np.integer]) -> RowOrigins:
         """Build the locations of one file's rows."""
-        array = np.arange(numbers.start, numbers.stop, numbers.step) if isinstance(numbers, range) else numbers
-        return RowOrigins((file,), np.zeros(len(numbers), _INDEX_DTYPE), np.asarray(array, _INDEX_DTYPE))
+        if isinstance(numbers, range):
+            numbers = np.arange(numbers.start, numbers.stop, numbers.step, _INDEX_DTYPE)
+        return RowOrigins((file,), np.zeros(len(numbers), _INDEX_DTYPE), np.asarray(numbers, _INDEX_DTYPE))
 
     @staticmethod
     def concatenate(parts: Sequence[RowOrigins]) -> RowOrigins:

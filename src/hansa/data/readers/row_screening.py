@@ -25,7 +25,7 @@ import numpy.typing as npt
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.raw import skips_features
-from hansa.data.readers.cells.typed import are_labels, blank_cells, take_cells
+from hansa.data.readers.cells.typed import DateCells, NumberCells, are_labels, blank_cells, take_cells
 from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.invalid_cells import (
     Mask,
@@ -45,7 +45,8 @@ from hansa.errors import DataError
 
 _log = logging.getLogger(__name__)
 
-
+_MAX_ORDINARY: Final = 1e14
+"""A smaller number fits into float32, and is no long integer."""
 _ACTIVE: Final[ContextVar[Screen | None]] = ContextVar("row screen", default=None)
 
 
@@ -175,7 +176,7 @@ def _screen_cells(table: RawTable, options: TableOptions, screen: Screen) -> Raw
     columns: dict[str, Sequence[str]] = {}
     for name, cells in table.columns.items():
         columns[name] = cells
-        if name in (*options.drop, *options.ids, options.party):
+        if name in (*options.drop, *options.ids, options.party) or _are_ordinary_values(name, cells, options):
             continue
 
         # Only a target's classes are numbered by what occurs; a rare value in another column affects no other row.
@@ -198,6 +199,15 @@ def _screen_cells(table: RawTable, options: TableOptions, screen: Screen) -> Raw
             columns[name] = blank_cells(cells, invalid)
 
     return replace(table, columns=columns)
+
+
+def _are_ordinary_values(name: str, cells: Sequence[str], options: TableOptions) -> bool:
+    """Return whether a typed column has no invalid cell for a query, judged without the cost of each cell's text."""
+    if name == options.target or options.is_categorical(name):
+        return False
+    if isinstance(cells, NumberCells) and name not in options.spelling.parse_dates:
+        return not (np.abs(cells.to_float64()) >= _MAX_ORDINARY).any()
+    return isinstance(cells, DateCells)
 
 
 def _holds_mostly_long_integers(cells: Sequence[str]) -> bool:

@@ -47,6 +47,7 @@ def parse_table_options(
     exposure: str = "",
     person: str = "",
     columns: str | Mapping[str, Any] = "",
+    tables: Mapping[str, Any] | None = None,
     study: Study | Mapping[str, Any] | None = None,
 ) -> TableOptions:
     """Parse the options that define how a table becomes a dataset.
@@ -88,6 +89,8 @@ def parse_table_options(
             random split keeps their rows together. It is not a feature, and no query can read it.
         columns: a mapping from agreed column names to SQL expressions or recodings of the file's columns, or its JSON text.
             Only these columns are visible, and the options above that give columns a role use their names.
+        tables: further tables with the same persons, from which a plan's variables can take values. Each name has a
+            source, or a mapping with ``source`` and any of ``person``, ``options`` and ``columns``.
         study: a plan's cohort, variables, target and features, as ``plan.study``. A run sets this option itself.
     """
     return TableOptions(
@@ -113,7 +116,15 @@ def parse_table_options(
         person=_parse_column("person", person),
         columns=parse_mapping(columns),
         study=_parse_study(study),
+        tables=_open_linked_tables(tables, person) if tables else (),
     )
+
+
+def _open_linked_tables(tables: Mapping[str, Any], person: str) -> tuple[Any, ...]:
+    from hansa.data.readers.linked.source import LinkedSource  # it calls the sources, which import this module
+    from hansa.data.site.linked_tables import normalize_tables
+
+    return tuple(LinkedSource(name, entry, person) for name, entry in normalize_tables(tables, person).items())
 
 
 def _parse_study(study: Study | Mapping[str, Any] | None) -> Study:

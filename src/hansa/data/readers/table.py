@@ -70,6 +70,13 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
 def prepare(table: RawTable, options: TableOptions, held_out: int) -> tuple[RawTable, TableOptions]:
     """Return a source's table with its columns spelled and ordered for the run, and the options that parse it."""
     table, options = attach_evidence(table, options)
+
+    # The sites compare the units of linked columns together with those of the main table.
+    linked_units = {name: unit for source in options.tables for name, unit in source.units.items()}
+    if linked_units:
+        layouts = [replace(layout, units={**layout.units, **linked_units}) for layout in table.layouts]
+        table = replace(table, layouts=layouts)
+
     return order_and_digest(table, options, held_out), options
 
 

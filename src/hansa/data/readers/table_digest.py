@@ -66,7 +66,8 @@ def order_and_digest(table: RawTable, options: TableOptions, held_out: int) -> R
 
     names = sort_columns(list(table.columns), tables.order)
     tables.columns = tuple(names)
-    tables.digests.append(_digest_table(table, options, held_out))
+    linked = sorted(f" {source.name}={source.digest}" for source in options.tables)
+    tables.digests.append(digest_table(table, options, held_out) + "".join(linked))
     return replace(table, columns={name: table.columns[name] for name in names})
 
 
@@ -81,7 +82,7 @@ def sort_columns(names: Sequence[str], order: Sequence[str]) -> list[str]:
     return sorted(names, key=lambda name: exact.get(name, folded.get(name.lower(), len(order))))
 
 
-def _digest_table(table: RawTable, options: TableOptions, held_out: int) -> str:
+def digest_table(table: RawTable, options: TableOptions, held_out: int) -> str:
     """Return the digest of the columns that a run can read, and of the way in which the rows are divided among files."""
     columns = {}
     for name, cells in table.columns.items():

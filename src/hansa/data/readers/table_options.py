@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import final
+from typing import Any, final
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.schema import ASIDE
@@ -43,6 +43,7 @@ class TableOptions:
         person: the column that identifies each row's person; see :mod:`hansa.data.readers.persons`. It is added to ``drop``.
         columns: the site's column mapping; see :mod:`hansa.data.readers.derived.mapping`.
         study: a plan's cohort and variables; see :mod:`hansa.data.readers.derived.study_table`.
+        tables: a :class:`~hansa.data.readers.linked.source.LinkedSource` for each linked table.
         inputs: the columns that expressions read, by which a reader recognizes the header and the sheet.
     """
 
@@ -69,6 +70,7 @@ class TableOptions:
     columns: tuple[Definition, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
     study: Study = field(default=Study(), kw_only=True, metadata={ASIDE: True})
     inputs: tuple[str, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
+    tables: tuple[Any, ...] = field(default=(), kw_only=True, repr=False, compare=False, metadata={ASIDE: True})
     encoded: frozenset[str] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:

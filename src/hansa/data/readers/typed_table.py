@@ -25,7 +25,7 @@ from hansa.data.readers.persons import number_persons
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
-from hansa.data.readers.value_format import NUMERIC_MISSING
+from hansa.data.readers.value_format import NUMERIC_MISSING, ValueFormat
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError
 
@@ -70,6 +70,7 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
         outcomes=frozenset({options.event, options.exposure} - {""}),
         omitted=hidden,
     )
+    typed.linked = {source.name: source.link(table, options) for source in options.tables}
     return typed.with_persons(number_persons(table, options)) if options.person else typed
 
 
@@ -108,6 +109,11 @@ def _read_as_float32(read: Callable[[], Column]) -> Column:
 
 def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> Column:
     """Parse a column when a query first reads it."""
+    are_integers = isinstance(cells, NumberCells) and cells.values.dtype == np.int64
+    if are_integers and options.spelling == ValueFormat() and not options.is_categorical(name):
+        assert isinstance(cells, NumberCells)
+        return Column("integer", cells.values, ~cells.absent)
+
     try:
         column = _convert(_read(name, cells, origins, options), cells)
     except DataError:
@@ -186,7 +192,7 @@ def _exceeds_float64(column: column_source.Column) -> bool:
     """Return whether a column reaches 2^53, from where float64 cannot represent every integer."""
     if column.numbers is None:
         return False
-    largest = np.fmax.reduce(np.abs(column.numbers), initial=0)  # fmax ignores NaN
+    largest = max(np.fmax.reduce(column.numbers, initial=0), -np.fmin.reduce(column.numbers, initial=0))  # without NaN
     return bool(largest >= 2**53)
 
 

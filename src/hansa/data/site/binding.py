@@ -57,6 +57,8 @@ class Binding:
             a running run; ``"continue"`` uses the new rows, and records that.
         columns: the mapping from the consortium's column names to expressions over this table's. Only these columns are
             visible. It becomes the option of that name, which only tables have.
+        tables: further tables that share the ``person`` column, by name. Each is a source, or a table with ``source`` and
+            any of ``person``, ``options`` and ``columns``. It becomes the option of that name.
         study: the study of the run that reads the data. It is no setting; :meth:`for_request` sets it.
 
     Raises:
@@ -80,6 +82,7 @@ class Binding:
     version: str = field(default="", kw_only=True)
     on_change: Literal["withdraw", "continue"] = field(default="withdraw", kw_only=True)
     columns: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    tables: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     study: Study = field(default=Study(), kw_only=True, metadata={schema.ASIDE: True})
 
     def __post_init__(self) -> None:
@@ -127,6 +130,18 @@ class Binding:
             self._pass_person_to_source()
         if self.columns or isinstance(self.options.get("columns"), Mapping):
             self._pass_columns_to_source()
+        if self.tables or (is_table and self.options.get("tables")):
+            self._pass_tables_to_source()
+
+    def _pass_tables_to_source(self) -> None:
+        from hansa.data.site.linked_tables import normalize_tables  # few bindings need it
+
+        if self.tables and "tables" in self.options:
+            raise DataError("tables and options.tables are both set; remove one")
+
+        tables = normalize_tables(self.tables or self.options["tables"], self.source_options.get("person"))
+        object.__setattr__(self, "options", {**self.options, "tables": tables})
+        object.__setattr__(self, "tables", {})
 
     def _pass_columns_to_source(self) -> None:
         """Move the mapping to the source's options, as JSON text, because a message would sort the keys of a table."""
@@ -165,6 +180,13 @@ class Binding:
     def source_options(self) -> dict[str, Any]:
         """The source's options, from its query string and from ``options``."""
         return Address(self.source, self.options).all_options
+
+    @property
+    def linked(self) -> dict[str, Binding]:
+        """The source and the options of each linked table."""
+        is_table = self.source.partition(":")[0] in TABLE_SCHEMES  # otherwise the option belongs to the user's own code
+        tables = self.options.get("tables") if is_table else None
+        return {name: Binding(**entry) for name, entry in (tables or {}).items()}
 
     @property
     def target(self) -> str:

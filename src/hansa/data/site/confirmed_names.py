@@ -6,6 +6,7 @@ no heuristic can rule that out. So a name is published only on the strength of s
 - ``publish = ["age", "sex"]`` confirms these names, besides the target and the IDs that the binding names.
 - ``publish = "sha256:..."`` confirms exactly one header, whose digest ``hansa doctor`` prints beside its names.
 - ``publish = true`` confirms the line in which the binding's options name a column, since that line is then the header.
+  Linked tables confirm each other's headers, because the columns that the binding names as their keys must match.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from hansa.core.table import Table
+from hansa.core.table.table import LINKED_ROWS
 from hansa.data.readers.detection.categories import fold
 from hansa.errors import DataError
 
@@ -41,10 +43,11 @@ def select_confirmed(
         return list(names) if publish == digest_names(names) else []
 
     if isinstance(publish, bool):
-        is_header_known = bool(options.get("header")) or _names_header(table, options)
+        is_header_known = bool(options.get("header") or table.linked) or _names_header(table, options)
         return list(names) if is_header_known else []
 
     listed = {*map(fold, publish), *_list_named(options, ("target", "ids"))}
+    listed |= {f"{name.partition('.')[0]}.{LINKED_ROWS}" for name in listed if "." in name}
     return [name for name in names if fold(name) in listed]
 
 

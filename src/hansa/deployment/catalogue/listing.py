@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from hansa.core.escaping import printable
 from hansa.core.table.run_schema import MAX_DESCRIPTION_CHARS
+from hansa.core.table.table import LINKED_ROWS
 from hansa.deployment.wire.catalogue import MAX_LABEL_CHARS, ColumnEntry, DatasetEntry, NodeEntry
 from hansa.presentation.templating import render_page
 
@@ -59,7 +60,10 @@ def _describe_column(column: ColumnEntry, dataset: DatasetEntry) -> str:
         return "id"
 
     description: str = column.type
-    if column.role != "feature":
+    rows_entry = f"{column.name.partition('.')[0]}.{LINKED_ROWS}"
+    if column.role == "outcome" and any(other.name == rows_entry for other in dataset.columns):
+        description += " (linked)"
+    elif column.role != "feature":
         description += f" ({column.role})"
     if column.role == "target" and dataset.classes:
         description += f": {', '.join(dataset.classes)}"

@@ -164,6 +164,8 @@ def _digest_settings(binding: Binding) -> str:
         options = Binding(source, options=binding.options if setting == "source" else {}).source_options
         if source.partition(":")[0] in TABLE_SCHEMES:
             options = {key: value for key, value in options.items() if not _is_path(key, value)}
+        if setting == "source" and binding.linked:
+            options["tables"] = {name: _digest_settings(linked) for name, linked in binding.linked.items()}
         settings[setting] = schema.write(options)
 
     return sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()

@@ -167,6 +167,7 @@ def list_secrets(settings: HubSettings | NodeSettings) -> list[str]:
     sources = [
         source for binding in settings.data.values() for source in (binding.source, binding.train, binding.public)
     ]
+    sources += [linked.source for binding in settings.data.values() for linked in binding.linked.values()]
     variables = [*list_variables(sources), settings.notifications.secret_variable, settings.oidc.client_secret_variable]
     if isinstance(settings, NodeSettings):
         variables.append(settings.gateway.token_secret_variable)

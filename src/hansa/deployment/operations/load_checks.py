@@ -19,12 +19,14 @@ from hansa.config import registry
 from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.core.examples import LocalData, Shard
 from hansa.core.plurals import format_count
+from hansa.core.table.table import LinkedTable
 from hansa.data.readers.detection.identifiers import describe_identifiers
 from hansa.data.site.binding import Binding
 from hansa.data.site.request import DataRequest
 from hansa.deployment.worker.data import binding, loading
+from hansa.deployment.worker.data.read_warnings import collect_warnings
 from hansa.deployment.worker.review.mapping_check import Finding, check_mapping
-from hansa.errors import HansaError, nearest
+from hansa.errors import HansaError, join_names, nearest
 
 IMPORT_TIMEOUT: Final = 120.0
 """Timeout for importing one object, in seconds."""
@@ -118,8 +120,8 @@ def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
     return _success(f"{len(train):,} training and {format_count(len(test), 'test example')} of {features}")
 
 
-def _find_identifiers(table: Mapping[str, Any]) -> list[Finding]:
-    """Return a warning if a node's binding offers a likely identifier, whether or not a model could train on it."""
+def _inspect_tables(table: Mapping[str, Any]) -> list[Finding]:
+    """Warn if a node's binding offers a likely identifier, and check its linked tables, which loading does not read."""
     try:
         bound = binding.read(table)
         if bound.source.partition(":")[0] not in TABLE_SCHEMES:
@@ -129,7 +131,26 @@ def _find_identifiers(table: Mapping[str, Any]) -> list[Finding]:
         return []  # loading has reported it
 
     warning = "" if offered is None else describe_identifiers(offered)
-    return [("warning", warning)] if warning else []
+    findings: list[Finding] = [("warning", warning)] if warning else []
+    if offered is not None:
+        findings += [finding for name, linked in offered.linked.items() for finding in _check_linked(name, linked)]
+    return findings
+
+
+def _check_linked(name: str, linked: LinkedTable) -> list[Finding]:
+    try:
+        with collect_warnings() as warnings:
+            rows = linked.read(None)
+            identifiers = describe_identifiers(rows)
+    except HansaError as error:
+        return [("problem", _to_one_line(error))]
+
+    if identifiers:
+        warnings.append(f"in the linked table '{name}', {identifiers}")
+    description = f"the linked table '{name}' has {format_count(len(rows), 'row')} of {join_names(rows.names)}"
+    findings: list[Finding] = [("ok", description)]
+    findings += [("warning", warning) for warning in warnings]
+    return findings
 
 
 def _leaves_target_to_plans(bound: Binding) -> bool:
@@ -235,7 +256,7 @@ def _main() -> None:
     else:
         result = _load(request["binding"], request["is_node"])
         if request["is_node"]:
-            result = result._replace(findings=_find_identifiers(request["binding"]))
+            result = result._replace(findings=_inspect_tables(request["binding"]))
     print(json.dumps(result._asdict()))  # noqa: T201
 
 

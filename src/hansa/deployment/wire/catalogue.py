@@ -33,7 +33,8 @@ class ColumnEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
         name: the column's name.
         type: "number", "boolean", "category" (strings that have numeric codes), "string", "date", or "unknown" for an
             ID or a column that cannot be parsed.
-        role: "feature", "target", "outcome" (the event or exposure beside the target) or "id".
+        role: "feature", "target", "outcome" (the event or exposure beside the target, or a linked table's column
+            as TABLE.COLUMN) or "id".
         categories: its categories or classes, if the owner shares them. Omitted before protocol 3.
     """
 

@@ -173,6 +173,11 @@ class DateCells(TypedCells):
 
     def to_days(self) -> Array:
         """Return float64 days since 1970-01-01, with NaN for missing values."""
+        if self.values.dtype == "datetime64[D]":
+            days = self.values.view(np.int64).astype(np.float64)
+            days[np.isnat(self.values)] = np.nan
+            return days
+
         # The same operations as for a date in text, so that both give the same bits.
         microseconds = self.values.astype("datetime64[us]").view(np.int64)
         return np.where(np.isnat(self.values), np.nan, microseconds / 1e6 / 86400)

@@ -182,6 +182,7 @@ def _adapt_options(options: TableOptions, study_table: RawTable, extended: Table
     return replace(
         options,
         study=Study(),
+        tables=(),
         target=target,
         drop=(),
         encode=tuple(name for name in options.encode if name in file_columns),

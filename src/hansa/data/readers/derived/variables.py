@@ -36,6 +36,8 @@ def get_source_options(options: TableOptions) -> TableOptions:
 
 def record_variables(study: Study, features: Collection[str], source_options: TableOptions) -> dict[str, Any]:
     """Return the recipe's entry from which :func:`derive_new_rows` computes the variables that the features need."""
+    # New rows come without linked tables, so they must have the variables from those as columns.
+    study = replace(study, variables=tuple(variable for variable in study.variables if not variable.link))
     variables = study.trace_variables(features)
     if not variables:
         return {}

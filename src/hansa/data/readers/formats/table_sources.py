@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
+
+import numpy as np
 
 from hansa.config import schema
 from hansa.config.source_strings import is_connection_string, redact
@@ -28,6 +32,20 @@ from hansa.data.readers.table import build
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
+
+_RawTables = list[tuple[list[RawTable], TableOptions]]
+_COLLECTED: Final[ContextVar[_RawTables | None]] = ContextVar("raw tables", default=None)
+
+
+@contextmanager
+def collect_raw_tables() -> Iterator[_RawTables]:
+    """Collect the unmapped tables that a source reads in this context, with its options. It then builds no examples."""
+    collected: _RawTables = []
+    token = _COLLECTED.set(collected)
+    try:
+        yield collected
+    finally:
+        _COLLECTED.reset(token)
 
 
 @takes_table_options
@@ -285,6 +303,11 @@ def _build(
 
     Each step replaces the entries of the lists, which frees the memory of the tables as they were read.
     """
+    collected = _COLLECTED.get()
+    if collected is not None:
+        collected.append((tables, options))
+        return Dataset(np.zeros((1, 0), np.float32), np.zeros((1, 0), np.float32))
+
     if options.columns:
         tables[:] = [apply_mapping(table, options) for table in tables]
         test_tables[:] = [apply_mapping(table, options) for table in test_tables]

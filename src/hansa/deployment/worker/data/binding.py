@@ -127,6 +127,10 @@ def resolve_paths(binding: Binding, folder: Path) -> Binding:
         return replace(binding, source=resolve_lazy_source(binding.source, folder), options=resolved)
 
     options = dict(binding.options)
+    if binding.linked:
+        linked = {name: resolve_paths(table, folder) for name, table in binding.linked.items()}
+        options["tables"] = {name: {"source": table.source, "options": table.options} for name, table in linked.items()}
+
     prefix, path = split_path(scheme, rest)
     if path:
         rest = prefix + _resolve_path(path, folder)
@@ -206,6 +210,8 @@ def _list_patterns(binding: Binding) -> list[tuple[str, str]]:
     for source in (binding.train, binding.public):
         if source:
             patterns += _list_patterns(Binding(source))
+    for linked in binding.linked.values():
+        patterns += _list_patterns(linked)
 
     if scheme in TABLE_SCHEMES:
         option_paths = [binding.options.get(key) for key in FILE_OPTIONS]

@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping
 from typing import Any, Final
 
-from hansa.config.source_strings import list_variables
+from hansa.config.source_strings import list_linked_sources, list_variables
 
 CONNECTIONS: Final = "@connections"
 """The entry of a serialized binding that holds its connection strings, by variable."""
@@ -24,4 +24,5 @@ def add_connections(table: Mapping[str, Any]) -> dict[str, Any]:
 
 def list_sources(table: Mapping[str, Any]) -> list[str]:
     """Return the sources of a serialized binding."""
-    return [table[key] for key in ("source", "train", "public") if isinstance(table.get(key), str)]
+    own = [table[key] for key in ("source", "train", "public") if isinstance(table.get(key), str)]
+    return own + list_linked_sources(table.get("options"))

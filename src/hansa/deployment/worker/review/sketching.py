@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from hansa.core.disclosure.row_sets import ContentSketcher, RowSet
 from hansa.core.examples import Shard
-from hansa.core.expressions import Expression, evaluate
+from hansa.core.expressions import Expression, evaluate, select_column
 from hansa.core.expressions.tree import Call, walk
 from hansa.core.rng import mix_bits
 from hansa.core.study import Study, select_cohort
@@ -67,7 +67,8 @@ class _Site:
         self.table = table
         self.min_rows = min_rows
         self.sketcher = ContentSketcher(_hash_rows(table, table.names), table.persons)
-        self.digest = make_digest(self.sketcher.sketch(np.arange(len(table))))
+        linked = sorted((name, each.digest) for name, each in table.linked.items())
+        self.digest = make_digest(self.sketcher.sketch(np.arange(len(table))), *linked)
 
     def sketch_earlier(self, query: EarlierQuery) -> RunSketches:
         """Sketch each column of an earlier query in its cohort; none if the table no longer suits its definitions."""
@@ -172,8 +173,13 @@ class _Cohort:
                 if is_result or not isinstance(node, Call) or node.type != "boolean":
                     continue
 
-                condition = Expression.from_tree(node)
-                holds = _evaluate_condition(condition, table)
+                if variable.link and node is variable.expression.tree:
+                    condition = variable.expression
+                    holds = _evaluate_condition(select_column(variable.name), self._table)
+                else:
+                    condition = Expression.from_tree(node)
+                    holds = _evaluate_condition(condition, table)
+
                 for exceptions in (holds, ~holds):
                     if 0 < self._sketch_mask(has_value & exceptions)[0] < self._site.min_rows:
                         people, checksums = self._sketch_mask(has_value & ~exceptions)
@@ -183,7 +189,8 @@ class _Cohort:
         """Return the mask of the rows in which a variable is NULL, although none of its columns is."""
         is_blanked: Array = ~self._table[variable].valid
         for name in self._study.trace_columns([variable]):
-            is_blanked &= self._stored[self._stored.resolve(name)].valid
+            if self._stored.resolve(name) in self._stored:  # a linked column has no value for a main row
+                is_blanked &= self._stored[self._stored.resolve(name)].valid
         return is_blanked
 
     def _sketch_mask(self, mask: Array) -> tuple[int, bytes]:

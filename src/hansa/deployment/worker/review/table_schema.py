@@ -17,6 +17,7 @@ from hansa.config.plan_files import LAZY
 from hansa.config.source_strings import split_source
 from hansa.core.table import Table
 from hansa.core.table.run_schema import SHAREABLE
+from hansa.core.table.table import LINKED_ROWS
 from hansa.data import Dataset, codebook
 from hansa.data.forms import read_for_query
 from hansa.data.lazy.deferred import DeferredDataset
@@ -123,13 +124,24 @@ def _read_table(binding: Binding) -> Table | None:
         source = read_for_query(binding.source, None, lambda: load_party(binding.source, **binding.options))
         if isinstance(source, DeferredDataset) and source.in_memory:
             source = source.read()
-        return source.raw.get_table() if isinstance(source, Dataset) and source.has_table else None
+        if not isinstance(source, Dataset) or not source.has_table:
+            return None
+
+        table = source.raw.get_table()
+        for linked in table.linked.values():
+            linked.read(None)
+        return table
 
 
 def _list_usable_names(table: Table) -> list[str]:
     """Return the names of the ID columns, and then of the columns that a plan can read."""
     readable = [name for name in table.names if name not in table.auxiliary and name != table.weight]
-    return [*table.ids, *readable]
+    linked = [
+        f"{name}.{column}"
+        for name, each in sorted(table.linked.items())
+        for column in (LINKED_ROWS, *each.read(None).names)
+    ]
+    return [*table.ids, *readable, *linked]
 
 
 def _select_confirmed(binding: Binding, table: Table) -> list[str]:
@@ -143,6 +155,10 @@ def _select_confirmed(binding: Binding, table: Table) -> list[str]:
 def _describe_column(table: Table, name: str) -> ColumnEntry:
     if name in table.ids:
         return ColumnEntry(name, "unknown", "id")
+    if name not in table:  # hubs of 0.4.0 know no other role for a column that plans can read, but that is no feature
+        linked, _, column = name.partition(".")
+        column_type = "number" if column == LINKED_ROWS else _find_type(table.linked[linked].read(None), column)
+        return ColumnEntry(name, column_type, "outcome")
     return ColumnEntry(name, _find_type(table, name), _find_role(table, name))
 
 

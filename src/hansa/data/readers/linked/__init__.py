@@ -1,0 +1,1 @@
+"""The further tables of a site, which share the person column with its main table."""

@@ -1,0 +1,223 @@
+"""Reads a linked table with the readers, the mapping and the screening of any other table.
+
+A linked table can be far larger than the main one, and many plans do not use it. So its files are only hashed for the data
+version. They are parsed when a variable needs them, and must not have changed in between.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, final
+
+import numpy as np
+
+from hansa.config.file_patterns import iter_folder
+from hansa.config.source_strings import split_source
+from hansa.core.disclosure.tallies import UNIDENTIFIED
+from hansa.core.study.definitions import fold_name
+from hansa.core.table import Column, Table
+from hansa.core.tensor import Array
+from hansa.data.option_values import parse_list, parse_mapping
+from hansa.data.raw import Address
+from hansa.data.readers.cells.typed import NumberCells
+from hansa.data.readers.derived.mapping import apply_mapping, get_mapped_options
+from hansa.data.readers.detection.names import align_columns, match_columns
+from hansa.data.readers.formats.files import detect_scheme, expand_glob
+from hansa.data.readers.formats.parquet import ParquetTable
+from hansa.data.readers.formats.table_sources import collect_raw_tables
+from hansa.data.readers.linked.keys import Keys, match_keys, read_keys, report_defect
+from hansa.data.readers.persons import list_markers
+from hansa.data.readers.raw_table import RawTable, concatenate_tables
+from hansa.data.readers.row_screening import is_screening, screen_cells, screen_rows
+from hansa.data.readers.table import check_options
+from hansa.data.readers.table_digest import digest_table
+from hansa.data.readers.table_evidence import attach_evidence, list_named_columns
+from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.typed_table import build_typed_table
+from hansa.data.sources import load
+from hansa.errors import DataError
+
+
+@final
+class LinkedSource:
+    """One entry of the option ``tables``, as :func:`~hansa.data.site.linked_tables.normalize_tables` returns it.
+
+    ``person`` is the main table's person column, which is also the default for this table's.
+    """
+
+    def __init__(self, name: str, entry: Mapping[str, Any], person: str) -> None:
+        self.name = name
+        self.dp_unit = "example" if is_screening() else ""  # the table may be read after that context has ended
+        self._address = Address(entry["source"], entry["options"])
+        self._person = str(self._address.all_options.get("person", person))
+        self._mapping = parse_mapping(self._address.all_options.get("columns", ""))
+        self._hashed_files: list[tuple[object, ...]] | None = None
+
+    @property
+    def units(self) -> dict[str, str]:
+        """The units that the mapping states, by the columns' qualified names."""
+        return {f"{self.name}.{column.name}": column.unit for column in self._mapping if column.unit}
+
+    def link(self, main: RawTable, options: TableOptions) -> JoinedTable:
+        """Return this table as the variables of a main table read it."""
+        return JoinedTable(self, main, options)
+
+    @cached_property
+    def digest(self) -> str:
+        """The digest of the files' bytes, or of the cells of a database or a data frame."""
+        if not self._paths:
+            return digest_table(*self._whole, held_out=0)
+
+        self._hashed_files = self._stat_files()
+        digests = []
+        for path in self._list_files():
+            partition_keys = [folder for folder in path.parent.parts if "=" in folder]
+            with path.open("rb") as file:
+                digests.append([partition_keys, hashlib.file_digest(file, "blake2b").hexdigest()])
+        return hashlib.sha256(json.dumps(digests).encode()).hexdigest()
+
+    def read(self, columns: Collection[str] | None) -> tuple[Table, Keys, bool]:
+        """Return the typed table, its keys, and whether it has the values of all columns, and not only of ``columns``."""
+        is_whole = columns is None or not self._can_read_only(columns)
+        table, options = self._whole if is_whole else self._read_cells(columns)
+
+        place = f"column '{options.person}' of the linked table '{self.name}'"
+        keys = read_keys(table.columns[options.person], list_markers(options), place)
+
+        # The person column stays in `drop`, which hides it.
+        table, options = attach_evidence(screen_cells(table, options), replace(options, person=""))
+        return build_typed_table(table, options, {}), keys, is_whole
+
+    def _can_read_only(self, columns: Collection[str]) -> bool:
+        """Return whether the reader may be given these names. A plan's could otherwise choose a header, or a pandas index."""
+        if self._mapping or not self._paths or any(detect_scheme(path, "csv") != "parquet" for path in self._paths):
+            return False
+
+        hidden = set(map(fold_name, parse_list(self._address.all_options.get("drop", ()))))
+        stored = [set(map(fold_name, ParquetTable(path, index_levels=()).names)) for path in self._paths]
+        return set(columns) <= set.intersection(*stored) - hidden
+
+    @cached_property
+    def _whole(self) -> tuple[RawTable, TableOptions]:
+        return self._read_cells(None)
+
+    def _read_cells(self, columns: Collection[str] | None) -> tuple[RawTable, TableOptions]:
+        source, settings = self._address
+        if "person" not in self._address.all_options:
+            settings = {**settings, "person": self._person}
+
+        try:
+            with collect_raw_tables() as collected:
+                load(source, **{**settings, "columns": self._select_mapping(columns)})
+            tables, options = collected.pop()
+
+            if self._mapping:
+                tables = [_map_columns(table, options) for table in tables]
+                options = get_mapped_options(options)
+            table = concatenate_tables(align_columns(tables, list_named_columns(options)))
+            check_options(table, options, table.files[0])
+        except DataError as error:
+            raise DataError(f"the linked table '{self.name}': {error}") from None
+
+        if self._hashed_files not in (None, self._stat_files()):
+            raise DataError(f"the linked table '{self.name}' changed while it was read; try again")
+        return table, options
+
+    def _select_mapping(self, columns: Collection[str] | None) -> dict[str, Any]:
+        """Return the option ``columns``. Without the owner's mapping, it only tells the Parquet reader what to skip."""
+        mapping = {column.name: column.written for column in self._mapping}
+        if not mapping and columns is not None:
+            return {f"input {index}": {"from": name} for index, name in enumerate([self._person, *sorted(columns)])}
+
+        if mapping and fold_name(self._person) not in map(fold_name, mapping):
+            mapping[self._person] = {"from": self._person}
+        return mapping
+
+    @property
+    def _paths(self) -> list[Path]:
+        """The table's files or Parquet folders; none for a database or a data frame."""
+        if not isinstance(self._address.source, str):
+            return []
+        scheme, location, _ = split_source(self._address.source)
+        return [] if scheme == "sql" else expand_glob(location, scheme)
+
+    def _list_files(self) -> list[Path]:
+        files = [file for path in self._paths for file in (iter_folder(path) if path.is_dir() else [path])]
+        catalog = self._address.all_options.get("catalog")
+        return [*files, Path(catalog)] if catalog else files
+
+    def _stat_files(self) -> list[tuple[object, ...]]:
+        statuses = map(Path.stat, self._list_files())
+        return [(status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns) for status in statuses]
+
+
+def _map_columns(table: RawTable, options: TableOptions) -> RawTable:
+    """Apply the mapping, but let a renamed key of numbers bypass it, which would turn each of them into text."""
+    key = next(column for column in options.columns if fold_name(column.name) == fold_name(options.person))
+    others = tuple(column for column in options.columns if column is not key)
+
+    cells = match_columns(table, key.expression.columns).columns.get(key.expression.column or "")
+    if not others or key.expression.column is None or not isinstance(cells, NumberCells):
+        return apply_mapping(table, options)
+
+    mapped = apply_mapping(table, replace(options, columns=others))
+    return replace(mapped, columns={**mapped.columns, key.name: cells})
+
+
+@final
+class JoinedTable:
+    """Implements :class:`~hansa.core.table.table.LinkedTable` for a source, and a main table with its options."""
+
+    def __init__(self, source: LinkedSource, main: RawTable, options: TableOptions) -> None:
+        self.results: dict[object, Column] = {}
+        self.main_persons: Array = np.zeros(0, np.int32)
+
+        self._source = source
+        self._main_cells = main.columns[options.person]
+        self._main_markers = list_markers(options)
+        self._main_place = f"column '{options.person}' of the main table"
+
+        self._place = ""
+        self._table: Table | None = None
+        self._columns_read: set[str] = set()
+        self._is_whole = False
+
+    @property
+    def digest(self) -> str:
+        return self._source.digest
+
+    def read(self, columns: Collection[str] | None) -> Table:
+        needed = None if columns is None else self._columns_read | set(map(fold_name, columns))
+        if self._table is not None and (self._is_whole or needed == self._columns_read):
+            return self._table
+
+        with screen_rows(self._source.dp_unit):
+            table, keys, is_whole = self._source.read(needed)
+            main_keys = read_keys(self._main_cells, self._main_markers, self._main_place)
+            self.main_persons, persons = match_keys(main_keys, keys)
+
+        self._place = keys.place
+        self._columns_read = needed or set()
+        self._is_whole = is_whole
+        self._table = table.with_persons(persons)
+        return self._table
+
+    def require_single_rows(self) -> Array:
+        persons = self.read(()).persons
+        assert persons is not None
+        is_repeated = (np.bincount(persons) > 1)[persons] & (persons != UNIDENTIFIED)
+
+        if is_repeated.any():
+            person = self._main_cells[int(np.argmax(self.main_persons == persons[is_repeated][0]))]
+            problem = (
+                f"{self._place} has duplicates, such as '{person}', but a variable without take expects one row for each"
+                " person; remove them, or set take in the plan"
+            )
+            with screen_rows(self._source.dp_unit):
+                report_defect(problem, "the variable is missing for those people")
+        return np.where(is_repeated, UNIDENTIFIED, persons)

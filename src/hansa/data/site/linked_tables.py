@@ -1,0 +1,77 @@
+"""The setting ``tables``, with which an owner links further tables to a site's main table by its person column."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact, split_source
+from hansa.data.option_values import parse_mapping
+from hansa.data.raw import Address
+from hansa.errors import DataError, nearest
+
+_KEYS: Final = ("source", "person", "options", "columns")
+_MAIN_OPTIONS: Final = (
+    "target", "party", "missing", "categories", "drop_first", "codebook", "codebook_mismatch", "threshold", "task",
+    "standardize", "split_by", "weight", "event", "event_value", "exposure", "study", "tables", "test",
+)  # fmt: skip
+"""The options that describe examples, which only the rows of the main table become."""
+
+
+def normalize_tables(tables: object, person: object) -> dict[str, dict[str, Any]]:
+    """Return each table as its ``source`` and ``options``, given the main table's person column.
+
+    >>> normalize_tables({"Labs": "labs.csv"}, "patient")
+    {'labs': {'source': 'csv:labs.csv', 'options': {}}}
+
+    Raises:
+        DataError: the setting is invalid.
+    """
+    if not isinstance(tables, Mapping):
+        raise DataError('tables must give each linked table a name and a source, as in tables.labs = "csv:labs.csv"')
+    if not person:
+        raise DataError("tables are linked by the person column; set person to its name")
+
+    normalized = {}
+    for name, written in tables.items():
+        if not (isinstance(name, str) and name.isascii() and name.isidentifier()) or name.lower() in normalized:
+            raise DataError(f"tables.{name}: each table needs a name of its own, of letters, digits and underscores")
+        try:
+            normalized[name.lower()] = _normalize_entry(
+                written if isinstance(written, Mapping) else {"source": written}
+            )
+        except DataError as error:
+            raise DataError(f"tables.{name}: {error}") from None
+    return normalized
+
+
+def _normalize_entry(entry: Mapping[str, Any]) -> dict[str, Any]:
+    for key in entry:
+        if key not in _KEYS:
+            raise DataError(
+                f"there is no setting '{key}', and those of a source go under options; {nearest(key, _KEYS)}"
+            )
+    if not isinstance(entry.get("options", {}), Mapping):
+        raise DataError('options must be a table, such as { drop = "name" }')
+
+    source = entry.get("source", "")
+    if isinstance(source, Path) or not hasattr(source, "columns"):  # a data frame stays as it is
+        source = add_scheme(str(source))
+        if split_source(source)[0] not in TABLE_SCHEMES:
+            raise DataError(f"source must be a table ({', '.join(TABLE_SCHEMES)}), not {redact(source)!r}")
+
+    options = dict(entry.get("options", {}))
+    for key in ("person", "columns"):
+        if key in entry and options.setdefault(key, entry[key]) != entry[key]:
+            raise DataError(f"{key} and options.{key} are both set; remove one")
+    for option in Address(source, options).all_options:
+        if option in _MAIN_OPTIONS:
+            raise DataError(f"the option {option} applies only to the main table; remove it")
+
+    # A message would sort the keys of a mapping, but their order is that of a recoding's labels.
+    parse_mapping(options.get("columns", ""))
+    if isinstance(options.get("columns"), Mapping):
+        options["columns"] = json.dumps(options["columns"], ensure_ascii=False, default=str)
+    return {"source": source, "options": options}
