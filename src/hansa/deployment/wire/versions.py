@@ -203,6 +203,8 @@ def _uses_tags(plan: Described, prefixes: tuple[str, ...]) -> bool:
 
 def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
+    if required == _PROTOCOL_OF_0_5 and plan.summary.definitions is not None:
+        return "a plan with linked tables", "0.5.0"
     if plan.summary.terms.has_devices:
         return "a fleet of devices", "0.4.0"
     if plan.driver:
