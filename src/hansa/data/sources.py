@@ -88,7 +88,7 @@ def load(source: object, **options: Any) -> Dataset:
     if is_frame(source) or isinstance(source, Mapping):
         _require_options("a data frame", parquet, options)
         with report_memory_error("the data frame"):
-            return _remember_source(parquet(source, **options), source, options)
+            return _remember_source(parquet(source, **_open_linked_tables(options)), source, options)
 
     if callable(source):
         return _to_dataset(source(**options), getattr(source, "__name__", "callable"))
@@ -129,9 +129,24 @@ def _load_source_string(source: str, options: Mapping[str, Any]) -> Any:
 
     function: Source = registry.find("sources", scheme)
     _require_options(f"source '{scheme}'", function, merged_options)
+    if scheme in TABLE_SCHEMES:
+        merged_options = _open_linked_tables(merged_options)
     with report_memory_error(redact(f"{scheme}:{rest}")):
         loaded = function(rest, **merged_options)
     return _remember_source(loaded, source, options) if scheme in TABLE_SCHEMES else loaded
+
+
+def _open_linked_tables(options: dict[str, Any]) -> dict[str, Any]:
+    """Return a table's options with a reader in place of each entry of ``tables``."""
+    if not options.get("tables"):
+        return options
+
+    from hansa.data.linked_tables import normalize_tables  # few sources need these modules
+    from hansa.data.readers.linked.source import LinkedSource
+
+    person = options.get("person", "")
+    entries = normalize_tables(options["tables"], person)
+    return {**options, "tables": {name: LinkedSource(name, entry, person, load) for name, entry in entries.items()}}
 
 
 def _remember_source(dataset: Dataset, source: object, options: Mapping[str, Any]) -> Dataset:

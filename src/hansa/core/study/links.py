@@ -14,17 +14,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 
 from hansa.core.expressions import Expression, parse_expression
 from hansa.core.expressions.tree import Call, Constant, Node
 from hansa.core.table.table import LINKED_ROWS
 from hansa.errors import ConfigError, nearest
-
-if TYPE_CHECKING:
-    from hansa.core.study.definitions import Definition, Note
 
 _NEEDED_KEYS: Final = {
     "first": ("time",),
@@ -161,18 +158,3 @@ def _parse_window(window: object) -> tuple[float, float]:
         case [int() | float() as low, int() | float() as high] if low <= high:
             return float(str(low + 0)), float(str(high + 0))  # unlike an integer, its text cannot overflow
     raise ConfigError(f"window must be a lower and an upper bound, such as [-365, 0] or [1, inf], not {window!r}")
-
-
-def check_variable_names(variables: Sequence[Definition], note: Note) -> None:
-    """Report the names that would mean two things to a policy, or to a model that is given the linked variables."""
-    prefixes = tuple(f"{variable.link.table}." for variable in variables if variable.link)
-    read_earlier: set[str] = set()
-    for variable in variables:
-        name = variable.name.strip().casefold()
-        if name.startswith(prefixes):
-            note(f"variables.{variable.name}", "such a name stands for a column of the linked table; rename it")
-
-        if variable.link is None:
-            read_earlier.update(column.casefold() for column in variable.expression.columns)
-        elif name in read_earlier:
-            note(f"variables.{variable.name}", "an earlier variable reads this name; define it first, or rename it")

@@ -137,10 +137,7 @@ def parse_study(settings: Mapping[str, Any], note: Note) -> Study:
             note(f"cohort.{criterion.name}", 'a criterion is a SQL condition in quotes, such as "age >= 18"')
 
     variables = parse_definitions(settings.get("variables", {}), "variables", note, max_entries=MAX_VARIABLES)
-    if any(variable.link for variable in variables):
-        from hansa.core.study.links import check_variable_names
-
-        check_variable_names(variables, note)
+    _check_linked_names(variables, note)
 
     target = settings.get("target", "")
     if not isinstance(target, str):
@@ -149,6 +146,21 @@ def parse_study(settings: Mapping[str, Any], note: Note) -> Study:
 
     features = _parse_features(settings.get("features", ()), target, note)
     return Study(cohort, variables, target, features)
+
+
+def _check_linked_names(variables: Sequence[Definition], note: Note) -> None:
+    """Report the names that would mean two things to a policy, or to a model that is given the linked variables."""
+    prefixes = tuple(f"{variable.link.table}." for variable in variables if variable.link)
+    read_earlier: set[str] = set()
+    for variable in variables:
+        name = fold_name(variable.name)
+        if name.startswith(prefixes):
+            note(f"variables.{variable.name}", "such a name stands for a column of the linked table; rename it")
+
+        if variable.link is None:
+            read_earlier.update(map(fold_name, variable.expression.columns))
+        elif name in read_earlier:
+            note(f"variables.{variable.name}", "an earlier variable reads this name; define it first, or rename it")
 
 
 def _parse_features(features: object, target: str, note: Note) -> tuple[str, ...]:

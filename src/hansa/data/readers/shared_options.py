@@ -12,7 +12,7 @@ from hansa.config.aliases import accepts_spellings_of
 from hansa.core.study import Study
 from hansa.data import codebook as codebooks
 from hansa.data.option_values import Names, parse_flag, parse_list, parse_mapping, parse_number
-from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.table_options import Linkable, TableOptions
 from hansa.data.readers.value_format import ValueFormat
 from hansa.errors import ConfigError, DataError
 
@@ -93,6 +93,10 @@ def parse_table_options(
             source, or a mapping with ``source`` and any of ``person``, ``options`` and ``columns``.
         study: a plan's cohort, variables, target and features, as ``plan.study``. A run sets this option itself.
     """
+    linked = tuple((tables or {}).values())
+    if not all(isinstance(source, Linkable) for source in linked):
+        raise DataError("only hs.data.load opens linked tables; pass the source and the option tables to it")
+
     return TableOptions(
         target=_parse_column("target", target),
         party=_parse_column("party", party),
@@ -116,15 +120,8 @@ def parse_table_options(
         person=_parse_column("person", person),
         columns=parse_mapping(columns),
         study=_parse_study(study),
-        tables=_open_linked_tables(tables, person) if tables else (),
+        tables=linked,
     )
-
-
-def _open_linked_tables(tables: Mapping[str, Any], person: str) -> tuple[Any, ...]:
-    from hansa.data.readers.linked.source import LinkedSource  # it calls the sources, which import this module
-    from hansa.data.site.linked_tables import normalize_tables
-
-    return tuple(LinkedSource(name, entry, person) for name, entry in normalize_tables(tables, person).items())
 
 
 def _parse_study(study: Study | Mapping[str, Any] | None) -> Study:

@@ -2,17 +2,36 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, final
+from typing import final
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.schema import ASIDE
 from hansa.config.spellings import renames_of
 from hansa.core.study import Definition, Study
+from hansa.core.table.table import LinkedTable
 from hansa.data.codebook import CodebookEntry
+from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.value_format import ValueFormat
 from hansa.data.train_test_split import get_split_column
+
+
+class Linkable(ABC):
+    """The source of a linked table, with its ``name``, and the ``units`` that it states by qualified column name."""
+
+    name: str
+    units: Mapping[str, str]
+
+    @abstractmethod
+    def link(self, main: RawTable, options: TableOptions) -> LinkedTable:
+        """Return the table as the variables of a main table read it."""
+
+    @property
+    @abstractmethod
+    def digest(self) -> str:
+        """A digest of its content."""
 
 
 @final
@@ -43,7 +62,7 @@ class TableOptions:
         person: the column that identifies each row's person; see :mod:`hansa.data.readers.persons`. It is added to ``drop``.
         columns: the site's column mapping; see :mod:`hansa.data.readers.derived.mapping`.
         study: a plan's cohort and variables; see :mod:`hansa.data.readers.derived.study_table`.
-        tables: a :class:`~hansa.data.readers.linked.source.LinkedSource` for each linked table.
+        tables: the linked tables; see :mod:`hansa.data.readers.linked.source`.
         inputs: the columns that expressions read, by which a reader recognizes the header and the sheet.
     """
 
@@ -70,7 +89,7 @@ class TableOptions:
     columns: tuple[Definition, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
     study: Study = field(default=Study(), kw_only=True, metadata={ASIDE: True})
     inputs: tuple[str, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
-    tables: tuple[Any, ...] = field(default=(), kw_only=True, repr=False, compare=False, metadata={ASIDE: True})
+    tables: tuple[Linkable, ...] = field(default=(), kw_only=True, repr=False, compare=False, metadata={ASIDE: True})
     encoded: frozenset[str] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:

@@ -134,7 +134,7 @@ class Binding:
             self._pass_tables_to_source()
 
     def _pass_tables_to_source(self) -> None:
-        from hansa.data.site.linked_tables import normalize_tables  # few bindings need it
+        from hansa.data.linked_tables import normalize_tables  # few bindings need it
 
         if self.tables and "tables" in self.options:
             raise DataError("tables and options.tables are both set; remove one")

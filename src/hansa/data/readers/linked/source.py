@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -37,34 +37,30 @@ from hansa.data.readers.row_screening import is_screening, screen_cells, screen_
 from hansa.data.readers.table import check_options
 from hansa.data.readers.table_digest import digest_table
 from hansa.data.readers.table_evidence import attach_evidence, list_named_columns
-from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.table_options import Linkable, TableOptions
 from hansa.data.readers.typed_table import build_typed_table
-from hansa.data.sources import load
 from hansa.errors import DataError
 
 
 @final
-class LinkedSource:
-    """One entry of the option ``tables``, as :func:`~hansa.data.site.linked_tables.normalize_tables` returns it.
+class LinkedSource(Linkable):
+    """One entry of the option ``tables``, as :func:`~hansa.data.linked_tables.normalize_tables` returns it.
 
-    ``person`` is the main table's person column, which is also the default for this table's.
+    ``person`` is the main table's person column, which is also the default for this table's. ``load`` is
+    :func:`hansa.data.load`.
     """
 
-    def __init__(self, name: str, entry: Mapping[str, Any], person: str) -> None:
+    def __init__(self, name: str, entry: Mapping[str, Any], person: str, load: Callable[..., object]) -> None:
+        self._load = load
         self.name = name
         self.dp_unit = "example" if is_screening() else ""  # the table may be read after that context has ended
         self._address = Address(entry["source"], entry["options"])
         self._person = str(self._address.all_options.get("person", person))
         self._mapping = parse_mapping(self._address.all_options.get("columns", ""))
         self._hashed_files: list[tuple[object, ...]] | None = None
-
-    @property
-    def units(self) -> dict[str, str]:
-        """The units that the mapping states, by the columns' qualified names."""
-        return {f"{self.name}.{column.name}": column.unit for column in self._mapping if column.unit}
+        self.units = {f"{self.name}.{column.name}": column.unit for column in self._mapping if column.unit}
 
     def link(self, main: RawTable, options: TableOptions) -> JoinedTable:
-        """Return this table as the variables of a main table read it."""
         return JoinedTable(self, main, options)
 
     @cached_property
@@ -113,7 +109,7 @@ class LinkedSource:
 
         try:
             with collect_raw_tables() as collected:
-                load(source, **{**settings, "columns": self._select_mapping(columns)})
+                self._load(source, **{**settings, "columns": self._select_mapping(columns)})
             tables, options = collected.pop()
 
             if self._mapping:
