@@ -47,7 +47,7 @@ def test_study_equals_the_pooled_regression(cohort):
     answer = hs.simulate(hs.Plan.load("study.toml")).raise_if_failed().results["server"]
 
     expected = logit("kidney_disease ~ age + hba1c + metformin", cohort).fit(disp=False)
-    assert list(answer["model"].to_pandas()["coefficient"]) == pytest.approx(list(expected.params), rel=1e-5)
+    assert list(answer.tables["model"]["coefficient"]) == pytest.approx(list(expected.params), rel=1e-5)
 
 
 def test_model_predicts_from_a_table_with_the_linked_variables(cohort, tmp_path):
@@ -56,6 +56,6 @@ def test_model_predicts_from_a_table_with_the_linked_variables(cohort, tmp_path)
     )
 
     run_python(tmp_path, "-m", "hansa", "simulate", "training.toml")
-    run_python(tmp_path, "-m", "hansa", "predict", "runs/kidney-risk-1", "new.csv", "--output", "predicted.csv")
+    run_python(tmp_path, "-m", "hansa", "predict", "runs/kidney-risk-1", "new.csv", "--out", "predicted.csv")
 
     assert (pd.read_csv("predicted.csv").prediction == cohort.kidney_disease).mean() > 0.7

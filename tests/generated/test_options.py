@@ -37,7 +37,7 @@ APPLIED_BY_SOURCE = """
     categories drop_first codebook codebook_mismatch threshold task standardize header delimiter encoding skiprows event_value x y scale
     shape n_features zero_based sheet value_labels catalog query query_file table split config test_split size channels
     normalize mean std augment transform test_transform classes corrupt tokenizer max_length text label prompt response
-    messages format ids person columns study
+    messages format ids person columns tables study
 """
 """Options that determine the examples before any component sees them. ``ids`` and ``person`` keep columns out of them."""
 CHECKED_AS = {"exposure": "weight", "x_test": "test", "y_test": "test"}
