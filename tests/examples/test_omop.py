@@ -47,7 +47,7 @@ def test_study_equals_the_pooled_regression(cohort):
     answer = hs.simulate(hs.Plan.load("study.toml")).raise_if_failed().results["server"]
 
     expected = logit("kidney_disease ~ age + hba1c + metformin", cohort).fit(disp=False)
-    assert list(answer.tables["model"]["coefficient"]) == pytest.approx(list(expected.params), rel=1e-5)
+    assert list(answer.tables["model"]["coefficient"].values()) == pytest.approx(list(expected.params), rel=1e-5)
 
 
 def test_model_predicts_from_a_table_with_the_linked_variables(cohort, tmp_path):

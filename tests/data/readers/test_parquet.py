@@ -320,3 +320,19 @@ def test_streaming_equals_the_read_in_memory(source, tmp_path):
     assert expected.features == ("vector.0", "vector.1")
     assert_same(streamed, expected)
     assert streamed.columns[streamed.party].tolist() == expected.columns[expected.party].tolist()
+
+
+def test_streamed_columns_equal_those_read_whole(tmp_path, monkeypatch):
+    from hansa.data.readers.formats import parquet
+
+    kinds = (pa.int32(), pa.int64(), pa.float32(), pa.float64(), pa.date32())
+    pq.write_table(pa.table({str(kind): pa.array([1, 2, None, -4, 5], kind) for kind in kinds}), tmp_path / "t.parquet")
+
+    def read():
+        columns = parquet.ParquetTable(tmp_path / "t.parquet").read(()).columns
+        return [(name, cells.values.dtype, list(cells)) for name, cells in columns.items()]
+
+    whole = read()
+    monkeypatch.setattr(parquet, "_ROWS_PER_BATCH", 2)
+    monkeypatch.setattr(parquet, "_ROWS_PER_STREAMED_BATCH", 2)
+    assert read() == whole

@@ -15,7 +15,7 @@ import numpy as np
 from hansa.data.readers import limits
 from hansa.data.readers.cells.from_arrow import convert_arrow_column
 from hansa.data.readers.cells.from_pandas import convert_pandas_column, is_pandas_frame
-from hansa.data.readers.cells.typed import DictionaryCells
+from hansa.data.readers.cells.typed import DictionaryCells, TypedCells
 from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.flattening import flatten_column, flatten_objects
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
@@ -61,7 +61,7 @@ def read_arrow(columns: list[tuple[str, Any]], rows: int, drop: Collection[str],
     """Read named Arrow columns. The list is emptied, so that each column's memory is released once it is converted.
 
     Args:
-        columns, rows: the columns and their length. One in ``drop`` needs no values.
+        columns, rows: the columns and their length. One in ``drop`` needs no values, and one may be converted already.
         drop: names of columns to ignore.
         where, name: the table's full and short name in errors.
     """
@@ -70,7 +70,10 @@ def read_arrow(columns: list[tuple[str, Any]], rows: int, drop: Collection[str],
     def iter_flat_columns() -> Iterator[tuple[str, Any]]:
         columns.reverse()
         while columns:
-            yield from flatten_column(*columns.pop(), dropped, where)
+            if isinstance(columns[-1][1], TypedCells):
+                yield columns.pop()
+            else:
+                yield from flatten_column(*columns.pop(), dropped, where)
 
     return _to_table(iter_flat_columns(), rows, dropped, where=where, name=name)
 
@@ -157,6 +160,9 @@ def _to_table(
 
 
 def _convert(name: str, column: Any, where: str) -> Sequence[str]:
+    if isinstance(column, TypedCells):
+        return column
+
     convert = convert_pandas_column if hasattr(column, "dtype") else convert_arrow_column
     try:
         return convert(column)

@@ -190,7 +190,7 @@ def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_
 
 def _exceeds_float64(column: column_source.Column) -> bool:
     """Return whether a column reaches 2^53, from where float64 cannot represent every integer."""
-    if column.numbers is None:
+    if column.numbers is None or column.is_date:
         return False
     largest = max(np.fmax.reduce(column.numbers, initial=0), -np.fmin.reduce(column.numbers, initial=0))  # without NaN
     return bool(largest >= 2**53)

@@ -157,8 +157,10 @@ class _SiteDescriber:
 
     def describe_column(self, column: ColumnCode) -> ColumnSchema:
         """Return the type of a feature column, and what may leave of its encoding and format."""
-        # A variable is computed, so a format under its name is that of a column which it hides.
-        column_format = ColumnSchema() if self._is_variable(column.name) else self._describe_format(column.name)
+        # A variable is computed, so a format under its name is that of a column which it hides. But a model
+        # reads a linked one as a column.
+        variable = self._data.origin.study.find_variable(column.name)
+        column_format = ColumnSchema() if variable and not variable.link else self._describe_format(column.name)
         if column.categories:
             return ColumnSchema(levels=self._describe_levels(column), na_values=column_format.na_values)
 

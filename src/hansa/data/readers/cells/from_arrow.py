@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from hansa.core.tensor import Array
 from hansa.data.readers.cells.typed import (
     DateCells,
     DictionaryCells,
@@ -34,20 +33,20 @@ def convert_arrow_column(column: Any) -> Sequence[str]:
     if types.is_null(kind):
         return DictionaryCells.of([""], np.zeros(len(column), np.uint8))
     if types.is_floating(kind):
-        return NumberCells(_copy_values(column))
+        return NumberCells(np.array(column.to_numpy()))
 
     if types.is_integer(kind) or types.is_boolean(kind):
         integers = column.cast(pa.uint8()) if types.is_boolean(kind) else column
         absent = np.array(column.is_null().to_numpy()) if column.null_count else None
-        return NumberCells(_copy_values(integers.fill_null(0) if column.null_count else integers), absent)
+        return NumberCells(np.array(integers.fill_null(0).to_numpy()), absent)
 
     if types.is_decimal(kind):
         return _convert_decimals(column)
     if types.is_date(kind):
-        return DateCells(_copy_values(column).astype("datetime64[D]", copy=False))
+        return DateCells(column.to_numpy().astype("datetime64[D]"))
     if types.is_timestamp(kind):
         read_text = partial(_format_cells, column) if kind.tz else None
-        return DateCells(_copy_values(column), read_text)
+        return DateCells(np.array(column.to_numpy()), read_text)
     if types.is_time(kind):
         since_midnight = column.cast(pa.time64("ns")).cast(pa.int64())
         return convert_arrow_column(since_midnight.cast(pa.duration("ns")))
@@ -64,11 +63,6 @@ def convert_arrow_column(column: Any) -> Sequence[str]:
     dictionary = ["" if text is None else text for text in encoded.dictionary.to_pylist()]
     codes = encoded.indices.cast(pa.int64()).fill_null(-1).to_numpy()
     return convert_objects(dictionary, codes, ordered=encoded.type.ordered)
-
-
-def _copy_values(column: Any) -> Array:
-    """Return a column as a new array. Converting it whole would first copy its chunks into Arrow's own memory."""
-    return np.concatenate([chunk.to_numpy(zero_copy_only=False) for chunk in column.chunks] or [column.to_numpy()])
 
 
 def _is_string(kind: Any) -> bool:

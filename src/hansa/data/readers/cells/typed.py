@@ -193,7 +193,11 @@ class DateCells(TypedCells):
         values = self.values[rows]
         if values.dtype != "datetime64[D]":
             values = values.astype("datetime64[us]")
-        return ["" if value is None else str(value) for value in values.tolist()]
+
+        # Formatting is slow, and dates repeat.
+        distinct, codes = np.unique(values.view(np.int64), return_inverse=True)
+        texts = ["" if value is None else str(value) for value in distinct.view(values.dtype).tolist()]
+        return list(map(texts.__getitem__, codes.tolist()))
 
 
 @final

@@ -107,7 +107,7 @@ def _build_dataset(
     if is_placeholder:
         dataset.x[:] = np.nan  # DP-SGD gives such an example a zero gradient
 
-    recipe = _extend_recipe(dataset, table, study, features, source_options)
+    recipe = _extend_recipe(dataset, table, extended, study, features, source_options)
     raw = _link_to_source(dataset, source, train_rows, provenance)
     return replace(dataset, recipe=recipe, raw=replace(raw, study=study))
 
@@ -255,12 +255,26 @@ def _take_rows(table: RawTable, rows: Array) -> RawTable:
 
 
 def _extend_recipe(
-    dataset: Dataset, table: RawTable, study: Study, features: Sequence[str], source_options: TableOptions
+    dataset: Dataset,
+    table: RawTable,
+    extended: Table,
+    study: Study,
+    features: Sequence[str],
+    source_options: TableOptions,
 ) -> dict[str, Any]:
     """Return the recipe with the study's variables, and the formats of the source's columns that it reads."""
     read_columns = {*study.trace_columns(features), *study.columns}
     inputs = replace(table, columns={name: cells for name, cells in table.columns.items() if name in read_columns})
-    detection = record_detection(table, parse_formatted(inputs, source_options))
+    parsed = parse_formatted(inputs, source_options)
+
+    # New rows have the linked variables as columns, so a model must know which of them are dates or durations.
+    for name in (extended.resolve(variable.name) for variable in study.variables if variable.link):
+        parsed.pop(name, None)
+        if extended[name].kind == "date" or extended[name].is_duration:
+            parsed[name] = parse_column(
+                name, replace(table, columns={name: to_cells(extended[name])}), TableOptions("")
+            )
+    detection = record_detection(table, parsed)
 
     recipe = {key: value for key, value in dataset.recipe.items() if key != "detected"}
 

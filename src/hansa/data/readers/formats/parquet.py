@@ -20,6 +20,7 @@ from hansa.config.file_patterns import iter_folder
 from hansa.config.source_strings import find_scheme
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import list_unwanted_index, read_arrow, restore_range_index
+from hansa.data.readers.cells.typed import DateCells, NumberCells
 from hansa.data.readers.flattening import drop_unmapped
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_screening import is_screening
@@ -32,6 +33,8 @@ _BYTES_PER_VALUE: Final = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "BYTE_ARRAY": 4
 _ROWS_PER_BATCH: Final = 1 << 20
 _ROWS_PER_CHECKED_BATCH: Final = 1 << 12
 """The batch size for delta-encoded strings, whose size in memory is only known once they are decoded."""
+_ROWS_PER_STREAMED_BATCH: Final = 1 << 17
+_STREAMED_TYPES: Final = {"int32": "i4", "int64": "i8", "float": "f4", "double": "f8", "date32[day]": "datetime64[D]"}
 _MISSING_KEY: Final = "__HIVE_DEFAULT_PARTITION__"
 _RESERVED_NAMES: Final = frozenset({"__filename", "__fragment_index", "__batch_index", "__last_in_fragment"})
 """A dataset adds these columns to each scan, and so cannot scan a file that has one itself."""
@@ -194,7 +197,9 @@ class ParquetTable:
 
         delta_paths = {*self._delta_strings, *(path.partition(".")[0] for path in self._delta_strings)}
         delta_columns = [name for name in names if name in delta_paths]
-        other_columns = [name for name in names if name not in delta_paths]
+        is_long = self.rows > _ROWS_PER_BATCH
+        streamed = [name for name in names if is_long and self._is_streamable(name)]
+        other_columns = [name for name in names if name not in delta_paths and name not in streamed]
 
         chunks: dict[str, list[Any]] = {name: [] for name in names}
         if other_columns:
@@ -210,7 +215,30 @@ class ParquetTable:
                 for name in delta_columns:
                     chunks[name] += batch[name].chunks
 
-        return {name: self._pa.chunked_array(arrays) for name, arrays in chunks.items() if arrays}
+        loaded = {name: self._pa.chunked_array(arrays) for name, arrays in chunks.items() if arrays}
+        return loaded | {name: self._stream_cells(name) for name in streamed}
+
+    def _is_streamable(self, name: str) -> bool:
+        return name not in self._key_names and str(self._schema.field(name).type) in _STREAMED_TYPES
+
+    def _stream_cells(self, name: str) -> NumberCells | DateCells:
+        """Convert a column batch by batch. Holding it in Arrow's memory first would double the time and the memory."""
+        values = np.empty(self.rows, _STREAMED_TYPES[str(self._schema.field(name).type)])
+        absent = np.zeros(self.rows, bool)
+
+        start = 0
+        for batch in self.iter_batches([name], _ROWS_PER_STREAMED_BATCH):
+            rows = slice(start, start + len(batch))
+            column = batch[name]
+            if column.null_count and values.dtype.kind == "i":
+                absent[rows] = column.is_null().to_numpy()
+                column = column.fill_null(0)
+            values[rows] = column.to_numpy()
+            start = rows.stop
+
+        if start != self.rows:
+            raise ValueError(f"column '{name}' has {start} values for {self.rows} rows")
+        return DateCells(values) if values.dtype.kind == "M" else NumberCells(values, absent if absent.any() else None)
 
     def _check_int96(self, columns: dict[str, Any]) -> None:
         """Reject Spark's timestamps outside the years 1 to 9999. Spark and PyArrow overflow there, in different ways."""
