@@ -87,6 +87,10 @@ def test_report_shows_question_table_and_plot(tmp_path: Path, name: str) -> None
 
     shown = [re.findall("<td>(.+?)</td>", body) for body in re.findall("<tbody>.*?</tbody>", result)]
     for _, table in make_view(answer).walk():
+        if table.kind == "study":
+            assert re.findall(r'href="#analysis-\d+">(.+?)</a><span class="faint"> 600 rows', result) == table.rows
+            continue
+
         rows = list(zip(*table.list_cells(), strict=True))[:200]
         assert not rows or [escape(format_cell(cell)) for row in rows for cell in row] in shown
 

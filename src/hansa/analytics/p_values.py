@@ -41,6 +41,12 @@ def run_chi_squared_test(statistic: float, dof: int) -> dict[str, float]:
     return {"chi_squared": statistic, "degrees_of_freedom": dof, "p_value": p_value}
 
 
+def compute_q(estimates: Array, variances: Array) -> float:
+    """Return Cochran's statistic of heterogeneity."""
+    mean = np.average(estimates, weights=1 / variances)
+    return float(((estimates - mean) ** 2 / variances).sum())
+
+
 def tabulate_coefficients(values: Array, errors: Array, dof: float) -> dict[str, list[float]]:
     """Return the columns of a coefficient table, with each coefficient's Wald test and 95% confidence interval.
 

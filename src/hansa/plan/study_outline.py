@@ -13,9 +13,11 @@ from hansa.core.table import ComparedLabel, StudyOutline
 
 def outline_study(study: Study, codebook: Mapping[str, Mapping[str, Any]]) -> StudyOutline:
     """Return the outline of a plan's study and codebook."""
+    readers = _trace_labels(study)
     return StudyOutline(
         criteria=tuple(criterion.name for criterion in study.cohort),
-        compared_labels=_list_compared_labels(study),
+        compared_labels=tuple(readers),
+        label_readers=tuple((label, names) for label, names in readers.items() if names is not None),
         categories=_list_categories(codebook),
         has_expressions=bool(study.cohort or study.variables),
         strings=tuple(sorted({text for variable in study.variables for text in variable.expression.strings})),
@@ -33,15 +35,29 @@ def _trace_sources(study: Study) -> dict[str, tuple[str, ...]]:
     return sources
 
 
-def _list_compared_labels(study: Study) -> tuple[ComparedLabel, ...]:
-    """Return the labels in a study's definitions. A variable sees the variables before it, and a criterion all of them."""
-    labels = []
-    for index, definition in enumerate((*study.variables, *study.cohort)):
-        visible_variables = {fold_name(variable.name) for variable in study.variables[:index]}
-        for column, label in list_labels(definition.expression):
-            labels.append(ComparedLabel(column, label, is_variable=fold_name(column) in visible_variables))
+def _trace_labels(study: Study) -> dict[ComparedLabel, frozenset[str] | None]:
+    """Return the labels in a study's definitions, each with the variables that depend on it, or None if the cohort does.
 
-    return tuple(dict.fromkeys(labels))
+    A variable sees the variables before it, and a criterion all of them.
+    """
+    labels: list[ComparedLabel] = []
+    by_variable: dict[str, set[ComparedLabel]] = {}
+    in_cohort: set[ComparedLabel] = set()
+    for index, definition in enumerate((*study.variables, *study.cohort)):
+        own = [
+            ComparedLabel(column, label, is_variable=fold_name(column) in by_variable)
+            for column, label in list_labels(definition.expression)
+        ]
+        inherited = [label for name in definition.expression.columns for label in by_variable.get(fold_name(name), ())]
+
+        labels += own
+        if index < len(study.variables):
+            by_variable[fold_name(definition.name)] = {*own, *inherited}
+        else:
+            in_cohort.update(own, inherited)
+
+    readers = {label: frozenset(name for name, used in by_variable.items() if label in used) for label in labels}
+    return {label: None if label in in_cohort else names for label, names in readers.items()}
 
 
 def _list_categories(codebook: Mapping[str, Mapping[str, Any]]) -> tuple[tuple[str, str], ...]:

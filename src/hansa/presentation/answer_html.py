@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, final
 
 from markupsafe import Markup
 
-from hansa.presentation.answer_view import AnswerView, TablePath, format_path
-from hansa.presentation.effects import make_model_table
+from hansa.presentation.answer_view import CURVE, INTERACTION, AnswerView, TablePath, format_path
+from hansa.presentation.effects import list_group_models, list_shown_remarks
 from hansa.presentation.html_blocks import EMPTY, paragraph, paragraphs, table
 from hansa.presentation.number_formats import DASH, explain_mark, format_cell
 from hansa.presentation.plots.choice import (
@@ -19,6 +19,8 @@ from hansa.presentation.plots.choice import (
     repeats_first_table,
 )
 from hansa.presentation.plots.inline_svg import make_document
+from hansa.presentation.shared_remarks import SharedRemarks, merge_line_remarks
+from hansa.presentation.short_tables import FORMATTED, format_statistic, shorten_table
 from hansa.presentation.svg_charts import read_size
 from hansa.presentation.templating import render_macro, render_page
 
@@ -26,23 +28,45 @@ MAX_ROWS: Final = 200
 """The maximum number of rows that a table shows."""
 _MAX_OPEN_ROWS: Final = 30
 """A longer table is collapsed if a plot shows it, as a survival curve does."""
-_FORMATTED: Final = "formatted"
+_HEADINGS: Final = {
+    "aic": "AIC",
+    "auc": "AUC",
+    "brier": "Brier score",
+    "ci": "CI",
+    "smd": "SMD",
+    "rmse": "RMSE",
+    "mae": "MAE",
+    "I2": "I²",
+}
 
 
 def render_for_notebook(answer: AnswerView, remarks: Sequence[str] = ()) -> str:
     """Render an answer as a fragment with its own styles, followed by ``remarks``."""
-    content = _render_answer(answer, {}, (), draw_table(answer, {}), make_document)
+    page = _Page(answer, make_document, {}, has_links=False)
+    content = page.render_answer(answer, {}, (), draw_table(answer, {})) + explain_dashes(answer)
     return render_page("notebook/answer.html", content=content, remarks=remarks)
 
 
-def render_for_report(answer: AnswerView, query: Mapping[str, Any]) -> Markup:
-    """Render an answer for a page that has the report's style sheet. ``query`` has the name and settings of its query."""
-    return _render_answer(answer, query, (), draw_table(answer, query), _embed_in_report)
+def render_for_report(answer: AnswerView, query: Mapping[str, Any], captions: Mapping[str, str]) -> Markup:
+    """Render an answer for a page that has the report's style sheet.
+
+    Args:
+        answer: the answer.
+        query: the name and the settings of its query.
+        captions: what each analysis of a study estimates.
+    """
+    return _Page(answer, _embed_in_report, captions).render_answer(answer, query, (), draw_table(answer, query))
 
 
 def render_further_tables(answer: AnswerView, query: Mapping[str, Any]) -> Markup:
     """Render what :func:`render_for_report` shows below the answer's own table."""
-    return _render_further_tables(answer, query, (), _embed_in_report)
+    return _Page(answer, _embed_in_report, {}).render_further_tables(answer, query, ())
+
+
+def explain_dashes(answer: AnswerView) -> Markup:
+    """Render the meaning of a dash, if any of an answer's tables has one."""
+    cells = (cell for _, part in answer.walk() for column in part.list_cells() for cell in column)
+    return paragraph(explain_mark("A dash"), "faint") if DASH in map(format_cell, cells) else EMPTY
 
 
 def _embed_in_report(chart: str) -> str:
@@ -51,64 +75,130 @@ def _embed_in_report(chart: str) -> str:
     return chart.replace('<svg class="chart"', f'<svg class="chart sized" width="{1.2 * width:.0f}"', 1)
 
 
-def render_table(answer: AnswerView) -> Markup:
-    """Render an answer's own table, with notes on suppressed cells and omitted rows."""
+def render_table(answer: AnswerView, *, is_folded: bool = False) -> Markup:
+    """Render the short form of an answer's own table, unless ``is_folded``, and below it the full one, collapsed."""
+    short_form = None if is_folded else shorten_table(answer)
+    if short_form is None and not is_folded:
+        return _render_cells(answer)
+
+    short_table = EMPTY if short_form is None else _render_cells(short_form)
+    return short_table + render_macro("blocks.html", "collapsible", "All numbers", _render_cells(answer))
+
+
+def _render_cells(answer: AnswerView) -> Markup:
     columns = [[format_cell(cell) for cell in cells[:MAX_ROWS]] for cells in answer.list_cells()]
     rows = list(zip(answer.rows[:MAX_ROWS], *columns, strict=True))
 
-    notes = []
-    if any(DASH in row for row in rows):
-        notes.append(explain_mark("A dash"))
+    corner = "time" if answer.kind == "survival" else ""
+    html = table([corner, *map(_format_heading, answer.headings)], rows)
     if len(answer.rows) > MAX_ROWS:
-        notes.append(f"The first {MAX_ROWS} of {len(answer.rows):,} rows; the CSV file has all.")
-
-    head = ["", *(heading.replace("_", " ") for heading in answer.headings)]
-    return table(head, rows) + paragraph(" ".join(notes), "faint")
+        html += paragraph(f"The first {MAX_ROWS} of {len(answer.rows):,} rows; the CSV file has all.", "faint")
+    return html
 
 
-def _render_answer(
-    answer: AnswerView, query: Mapping[str, Any], path: TablePath, charts: list[str], embed: Callable[[str], str]
-) -> Markup:
-    """Render an answer's table, notes, remarks and ``charts``, and then its further tables."""
-    if repeats_first_table(answer):
-        return _render_further_tables(answer, query, path, embed)
+def _format_heading(name: str) -> str:
+    first, *others = name.split("_")
+    return " ".join([_HEADINGS.get(first, first), *others])
 
-    short_form = answer.tables.get(_FORMATTED) if answer.kind == "table_one" else make_model_table(answer)
-    short_table = EMPTY if short_form is None else render_table(short_form)
-    plot_suffices = bool(charts) and (len(answer.rows) > _MAX_OPEN_ROWS or answer.kind == "meta_analysis")
-    is_folded = short_form is not None or plot_suffices
 
-    notes = "; ".join(f"{name.replace('_', ' ')}: {format_cell(value)}" for name, value in answer.marked_notes.items())
-    remarks = answer.remarks if short_form is None else [*answer.remarks, *short_form.remarks]
-    small_print = paragraphs([notes, _describe_accounting(answer), " ".join(dict.fromkeys(remarks))], "faint")
+@final
+class _Page:
+    """Renders the tables of one answer in their order. A notebook has no links, because it may show several answers."""
 
-    html = render_macro(
-        "answer.html", "analysis", short_table, render_table(answer), is_folded, small_print, map(embed, charts)
+    def __init__(
+        self, answer: AnswerView, embed: Callable[[str], str], captions: Mapping[str, str], *, has_links: bool = True
+    ) -> None:
+        self._embed = embed
+        self._captions = captions
+        self._has_links = has_links
+        self._remarks = SharedRemarks(map(_list_remarks, _list_shown_tables(answer)))
+
+    def render_answer(
+        self,
+        answer: AnswerView,
+        query: Mapping[str, Any],
+        path: TablePath,
+        charts: list[str],
+        *,
+        is_folded: bool = False,
+    ) -> Markup:
+        """Render an answer's table, notes, remarks and ``charts``, and then its further tables."""
+        if repeats_first_table(answer):
+            return self.render_further_tables(answer, query, path)
+
+        if answer.kind == "study" and self._has_links and not path and answer.rows == list(answer.tables):
+            sizes = map(format_cell, answer.get_column("rows"))
+            numbers = render_macro("answer.html", "contents", zip(answer.tables.items(), sizes, strict=True))
+        elif answer.kind == "withheld" and not answer.rows:
+            numbers = paragraph("There is no answer.")
+        else:
+            plot_suffices = bool(charts) and (len(answer.rows) > _MAX_OPEN_ROWS or answer.kind == "meta_analysis")
+            numbers = render_table(answer, is_folded=is_folded or plot_suffices)
+
+        remarks = [self._remarks.place(text, format_path(path)) for text in _list_remarks(answer)]
+        small_print = paragraphs([_describe_notes(answer), _describe_accounting(answer)], "faint")
+        small_print += render_macro("answer.html", "remarks", remarks, self._has_links)
+
+        html = render_macro("answer.html", "analysis", numbers, small_print, map(self._embed, charts))
+        return html + self.render_further_tables(answer, query, path)
+
+    def render_further_tables(self, answer: AnswerView, query: Mapping[str, Any], path: TablePath) -> Markup:
+        """Render an answer's further tables. Those that serve further computation come last, and are collapsed."""
+        blocks = []
+        appendices = []
+        for position, (name, further) in enumerate(_get_further_tables(answer).items(), 1):
+            title = format_path((*path, name))
+            if answer.is_covariance(name) or further.kind == CURVE:
+                appendices.append(render_macro("answer.html", "appendix", title, _render_cells(further)))
+                continue
+
+            further_query = get_part_query(answer, query, name)
+            charts = draw_table(further, further_query) if has_plots(answer, further) else []
+            is_shown_above = answer.kind == "table_one" or bool(list_group_models(answer))
+            content = self.render_answer(further, further_query, (*path, name), charts, is_folded=is_shown_above)
+
+            if answer.kind in COLLECTIONS and not path:
+                anchor = f"analysis-{position}" if self._has_links else None
+                blocks.append(render_macro("answer.html", "part", title, anchor, self._captions.get(name, ""), content))
+            else:
+                blocks.append(render_macro("answer.html", "further_table", title, content))
+        return EMPTY.join([*blocks, *appendices])
+
+
+def _get_further_tables(answer: AnswerView) -> dict[str, AnswerView]:
+    return {name: part for name, part in answer.tables.items() if (answer.kind, name) != ("table_one", FORMATTED)}
+
+
+def _list_shown_tables(answer: AnswerView) -> list[AnswerView]:
+    further = [part for own in _get_further_tables(answer).values() for part in _list_shown_tables(own)]
+    return further if repeats_first_table(answer) else [answer, *further]
+
+
+def _list_remarks(answer: AnswerView) -> list[str]:
+    """Return a table's remarks, without those that a line of it, or a withheld part of it, already gives."""
+    remarks = list(answer.remarks)
+    if answer.kind == "table_one" and FORMATTED in answer.tables:
+        remarks += answer.tables[FORMATTED].remarks
+
+    shown = list_shown_remarks(answer)
+    withheld = tuple(
+        f"There is no answer for {name}: " for name, part in answer.tables.items() if part.kind == "withheld"
     )
-    return html + _render_further_tables(answer, query, path, embed)
+    remarks = [remark for remark in remarks if remark not in shown and not remark.startswith(withheld)]
+    return merge_line_remarks(remarks, answer.rows)
+
+
+def _describe_notes(answer: AnswerView) -> str:
+    """Return the notes that the page shows nowhere else."""
+    notes = {name: value for name, value in answer.marked_notes.items() if not name.endswith(INTERACTION)}
+    if answer.accounting and notes.get("rows") == answer.accounting.rows_used:
+        notes.pop("rows", None)
+    return "; ".join(f"{_format_heading(name)}: {format_statistic(name, value)}" for name, value in notes.items())
 
 
 def _describe_accounting(answer: AnswerView) -> str:
     if answer.accounting is None:
         return ""
-    return "; ".join(line.strip() for line in str(answer.accounting).splitlines())
 
-
-def _render_further_tables(
-    answer: AnswerView, query: Mapping[str, Any], path: TablePath, embed: Callable[[str], str]
-) -> Markup:
-    blocks = []
-    for name, further in answer.tables.items():
-        if answer.kind == "table_one" and name == _FORMATTED:
-            continue
-
-        further_query = get_part_query(answer, query, name)
-        charts = draw_table(further, further_query) if has_plots(answer, further) else []
-        content = _render_answer(further, further_query, (*path, name), charts, embed)
-
-        title = format_path((*path, name))
-        is_analysis = answer.kind in COLLECTIONS and not path
-        blocks.append(
-            render_macro("answer.html", "further_table", title, content, answer.is_covariance(name), is_analysis)
-        )
-    return EMPTY.join(blocks)
+    text = "; ".join(line.strip() for line in str(answer.accounting).splitlines())
+    return text.replace("@prediction", "the prediction")

@@ -17,6 +17,12 @@ TablePath: TypeAlias = tuple[str, ...]
 
 COVARIANCE: Final = "covariance"
 """The name of a model's covariance matrix. It is for further computation, so output for people only names it."""
+CURVE: Final = "spline_curve"
+CURVE_PREFIX: Final = "curve of "
+"""The kind of a table with the points of a spline's curve, and the start of its name."""
+INTERACTION: Final = " interaction_p_value"
+"""Follows a coefficient's name in the note with the test of whether it differs between groups."""
+ASSUMES_INDEPENDENT_GROUPS: Final = "The test of interaction is valid only if no person or cluster is in two groups."
 
 
 class AnswerView(msgspec.Struct, frozen=True):
@@ -59,7 +65,11 @@ class AnswerView(msgspec.Struct, frozen=True):
     def marked_notes(self) -> dict[str, float]:
         """The notes, which have no texts of their own. Beside rounded cells, those with few digits are rounded too."""
         notes = dict(self.notes)
-        if any(text.startswith(MARK) for column in self.texts.values() for text in column):
+        tables = list(self.tables.values()) if self.kind == "groups" else [self]
+        has_marks = any(text.startswith(MARK) for table in tables for column in table.texts.values() for text in column)
+
+        # If all cells are hidden, only the remark that explains the mark tells of the rounding.
+        if has_marks or any(f"({MARK})" in remark for remark in self.remarks):
             for name, value in notes.items():
                 has_few_digits = math.isfinite(value) and (value % 10 == 0 or value == float(f"{value:.2g}"))
                 if has_few_digits and not stays_exact(name, value):

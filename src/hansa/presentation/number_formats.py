@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Final
 
 from hansa.presentation.rounded_numbers import Rounded
 
 DASH: Final = "–"
 """The text of a cell that has no value."""
+_MAX_DECIMALS: Final = 15
 
 
 def explain_mark(mark: str) -> str:
@@ -60,15 +62,35 @@ def format_estimate(value: float) -> str:
     return f"{value:.2f}" if magnitude < 100 else f"{value:.1f}"
 
 
-def format_interval(estimate: float, low: float, high: float) -> str:
+def format_interval(
+    estimate: float,
+    low: float,
+    high: float,
+    *,
+    null: float = 0.0,
+    format_number: Callable[[float], str] = format_estimate,
+) -> str:
     """Format an estimate with its confidence interval, if it has one.
 
-    >>> format_interval(3.4807, 2.1052, 5.7549)
-    '3.48 (2.11 to 5.75)'
+    The three get further decimals until they differ, and until an interval that excludes ``null`` is seen to. Numbers that
+    disclosure control has rounded keep their own digits.
+
+    >>> format_interval(3.4807, 2.1052, 5.7549), format_interval(0.99841, 0.99716, 0.99967, null=1)
+    ('3.48 (2.11 to 5.75)', '0.9984 (0.9972 to 0.9997)')
     """
     if math.isnan(estimate) or (math.isnan(low) and math.isnan(high)):
-        return format_estimate(estimate)
-    return f"{format_estimate(estimate)} ({format_estimate(low)} to {format_estimate(high)})"
+        return format_number(estimate)
+
+    values = (estimate, low, high)
+    texts = [format_number(value) for value in values]
+    if -math.inf < low < estimate < high < math.inf and not any(isinstance(value, Rounded) for value in values):
+        for decimals in range(2, _MAX_DECIMALS + 1):
+            shown, shown_low, shown_high = (float(text.replace(",", "")) for text in texts)
+            if shown_low < shown < shown_high and (shown_low <= null <= shown_high) == (low <= null <= high):
+                break
+            texts = [f"{value:.{decimals}f}" for value in values]
+
+    return "{} ({} to {})".format(*texts)
 
 
 def format_p_value(p_value: float) -> str:

@@ -7,7 +7,7 @@ import math
 import textwrap
 from typing import Final
 
-from hansa.presentation.answer_view import AnswerView, TablePath, format_path
+from hansa.presentation.answer_view import CURVE, AnswerView, TablePath, format_path
 from hansa.presentation.rounded_numbers import Rounded
 
 MAX_WIDTH: Final = 120
@@ -20,7 +20,7 @@ def format_answer(answer: AnswerView, *, complete: bool = False) -> str:
 
     Args:
         answer: the answer.
-        complete: whether to show covariance matrices and the parameters of fits too, as an owner who releases them needs.
+        complete: whether to show covariance matrices, curves and the parameters of fits too, as an owner who releases them needs.
     """
     return "\n\n".join(_list_blocks(answer, (), complete))
 
@@ -38,7 +38,7 @@ def _list_blocks(answer: AnswerView, path: TablePath, complete: bool) -> list[st
 
     further_blocks = []
     for name, table in answer.tables.items():
-        if answer.is_covariance(name) and not complete:
+        if (answer.is_covariance(name) or table.kind == CURVE) and not complete:
             lines.append(f"Not shown: the table '{name}'.")
         else:
             further_blocks += _list_blocks(table, (*path, name), complete)

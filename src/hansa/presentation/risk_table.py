@@ -18,8 +18,10 @@ def lay_out_axis(times: Sequence[float]) -> tuple[list[float], float]:
     return [time for time in round_times if time <= end], end
 
 
-def choose_columns(times: Sequence[float]) -> list[int]:
+def choose_columns(times: Sequence[float], *, prefers_round_times: bool = True) -> list[int]:
     """Return the indices of the times in the table: all if they fit, or else those nearest to round times.
+
+    Without ``prefers_round_times``, they are as many as fit.
 
     >>> choose_columns(range(1031))
     [0, 200, 400, 600, 800, 1000]
@@ -38,6 +40,6 @@ def choose_columns(times: Sequence[float]) -> list[int]:
         return min(range(len(times)), key=lambda index: abs(times[index] - tick))
 
     all_columns = keep_apart(range(len(times)))
-    if len(all_columns) == len(times):
+    if len(all_columns) == len(times) or not prefers_round_times:
         return all_columns
     return keep_apart(map(find_nearest, round_times))

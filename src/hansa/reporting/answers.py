@@ -16,14 +16,18 @@ from markupsafe import Markup
 from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
 from hansa.config.built_in_entries import QUERIES
-from hansa.presentation.answer_html import render_for_report, render_further_tables, render_table
+from hansa.presentation.answer_html import explain_dashes, render_for_report, render_further_tables, render_table
+from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.effects import MODEL_KINDS
 from hansa.presentation.html_blocks import EMPTY, figures, key_value_table, paragraph, paragraphs, preformatted
-from hansa.presentation.number_formats import DASH, format_cell
-from hansa.presentation.plots.choice import COLLECTIONS, draw_table
+from hansa.presentation.number_formats import DASH
+from hansa.presentation.plots.choice import COLLECTIONS, draw_table, get_part_query
+from hansa.presentation.shared_remarks import merge_line_remarks
+from hansa.presentation.short_tables import format_statistic
 from hansa.presentation.templating import render_macro
 from hansa.reporting import answer_files, facts, fleet
 from hansa.reporting.facts import format_setting
+from hansa.reporting.methods.estimators import describe_estimator
 from hansa.reporting.methods.paragraph import write_methods
 from hansa.reporting.methods.withheld import list_withheld
 
@@ -79,13 +83,36 @@ def render_answer(run: SavedRun, at: str) -> Markup:
     query = {**settings, "name": name}
     file_locations = render_macro(_TEMPLATE, "file_locations", at, answer_files.ARCHIVE, answer_files.FOLDER)
     if answer.kind in _STACKED_KINDS:
-        return question + render_for_report(answer, query) + _render_download(run, at) + file_locations
+        tables = render_for_report(answer, query, _write_captions(answer, query))
+        return question + _render_legend(run, answer) + tables + _render_download(run, at) + file_locations
 
-    notes = [(key.replace("_", " "), format_cell(value), "") for key, value in answer.marked_notes.items()]
-    summary = figures(notes) + _render_accounting(run) + paragraphs(answer.remarks, "faint")
-    numbers = render_table(answer) + _render_download(run, at)
+    notes = [(key.replace("_", " "), format_statistic(key, value), "") for key, value in answer.marked_notes.items()]
+    summary = (
+        figures(notes) + _render_accounting(run) + paragraphs(merge_line_remarks(answer.remarks, answer.rows), "faint")
+    )
+    numbers = render_table(answer) + _render_legend(run, answer) + _render_download(run, at)
     main = render_macro(_TEMPLATE, "side_by_side", draw_table(answer, query), numbers)
     return question + summary + main + render_further_tables(answer, query) + file_locations
+
+
+def _write_captions(answer: AnswerView, query: Mapping[str, Any]) -> dict[str, str]:
+    """Return a sentence on each analysis of a study, because its table names neither its outcome nor its method."""
+    captions = {}
+    for name in facts.get_table(query, "analyses") if answer.kind == "study" else ():
+        phrase = describe_estimator(get_part_query(answer, query, name), facts.get_table(query, "variables"))
+        captions[name] = f"{phrase[:1].upper()}{phrase[1:]}."
+    return captions
+
+
+def _render_legend(run: SavedRun, answer: AnswerView) -> Markup:
+    """Explain what a reader who has not seen the plan cannot know."""
+    legend = explain_dashes(answer)
+    if any("min_rows" in remark for _, table in answer.walk() for remark in table.remarks):
+        legend += paragraph(
+            f"In the remarks, min_rows is the minimum cell size, which is {facts.get_min_rows(run)} in this plan.",
+            "faint",
+        )
+    return legend
 
 
 def render_withheld(run: SavedRun) -> Markup:
@@ -99,8 +126,11 @@ def render_withheld(run: SavedRun) -> Markup:
 
 
 def render_methods(run: SavedRun) -> Markup:
-    """Render the methods paragraph; empty if the run has no answer."""
-    return paragraphs(write_methods(run))
+    """Render the methods paragraph and the definitions of the plan's variables; empty if the run has no answer."""
+    methods = write_methods(run)
+    variables = facts.get_table(facts.read_settings(run), "variables") if methods else {}
+    definitions = [(name, format_setting(definition)) for name, definition in variables.items()]
+    return paragraphs(methods) + key_value_table(definitions, ("Variable", "Definition"))
 
 
 def _render_accounting(run: SavedRun) -> Markup:

@@ -10,7 +10,7 @@ that fewer than ``min_rows`` people have, because the flag would otherwise tell 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Literal, NamedTuple, cast
 
 import numpy as np
@@ -21,6 +21,7 @@ from hansa.analytics.query import Query
 from hansa.analytics.table import Table
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.expressions import match_label
+from hansa.core.study.definitions import fold_name
 from hansa.core.table import StudyOutline
 from hansa.core.tensor import Array
 from hansa.presentation.accounting import AbsentLabel
@@ -33,11 +34,19 @@ class PlanLabel(NamedTuple):
         column, label: as the plan spells them.
         origin: a setting of the query, an indicator ``COLUMN=CATEGORY``, the codebook, or an expression of the study that
             reads a column or a variable.
+        readers: the folded names of the variables that depend on the label; None if it concerns every query.
     """
 
     column: str
     label: Label
     origin: Literal["setting", "indicator", "codebook", "column", "variable"]
+    readers: frozenset[str] | None = None
+
+    def concerns(self, names_read: Collection[str]) -> bool:
+        """Return whether the label matters to a query that reads these columns and variables."""
+        if self.readers is None:
+            return True
+        return not {fold_name(self.column), *self.readers}.isdisjoint(map(fold_name, names_read))
 
 
 def list_plan_labels(query: Query, study: StudyOutline) -> list[PlanLabel]:
@@ -47,15 +56,22 @@ def list_plan_labels(query: Query, study: StudyOutline) -> list[PlanLabel]:
         column, _, category = name.partition("=")
         labels.append(PlanLabel(column, category, "indicator"))
 
-    for column, label, is_variable in study.compared_labels:
-        labels.append(PlanLabel(column, label, "variable" if is_variable else "column"))
+    readers = dict(study.label_readers)
+    for compared in study.compared_labels:
+        column, label, is_variable = compared
+        labels.append(PlanLabel(column, label, "variable" if is_variable else "column", readers.get(compared)))
 
     labels += [PlanLabel(column, label, "codebook") for column, label in study.categories]
     return list(dict.fromkeys(labels))
 
 
-def flag_absent_labels(labels: Sequence[PlanLabel], table: Table, min_rows: int) -> Array:
-    """Return 1 for each label that fewer than ``min_rows`` of a site's people have. The query has already read ``table``."""
+def flag_absent_labels(
+    labels: Sequence[PlanLabel], table: Table, min_rows: int, names_read: Collection[str] | None
+) -> Array:
+    """Return 1 for each label that fewer than ``min_rows`` of a site's people have. The query has already read ``table``.
+
+    A label is flagged only if it concerns ``names_read``, unless that is None.
+    """
     if not labels:
         return np.zeros(0)
 
@@ -75,6 +91,8 @@ def flag_absent_labels(labels: Sequence[PlanLabel], table: Table, min_rows: int)
         masks = _match_rows(source, column, origin, [labels[position].label for position in positions])
         flags[positions] = [mask is not None and count_people(source.persons, mask) < min_rows for mask in masks]
 
+    if names_read is not None:
+        flags *= [label.concerns(names_read) for label in labels]
     return flags
 
 

@@ -69,13 +69,16 @@ class Census:
         """Return the sums of a site that tells nothing."""
         return {name: np.zeros(shape) for name, shape in self.shapes.items()}
 
-    def compute_sums(self, table: Table, rules: Criteria, *, judges_locally: bool) -> dict[str, Array]:
+    def compute_sums(
+        self, table: Table, rules: Criteria, *, judges_locally: bool, names_read: frozenset[str] | None = None
+    ) -> dict[str, Array]:
         """Return a site's sums, as they may leave it.
 
         Args:
             table: the site's cohort, which the query has already read.
             rules: those of the site's output checker.
             judges_locally: whether the site's counts must be safe on their own.
+            names_read: the columns and variables whose labels are checked; None for all.
         """
         counts = self.flow.count(table)
         if self.is_noisy:
@@ -99,7 +102,7 @@ class Census:
             _WITHHELD: self._place_in_slot(withheld.astype(np.float64), table.position),
             _PEOPLE_OUTSIDE: self._place_in_slot(people_outside, table.position),
             _CONTRIBUTES: np.array(float(counts.people[USED] >= min_people)),
-            _ABSENT_LABELS: flag_absent_labels(self.labels, table, rules.min_rows),
+            _ABSENT_LABELS: flag_absent_labels(self.labels, table, rules.min_rows, names_read),
         }
 
     def _place_in_slot(self, counts: Array, position: int) -> Array:

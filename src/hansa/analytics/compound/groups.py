@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Final, final
+from typing import ClassVar, Final, Protocol, final, runtime_checkable
 
 import msgspec
 import numpy as np
@@ -15,7 +15,7 @@ from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.factors.labels import Label, encode_levels, format_level
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
 from hansa.analytics.query import Answer, Query, Reveals, State, Sums
-from hansa.analytics.table import SITE, Table
+from hansa.analytics.table import SITE, SITE_ALIAS, Table
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -28,6 +28,15 @@ THREAT_MODEL: Final = ThreatModel(
 
 LEVELS: Final = "@levels"
 """The name of the part that discovers a column's levels."""
+
+
+@runtime_checkable
+class ComparesGroups(Protocol):
+    """A query that tests whether its answer differs between groups."""
+
+    def compare_groups(self, answer: Answer, levels: Answer | None) -> Answer:
+        """Return the groups' answer with those tests. ``levels`` is that of :class:`Levels`, or None for sites."""
+        ...
 
 
 class Group(msgspec.Struct, frozen=True):
@@ -139,7 +148,9 @@ class ByGroup(CompoundQuery):
 
     def combine(self, outcomes: Outcomes) -> Answer:
         levels = outcomes[LEVELS]
-        answer = _combine_groups(list_groups(self.column, levels.rows), outcomes)
+        groups = list_groups(self.column, levels.rows)
+        are_sites = self.column in (SITE, SITE_ALIAS) and set(levels.rows) <= set(outcomes.sites)
+        answer = _combine_groups(self.query, groups, outcomes, None if are_sites else levels)
         return answer.with_remarks(*levels.sentences)
 
 
@@ -173,15 +184,18 @@ class PerSite(CompoundQuery):
         return make_site_part(self.query, inputs)
 
     def combine(self, outcomes: Outcomes) -> Answer:
-        return _combine_groups(list_groups(SITE, outcomes.sites), outcomes)
+        return _combine_groups(self.query, list_groups(SITE, outcomes.sites), outcomes, None)
 
 
-def _combine_groups(groups: Sequence[Group], outcomes: Outcomes) -> Answer:
+def _combine_groups(query: Query, groups: Sequence[Group], outcomes: Outcomes, levels: Answer | None) -> Answer:
     """Return the table of the groups' sizes, with each group's own answer among its ``tables``."""
     labels = [group.label for group in groups]
     tables = outcomes.collect(labels)
     sizes = [count_rows_used(table) for table in tables.values()]
-    return Answer.of(labels, {"rows": sizes}, kind="groups", tables=tables, remarks=outcomes.describe_failures(labels))
+    answer = Answer.of(
+        labels, {"rows": sizes}, kind="groups", tables=tables, remarks=outcomes.describe_failures(labels)
+    )
+    return query.compare_groups(answer, levels) if isinstance(query, ComparesGroups) else answer
 
 
 def count_rows_used(answer: Answer) -> float:

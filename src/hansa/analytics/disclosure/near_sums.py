@@ -19,7 +19,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics.disclosure.footprints import GROUP_SIZES, MODULUS, WITH_GAPS, Footprint
-from hansa.analytics.disclosure.rounding import round_answer
+from hansa.analytics.disclosure.rounding import round_answer, round_notes
 from hansa.analytics.query import Answer
 from hansa.core.tensor import Array
 
@@ -193,7 +193,7 @@ def _round_at(answer: Answer, path: _Path, lines: Sequence[str], reason: str) ->
         return answer
     if answer.kind == "groups":
         tables = {label: _round_at(table, path, lines, reason) for label, table in answer.tables.items()}
-        return replace(answer, tables=tables)
+        return replace(answer, tables=tables, notes=round_notes(answer.notes))
     if path and path[0] in answer.tables:
         table = _round_at(answer.tables[path[0]], path[1:], lines, reason)
         return replace(answer, tables={**answer.tables, path[0]: table})

@@ -30,6 +30,7 @@ from msgspec.structs import replace
 
 from hansa.analytics.fit import Fit
 from hansa.analytics.query import Answer, format_date
+from hansa.presentation.answer_view import CURVE
 from hansa.presentation.rounded_numbers import MARK, stays_exact
 
 Numbers: TypeAlias = Mapping[str, float]
@@ -38,6 +39,7 @@ Numbers: TypeAlias = Mapping[str, float]
 _TENS: Final = 1
 """A *place* is the exponent of the last digit that is kept."""
 _MIN_PEOPLE_PER_UNIT: Final = 3
+_CURVE_POINTS: Final = 7
 _MAX_DIGITS: Final = 12
 _INTERVAL_IN_ERRORS: Final = 3.92
 _COUNT: Final = re.compile(r"(.*[ _])?(count|events|censored|at_risk)|\d+/\d+")
@@ -74,7 +76,15 @@ def round_answer(answer: Answer, reason: str, *, lines: Collection[str] | None =
     return _round_table(answer, lines).with_remarks(remark)
 
 
+def round_notes(notes: Numbers) -> dict[str, float]:
+    """Return an answer's notes, rounded."""
+    return {name: _round_number(value, _choose_place(name, notes))[0] for name, value in notes.items()}
+
+
 def _round_table(answer: Answer, lines: Collection[str] | None) -> Answer:
+    if answer.kind == CURVE:
+        answer = _thin_curve(answer)
+
     shown = [value for column in answer.values for value in column if not math.isnan(value)]
     holds_counts = all(float(value).is_integer() for value in shown) and max(shown, default=0) > 1
     is_matrix = answer.rows == answer.names
@@ -90,13 +100,27 @@ def _round_table(answer: Answer, lines: Collection[str] | None) -> Answer:
     tables = {
         name: _round_table(table, lines if table.rows == answer.rows else None) for name, table in answer.tables.items()
     }
-    notes = {name: _round_number(value, _choose_place(name, answer.notes))[0] for name, value in answer.notes.items()}
-    rounded = replace(_round_cells(answer, places), notes=notes, tables=tables)
+    rounded = replace(_round_cells(answer, places), notes=round_notes(answer.notes), tables=tables)
 
     if answer.kind == "meta_analysis":  # one of its remarks quotes intervals that the table has too
         remarks = [remark for remark in answer.sentences if not re.search(r"\d to -?\d", remark)]
         rounded = replace(rounded, remarks=remarks)
     return replace(rounded, fit=_round_fit(answer.fit, rounded)) if answer.fit else rounded
+
+
+def _thin_curve(curve: Answer) -> Answer:
+    """Keep a few points of a spline's curve, because a fit through many would average their rounding errors away."""
+    if len(curve.rows) <= _CURVE_POINTS:
+        return curve
+
+    kept = [round(step * (len(curve.rows) - 1) / (_CURVE_POINTS - 1)) for step in range(_CURVE_POINTS)]
+    errors = curve.columns["standard_error"]
+    reference = errors.index(min(errors))
+    nearest = min(kept, key=lambda row: abs(row - reference))
+    kept[kept.index(nearest)] = reference
+
+    values = [[column[row] for row in kept] for column in curve.values]
+    return replace(curve, rows=[curve.rows[row] for row in kept], values=values)
 
 
 def _round_fit(fit: Fit, rounded: Answer) -> Fit:

@@ -8,6 +8,7 @@ from typing import Final, Self
 import numpy as np
 
 from hansa.analytics.disclosure.flags import find_flag_values
+from hansa.analytics.factors.labels import format_level
 from hansa.analytics.factors.query import Design
 from hansa.analytics.formulas.coding import DesignColumn
 from hansa.analytics.formulas.splines import Spline
@@ -88,7 +89,7 @@ class CheckedModel(RegressionQuery):
 
         result = self._complete_round(state, total, super().next(state, total))
         if isinstance(result, Answer):
-            return protect(result, Finding.read(state))
+            return protect(self._add_curves(result, state), Finding.read(state))
 
         is_summary_round = "centre" in result and "centre" not in state
         return self._request_counts(result, total) if is_summary_round else result
@@ -96,6 +97,32 @@ class CheckedModel(RegressionQuery):
     def _complete_round(self, state: State, total: Sums, result: State | Answer) -> State | Answer:
         """Return a round's result with whatever a subclass adds before the answer is protected."""
         return result
+
+    def compare_groups(self, answer: Answer, levels: Answer | None) -> Answer:
+        """Return the answer of this model by group with the tests of interaction."""
+        from hansa.analytics.inference.interaction import add_interaction_tests
+
+        return add_interaction_tests(answer, self, levels)
+
+    def _add_curves(self, answer: Answer, state: State) -> Answer:
+        """Return the exact answer with the curves of the formula's splines."""
+        if not self._formula.splines or self._variant.omitted:
+            return answer
+
+        from hansa.analytics.inference.spline_curves import SplineCurves
+
+        design = self._read_design(state)
+        finding = Finding.read(state)
+        factors = [variable for variable in self._formula.variables if self._is_factor(design, variable)]
+        curves = SplineCurves(
+            columns=self._list_design_columns(design),
+            centre=state["centre"],
+            scale=state["scale"],
+            knots={spline: self._get_knots(spline) for spline in self._formula.splines},
+            levels={factor: list(map(format_level, design.levels[factor.columns[0]])) for factor in factors},
+            hidden={*finding.sparse_lines, *finding.site_lines},
+        )
+        return curves.add_to(answer)
 
     def _request_counts(self, state: State, summary: Sums) -> State:
         """Return the state after the summary round, with the request for the counts if the model has cells."""

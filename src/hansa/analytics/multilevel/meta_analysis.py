@@ -26,7 +26,7 @@ from hansa.analytics.inference.model_output import CHOSEN_CLUSTERS, LAST_DIGITS,
 from hansa.analytics.inference.newton import INTERCEPT
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.multilevel import pooling
-from hansa.analytics.p_values import run_chi_squared_test, tabulate_coefficients
+from hansa.analytics.p_values import compute_q, run_chi_squared_test, tabulate_coefficients
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
 from hansa.config.settings import coerce_fields
@@ -304,7 +304,7 @@ def _tabulate(term: str, sites: Mapping[str, Mapping[str, float]], ratio: str) -
     columns["hartung_knapp_margin"] = [*site_gaps, math.nan, *(result.hartung_knapp_margin for result in pooled[1:])]
     columns["prediction_margin"] = [*site_gaps, math.nan, *(result.prediction_margin for result in pooled[1:])]
 
-    q = pooling.compute_q(estimates, variances)
+    q = compute_q(estimates, variances)
     degrees = len(sites) - 1
     i_squared = 1 - degrees / q if q > degrees else 0.0
     notes = {"Q": q, "p_value": run_chi_squared_test(q, degrees)["p_value"], "I2": i_squared}

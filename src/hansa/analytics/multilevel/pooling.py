@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from hansa.analytics.p_values import import_scipy_stats
+from hansa.analytics.p_values import compute_q, import_scipy_stats
 from hansa.core.tensor import Array
 
 _GRID_POINTS: Final = 400
@@ -57,12 +57,6 @@ def pool(estimates: Array, variances: Array, tau2: float) -> Pooled:
         hartung_knapp_margin=float(student.ppf(0.975, degrees)) * math.sqrt(dispersion * variance),
         prediction_margin=float(student.ppf(0.975, degrees - 1)) * math.sqrt(tau2 + variance),
     )
-
-
-def compute_q(estimates: Array, variances: Array) -> float:
-    """Return Cochran's statistic of heterogeneity."""
-    mean = np.average(estimates, weights=1 / variances)
-    return float(((estimates - mean) ** 2 / variances).sum())
 
 
 def estimate_dersimonian_laird(estimates: Array, variances: Array) -> float:

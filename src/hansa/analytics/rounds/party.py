@@ -46,6 +46,7 @@ class PartyRows:
         position: its index among the parties.
         columns_read: the columns that were read to make the view.
         key: the party's key for footprints, if the exchange has any.
+        names_read: like ``columns_read``, but with the variables and weights, which need no permission.
     """
 
     shard: Shard
@@ -53,6 +54,7 @@ class PartyRows:
     position: int = 0
     columns_read: frozenset[str] = frozenset()
     key: bytes | None = None
+    names_read: frozenset[str] = frozenset()
 
     def list_columns_read(self, table: Table) -> frozenset[str]:
         """Return the columns behind what has been read from ``table``, other than those that need no permission."""
@@ -145,7 +147,10 @@ def _sum_rows(round: RoundSetup, data: PartyRows) -> ReleasedSums:
 
     rules = checker.criteria if setup.checks_outputs else Criteria(min_rows=1)
     judges_locally = not setup.is_secure or checker.rules.scope == "site"
-    return ReleasedSums(sums | census.compute_sums(table, rules, judges_locally=judges_locally))
+
+    # A site of 0.4.0 flags the labels of all variables, so the others must too, or the sums of the flags would be wrong.
+    names_read = data.names_read | table.reading.columns if state.peers_have_0_5 else None
+    return ReleasedSums(sums | census.compute_sums(table, rules, judges_locally=judges_locally, names_read=names_read))
 
 
 def flag_refusal(setup: QuerySetup, data: PartyRows, state: PublicState) -> ReleasedSums:

@@ -38,7 +38,8 @@ def _read(data: PartyRows, compute: Callable[[Table], Array], study: StudyOutlin
     """Return what a function computes from the table, and the data with the record of the columns that it has read."""
     table = Table(data.shard, position=data.position, study=study, site=data.site)
     values = compute(table)
-    return values, dataclasses.replace(data, columns_read=data.list_columns_read(table))
+    names_read = data.names_read | table.reading.columns
+    return values, dataclasses.replace(data, columns_read=data.list_columns_read(table), names_read=names_read)
 
 
 def _replace_table(data: PartyRows, table: TypedTable) -> PartyRows:

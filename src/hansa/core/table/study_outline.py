@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple, final
 
 
@@ -28,6 +28,7 @@ class StudyOutline:
     Args:
         criteria: the names of the cohort's criteria, in the order in which they apply.
         compared_labels: the labels in the criteria and variables.
+        label_readers: each of them on which the cohort does not depend, with the folded names of the variables that do.
         categories: each (column, label) that the codebook lists as a category or a class.
         has_expressions: whether the plan has any criterion or variable.
         selections: how many of the last ``criteria`` are not the plan's, but select the rows of a part of a compound query.
@@ -37,6 +38,7 @@ class StudyOutline:
 
     criteria: tuple[str, ...] = ()
     compared_labels: tuple[ComparedLabel, ...] = ()
+    label_readers: tuple[tuple[ComparedLabel, frozenset[str]], ...] = field(default=(), kw_only=True)
     categories: tuple[tuple[str, str], ...] = ()
     has_expressions: bool = False
     selections: int = 0

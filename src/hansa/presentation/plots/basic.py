@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -158,7 +159,7 @@ def make_heatmap(
             cells[Cell(x, y - 0.485, y + 0.485, colour, f"{row}, {column}: {label}")] = label
 
     width = max(350, 12 * len(columns))
-    row_height = max(12.0, min(width / len(columns), 220 / len(rows), 90.0))
+    row_height = max(12.0, min(width / len(columns), 220 / len(rows), 50.0))
     description = "; ".join(cell.tooltip for cell in list(cells)[:16])
     return Chart(title, description, (width, row_height * len(rows)), partial(_draw_heatmap, rows, columns, cells))
 
@@ -170,13 +171,14 @@ def _draw_heatmap(rows: Sequence[str], columns: Sequence[str], cells: Mapping[Ce
         if estimate_width(label) < cell_width:
             axes.text(cell.x, (cell.bottom + cell.top) / 2, label, ha="center", va="center")
 
-    names = [make_label(column, 18) for column in columns]
+    names = [make_label(column, 40) for column in columns]
+    wrapped = [textwrap.wrap(name, max(1, int(cell_width / 7)), break_long_words=False) for name in names]
     axes.tick_params(bottom=False, labelbottom=False, labeltop=True)
-    axes.set_xticks(range(len(names)), names)
-    if max(map(estimate_width, names)) > cell_width:
+    axes.set_xticks(range(len(names)), ["\n".join(lines) for lines in wrapped])
+    if any(estimate_width(line) > cell_width for lines in wrapped for line in lines):
         axes.set_xticklabels(names, rotation=90, rotation_mode="anchor", ha="left", va="center")
 
-    label_rows(axes, rows, 18)
+    label_rows(axes, rows, 40)
     axes.set_xlim(-0.5, len(columns) - 0.5)
     axes.spines["bottom"].set_visible(False)
 

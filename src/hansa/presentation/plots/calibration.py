@@ -75,7 +75,8 @@ def _draw(
     low, *_, high = ticks(min(values), max(values), 5)
     axes.plot([low, high], [low, high], **REFERENCE_LINE)
     axes.set(xlim=(low, high), ylim=(low, high), xlabel=f"Predicted {quantity}", ylabel=f"Observed {quantity}")
-    axes.grid(axis="y")
+    axes.spines["left"].set_visible(True)  # A grid would strike through the statistics.
+    axes.tick_params(left=True)
 
     for row, line in enumerate(statistics, 1):
         axes.annotate(line, (8, _SIDE - 15 * row), xycoords="axes points")

@@ -7,20 +7,23 @@ from typing import Any, Final
 
 from hansa.config import registry
 from hansa.presentation.accounting import Accounting
-from hansa.presentation.answer_view import AnswerView, TablePath
+from hansa.presentation.answer_view import CURVE, AnswerView, TablePath
 from hansa.presentation.effects import MODEL_KINDS
 from hansa.presentation.plots import descriptive
 from hansa.presentation.plots.attrition import plot_attrition, plot_cohort
 from hansa.presentation.plots.balance import plot_balance
 from hansa.presentation.plots.calibration import plot_calibration
 from hansa.presentation.plots.chart import Chart, Plot
-from hansa.presentation.plots.forest import plot_meta_analysis, plot_model
+from hansa.presentation.plots.forest import plot_meta_analysis, plot_model, plot_subgroups
+from hansa.presentation.plots.splines import plot_curve, plot_splines
 from hansa.presentation.plots.survival import plot_survival
 
 _MAX_PLOTS: Final = 12
 """The maximum number of plots of one table."""
 COLLECTIONS: Final = ("study", "groups")
 """The kinds of answer whose further tables are answers in their own right."""
+_GROUP_MODEL: Final = "model of a group"
+"""Stands for the query of one group's model, whose coefficients are in the forest plot of all groups."""
 
 
 def _plot_nothing(_: AnswerView, __: Mapping[str, Any]) -> list[Chart]:
@@ -45,18 +48,23 @@ PLOTS: Final[Mapping[str, Callable[[AnswerView, Mapping[str, Any]], list[Chart]]
     "distinct_values": descriptive.plot_distinct,
     "attrition": plot_attrition,
     **dict.fromkeys(MODEL_KINDS, plot_model),
+    "groups": plot_subgroups,
+    _GROUP_MODEL: lambda model, _: plot_splines(model),
+    CURVE: plot_curve,
     "meta_analysis": plot_meta_analysis,
     "survival": plot_survival,
     "balance": plot_balance,
     "performance": plot_calibration,
     "validation": plot_calibration,
-    **dict.fromkeys(("table_one", "withheld", *COLLECTIONS), _plot_nothing),
+    **dict.fromkeys(("table_one", "withheld", "study"), _plot_nothing),
 }
 """The plots by kind of answer or name of query. Any other answer gets one bar chart per column."""
 
 
 def get_kind(answer: AnswerView, query: Mapping[str, Any]) -> str:
     """Return an answer's kind, as far as it is known. ``query`` has the name and the settings of its query, if available."""
+    if query.get("name") == _GROUP_MODEL:
+        return _GROUP_MODEL
     if answer.kind:
         return answer.kind
 
@@ -89,6 +97,8 @@ def get_part_query(answer: AnswerView, query: Mapping[str, Any], name: str) -> M
     if answer.kind == "study":
         analyses = query.get("analyses")
         part = analyses.get(name) if isinstance(analyses, Mapping) else None
+    elif answer.kind == "groups" and answer.tables[name].kind in MODEL_KINDS:
+        part = {"name": _GROUP_MODEL}
     elif answer.kind == "meta_analysis":
         part = {"terms": [name]}
     else:

@@ -87,10 +87,12 @@ def plot_components(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     ]
 
 
-def plot_quality(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart]:
+def plot_quality(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot every column but the total number of rows."""
-    plots = plot_columns(answer, settings)
-    return [plot for name, plot in zip(answer.names, plots, strict=True) if name != "rows"]
+    names = [name for name in answer.names if name != "rows"]
+    return [
+        make_bars(f"Number of values: {name.replace('_', ' ')}", answer.rows, answer.get_column(name)) for name in names
+    ]
 
 
 def plot_comparison(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart]:

@@ -1,4 +1,4 @@
-"""Forest plots: of a model's terms, and of a meta-analysis's sites and pooled estimates.
+"""Forest plots: of a model's terms, also by subgroup, and of a meta-analysis's sites and pooled estimates.
 
 The row labels are on the left, the intervals in the middle, and the numbers on the right. Ratios have a logarithmic axis.
 """
@@ -10,18 +10,29 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from hansa.presentation.answer_view import AnswerView
-from hansa.presentation.effects import INTERCEPT, Effect, list_effects, name_ratio, name_scale
-from hansa.presentation.number_formats import format_decimals, format_estimate, format_p_value, state_p_value
+from hansa.presentation.answer_view import ASSUMES_INDEPENDENT_GROUPS, AnswerView
+from hansa.presentation.effects import (
+    INTERCEPT,
+    REFERENCE,
+    Effect,
+    list_effects,
+    list_group_models,
+    list_model_lines,
+    list_subgroup_lines,
+    name_ratio,
+    name_scale,
+)
+from hansa.presentation.number_formats import format_decimals, format_estimate, state_p_value
 from hansa.presentation.plots.chart import (
     BLUE,
-    REFERENCE_LINE,
     Chart,
     make_empty_chart,
     make_label,
     set_tooltips,
     write_below,
 )
+from hansa.presentation.plots.effect_axis import choose_range, draw_effect_axis
+from hansa.presentation.plots.splines import plot_splines
 from hansa.presentation.svg_charts import estimate_width, is_plottable
 
 if TYPE_CHECKING:
@@ -31,8 +42,6 @@ _MAX_ROWS: Final = 100
 _MAX_LABEL_LENGTH: Final = 44
 _PLOT_WIDTH: Final = 250
 _ROW_HEIGHT: Final = 20
-_MAX_LOG_RATIO: Final = math.log(1e4)
-"""Ratios beyond 10,000 and its inverse usually come from separation. They would squeeze the other rows into a line."""
 
 
 class _Row(NamedTuple):
@@ -53,12 +62,32 @@ class _Row(NamedTuple):
 
 def plot_model(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot a model's terms without the intercept, which is no effect, and whose scale would dwarf them."""
-    rows = []
-    for effect, p_value in zip(list_effects(answer), answer.get_column("p_value"), strict=True):
-        if effect.label != INTERCEPT or len(answer.rows) == 1:
-            rows.append(_Row(effect, format_p_value(p_value)))
+    effects = [effect for effect in list_model_lines(answer) if effect.label != INTERCEPT or len(answer.rows) == 1]
+    curves = plot_splines(answer)
+    if curves and all(math.isnan(effect.coefficient) for effect in effects):
+        return curves
 
-    return [_make_forest(answer, f"{name_scale(answer)}s with 95% confidence intervals", rows, "p", [])]
+    rows = [_Row(effect, effect.p_text) for effect in effects]
+    return [_make_forest(answer, f"{name_scale(answer)}s with 95% confidence intervals", rows, "p", []), *curves]
+
+
+def plot_subgroups(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
+    """Plot a model's coefficients in all groups, each below a heading with its test of interaction."""
+    models = list_group_models(answer)
+    rows = [_Row(effect, effect.p_text) for effect in list_subgroup_lines(answer)]
+    if not rows:
+        return []
+
+    footer = (
+        ["Interaction: Wald test of equal coefficients in the groups with an estimate (Cochran's Q)."]
+        if answer.notes
+        else []
+    )
+    if ASSUMES_INDEPENDENT_GROUPS in answer.remarks:
+        footer.append(ASSUMES_INDEPENDENT_GROUPS)
+
+    title = f"{name_scale(models[0])}s by subgroup with 95% confidence intervals"
+    return [_make_forest(models[0], title, rows, "p", footer)]
 
 
 def plot_meta_analysis(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart]:
@@ -115,15 +144,15 @@ def _make_forest(
 
 def _draw(answer: AnswerView, rows: Sequence[_Row], last_heading: str, footer: Sequence[str], axes: Axes) -> None:
     is_ratio = bool(name_ratio(answer))
-    limits = _choose_range([row.effect for row in rows], is_ratio)
-    _draw_axis(axes, name_scale(answer), limits, is_ratio)
+    limits = choose_range([row.effect for row in rows], is_ratio)
+    draw_effect_axis(axes, "x", name_scale(answer), limits, is_ratio)
 
     # The columns of text stand beside the axes. Their edges are in points from the axes' left edge.
     heading = f"{name_scale(answer)} (95% CI)"
     labels = [make_label(row.effect.label, _MAX_LABEL_LENGTH) for row in rows]
     left = -16 - max(map(estimate_width, labels))
     interval_edge = _PLOT_WIDTH + 20 + max(map(estimate_width, [heading, *(row.effect.text for row in rows)]))
-    right = interval_edge + 56
+    right = interval_edge + max(56, 14 + max(estimate_width(row.last_cell) for row in rows))
 
     def write_row(y: float, cells: tuple[str, str, str], weight: str) -> None:
         for cell, x, side in zip(cells, (left, interval_edge, right), ("left", "right", "right"), strict=True):
@@ -136,7 +165,8 @@ def _draw(answer: AnswerView, rows: Sequence[_Row], last_heading: str, footer: S
     for index, (row, label) in enumerate(zip(rows, labels, strict=True)):
         if row.is_pooled:
             gap = 0.4  # sets the pooled rows apart from the sites
-        write_row(index + gap, (label, row.effect.text, row.last_cell), "bold" if row.is_pooled else "normal")
+        is_bold = row.is_pooled or row.effect.is_heading
+        write_row(index + gap, (label, row.effect.text, row.last_cell), "bold" if is_bold else "normal")
         _draw_estimate(axes, row, index + gap, limits, is_ratio)
     axes.set(ylim=(len(rows), -0.7), yticks=[])
 
@@ -144,44 +174,12 @@ def _draw(answer: AnswerView, rows: Sequence[_Row], last_heading: str, footer: S
         write_below(axes, left, 52 + 16 * index, line)
 
 
-def _choose_range(effects: Sequence[Effect], is_ratio: bool) -> tuple[float, float]:
-    """Return the range of the axis, which covers the line of no effect and every interval that is not extreme."""
-    values = [0.0]
-    for effect in effects:
-        values += filter(is_plottable, (effect.coefficient, effect.low, effect.high))
-    if is_ratio:
-        values = [value for value in values if abs(value) < _MAX_LOG_RATIO]
-
-    span = max(values) - min(values)
-    margin = 0.05 * span if span > 1e-9 else 1.0
-    return min(values) - margin, max(values) + margin
-
-
-def _draw_axis(axes: Axes, label: str, limits: tuple[float, float], is_ratio: bool) -> None:
-    """Draw the x-axis and the line of no effect. The limits are coefficients, which are the logarithms of ratios."""
-    from matplotlib.ticker import LogLocator, MaxNLocator
-
-    axes.axvline(1 if is_ratio else 0, **REFERENCE_LINE)
-    if not is_ratio:
-        axes.set(xlim=limits, xlabel=label)
-        return
-
-    low, high = limits
-    axes.set(xscale="log", xlim=(math.exp(low), math.exp(high)), xlabel=f"{label} (log scale)")
-    axes.minorticks_off()
-    axes.xaxis.set_major_formatter("{x:.10g}")
-
-    # A wide range gets powers of ten, a medium one 1, 2 and 5 in each decade, and a narrow one evenly spaced ratios.
-    if high - low > 1.5:
-        axes.xaxis.set_major_locator(LogLocator(subs=(1,) if high - low > 6 else (1, 2, 5), numticks=7))
-    else:
-        axes.xaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 5, 10]))
-
-
 def _draw_estimate(axes: Axes, row: _Row, y: float, limits: tuple[float, float], is_ratio: bool) -> None:
     """Draw a row's estimate and interval. An arrow marks the end of an interval that leaves the axis."""
     effect = row.effect
     low, high = limits
+    if effect.text == REFERENCE:
+        axes.plot(1 if is_ratio else 0, y, "s", color=BLUE, fillstyle="none", markersize=6)
     if math.isnan(effect.coefficient):
         return
 

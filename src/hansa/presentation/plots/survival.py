@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 _TITLE: Final = "Kaplan-Meier estimate with 95% confidence band"
+_MAX_REPORTED_TIMES: Final = 12
+"""So few times were chosen by the plan, so the table shows all of them that fit."""
 _PLOT_WIDTH: Final = 400
 _PLOT_HEIGHT: Final = 220
 _ROW_HEIGHT: Final = 15
@@ -84,9 +86,10 @@ def _draw_numbers_at_risk(
     positions = [_PLOT_WIDTH * (time - start) / (end - start) for time in times]
 
     # The answer has the numbers at risk only at its own times. They are the ticks if they suit; otherwise the table names them.
-    columns = choose_columns(times)
+    has_few_times = len(times) <= _MAX_REPORTED_TIMES
+    columns = choose_columns(times, prefers_round_times=not has_few_times)
     tick_times = [times[column] for column in columns]
-    are_columns_ticks = len(columns) > 1 and (len(columns) == len(times) or set(tick_times) <= set(round_times))
+    are_columns_ticks = len(columns) > 1 and (has_few_times or set(tick_times) <= set(round_times))
     if not are_columns_ticks:
         tick_times = round_times
         table = [("at time", times), *table]

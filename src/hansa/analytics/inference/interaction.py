@@ -1,0 +1,119 @@
+"""The test of interaction for a model that is fitted in each group: Cochran's Q of each coefficient.
+
+With the estimates b_g of G independent groups, their variances v_g and their inverse-variance mean m, the statistic is
+Q = sum (b_g - m)^2 / v_g, with G - 1 degrees of freedom. It is the Wald test of equal coefficients in one model whose every
+parameter depends on the group.
+
+Reference: Cochran, "The combination of estimates from different experiments", Biometrics 10(1), 1954.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Final
+
+import numpy as np
+from msgspec.structs import replace
+
+from hansa.analytics.disclosure.rounding import round_notes
+from hansa.analytics.inference.design_matrix import RegressionQuery
+from hansa.analytics.inference.model_output import get_exact, is_rounded, list_shown
+from hansa.analytics.p_values import compute_q, run_chi_squared_test
+from hansa.analytics.query import Answer
+from hansa.presentation.answer_view import ASSUMES_INDEPENDENT_GROUPS, INTERACTION
+from hansa.presentation.effects import INTERCEPT, name_spline_term
+
+_METHOD: Final = (
+    "The test of interaction is Cochran's Q, a Wald test that a coefficient is the same in independent groups. It covers only"
+    " the groups in which that coefficient is shown."
+)
+
+
+def add_interaction_tests(answer: Answer, query: RegressionQuery, levels: Answer | None) -> Answer:
+    """Return the answer of a model by group, with a p-value for each coefficient among its notes.
+
+    Args:
+        answer: the groups' answers.
+        query: the query of one group.
+        levels: the answer that counted the rows of all groups; None if the groups are sites, which share no cluster.
+    """
+    models = [table for table in answer.tables.values() if get_exact(table).fit]
+    if len(models) < 2:
+        return answer
+    if getattr(query, "ridge", 0):
+        return answer.with_remarks(
+            "There is no test of interaction, because the ridge penalty shrinks the groups unequally."
+        )
+
+    shares_people = False if levels is None else _find_overlap(levels, models)
+    if shares_people:
+        return answer.with_remarks(
+            "There is no test of interaction, because people have rows in several groups. Fit one model with an interaction"
+            " term instead."
+        )
+
+    notes, remarks = _test_coefficients(query, models)
+    if notes:
+        remarks.append(_METHOD)
+        has_clusters = getattr(query, "cluster", None) or models[0].kind == "mixed_model"
+        if shares_people is None or (has_clusters and levels is not None):
+            remarks.append(ASSUMES_INDEPENDENT_GROUPS)
+
+    if any(map(is_rounded, models)):
+        notes = round_notes(notes)
+    return replace(answer, notes=notes).with_remarks(*remarks)
+
+
+def _find_overlap(levels: Answer, models: list[Answer]) -> bool | None:
+    """Return whether some person has rows in two groups; None if the counts do not tell."""
+    rows, people = _read_counts(levels)
+    group_rows, group_people = np.sum([_read_counts(model) for model in models], axis=0)
+    if group_people > people:
+        return True
+    return False if rows in (people, group_rows) and not math.isnan(rows) else None
+
+
+def _read_counts(answer: Answer) -> tuple[float, float]:
+    """Return the rows that an answer uses, and their people; NaN if they are withheld."""
+    if not answer.accounting or answer.accounting.rows_used is None:
+        return math.nan, math.nan
+    return answer.accounting.rows_used, answer.accounting.people_used or answer.accounting.rows_used
+
+
+def _test_coefficients(query: RegressionQuery, models: list[Answer]) -> tuple[dict[str, float], list[str]]:
+    """Return the p-values, and a remark on the coefficients that cannot be compared."""
+    # A test that included a hidden coefficient would give it away.
+    fits_by_name: dict[str, list[Answer]] = {}
+    for model in models:
+        exact = get_exact(model)
+        for name in list_shown(model):
+            if name != INTERCEPT and not name_spline_term(name) and exact["standard_error"][name] > 0:
+                fits_by_name.setdefault(name, []).append(exact)
+
+    p_values = {}
+    incomparable = []
+    for name, fits in fits_by_name.items():
+        codings = [_read_coding(query, fit, name) for fit in fits]
+        if any(coding != codings[0] for coding in codings):
+            incomparable.append(name)
+        elif len(fits) > 1:
+            estimates, errors = np.array([(fit["coefficient"][name], fit["standard_error"][name]) for fit in fits]).T
+            p_values[name + INTERACTION] = run_chi_squared_test(compute_q(estimates, errors**2), len(fits) - 1)[
+                "p_value"
+            ]
+
+    remark = (
+        f"There is no test of interaction for {', '.join(incomparable)}, because the groups have different reference levels"
+        " or knots. Set those in the plan."
+    )
+    return p_values, [remark] if incomparable else []
+
+
+def _read_coding(query: RegressionQuery, model: Answer, name: str) -> Mapping[str, object]:
+    """Return the reference levels and knots that decide what a coefficient means."""
+    fit = model.fit
+    assert fit
+    factors, splines = query.list_coding_dependencies(fit, name)
+    references = query.list_reference_levels(fit)
+    return {**{factor: references[factor] for factor in factors}, **{spline: fit.knots[spline] for spline in splines}}
