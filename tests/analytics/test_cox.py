@@ -1,6 +1,7 @@
 """Cox models with strata, entry times and weights equal lifelines, or their definition where lifelines departs from it."""
 
 import numpy as np
+import pandas as pd
 import pytest
 from scipy import optimize
 
@@ -8,6 +9,7 @@ import hansa as hs
 from hansa.analytics import Analysis, Answer, Cox, Table
 from hansa.analytics.inference import concordance
 from hansa.analytics.inference.follow_up import FollowUp
+from hansa.analytics.query import CURRENT_PARTIES
 from hansa.errors import ConfigError, HansaError, RunError
 from tests.analytics.cohorts import (
     COHORT,
@@ -27,6 +29,7 @@ from tests.generated.disclosure.test_real_nodes import make_policy, start_hospit
 
 pytestmark = pytest.mark.filterwarnings("ignore:::(lifelines|statsmodels|autograd|formulaic|patsy)")
 STRATA = [(), ("site",), ("site", "stage"), ("stage",), ("stage", "female")]
+PEOPLE = COHORT.assign(patient=COHORT.index)
 ENCODED_SUMS = ("moments", "event", "event times", "pairs")
 """The sums whose few numbers are each sent as many limbs or bytes."""
 each_kind_of_strata = pytest.mark.parametrize("strata", STRATA, ids="+".join)
@@ -34,6 +37,10 @@ each_kind_of_strata = pytest.mark.parametrize("strata", STRATA, ids="+".join)
 
 def make_query(formula="age + arm", **settings):
     return Cox(formula=formula, time="days", event="died", **settings)
+
+
+def get_robust_tests(answer):
+    return answer.tables["proportional hazards"].columns["robust_chi_squared"]
 
 
 def make_table(rows):
@@ -66,8 +73,6 @@ def assert_fit(answer, fit):
 @pytest.mark.slow
 @each_kind_of_strata
 def test_fit_and_diagnostics_equal_lifelines(strata):
-    from lifelines.statistics import proportional_hazard_test
-
     frame = make_cohort(seed=9)
     formula = "bmi + age * arm"
     answer = ask(make_query(formula, strata=strata), frame, secure=True)
@@ -80,14 +85,77 @@ def test_fit_and_diagnostics_equal_lifelines(strata):
     if "site" in strata:
         assert answer.notes["concordance"] == pytest.approx(fit.concordance_index_)
 
-    tests = answer.tables["proportional hazards"].columns["chi_squared"]
-    expected = proportional_hazard_test(fit, complete, time_transform="identity").summary.loc[answer.rows]
-    np.testing.assert_allclose(tests[:-1], expected.test_statistic, rtol=1e-5, atol=1e-7)
 
-    residuals = fit.compute_residuals(complete, "schoenfeld")[answer.rows]
-    times = complete.days[residuals.index]
-    trend = ((times - times.mean()) / times.std(ddof=0)) @ residuals
-    assert tests[-1] == pytest.approx(trend @ covariance @ trend, rel=1e-5)
+@pytest.mark.parametrize("strata", ["site", "stage"])
+def test_proportional_hazards_are_tested_by_the_score_of_a_product_with_time(strata):
+    answer = ask(make_query("age", strata=strata, ties="breslow"))
+    age, days, died, stratum = (COHORT[name].to_numpy() for name in ("age", "days", "died", strata))
+
+    risks = (days >= days[:, None]) * (stratum == stratum[:, None]) * np.exp(answer["coefficient"]["age"] * age)
+    shares = risks / risks.sum(axis=1, keepdims=True)
+    variances = died * (shares @ age**2 - (shares @ age) ** 2)
+    times = days - np.average(days, weights=variances)
+    expected = ((died * times) @ (age - shares @ age)) ** 2 / (variances @ times**2)
+    assert answer.tables["proportional hazards"].columns["chi_squared"] == pytest.approx([expected, expected])
+
+
+@pytest.mark.parametrize("strata", ["site", pytest.param("stage", marks=pytest.mark.slow)])
+def test_copies_of_a_person_add_no_precision(strata):
+    settings = {"strata": strata, "ties": "breslow"}
+    expected = ask(make_query("age", robust=True, **settings))
+    answer = ask(make_query("age", **settings), pd.concat([PEOPLE, PEOPLE]), person="patient")
+
+    np.testing.assert_allclose(answer.values, expected.values, rtol=1e-6)
+    assert get_robust_tests(answer) == pytest.approx(get_robust_tests(expected))
+    assert "clustered by person" in str(answer)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"strata": "site"},
+        {"strata": "site", "robust": True},
+        {"strata": "site", "grid": (20, 40, 60)},
+        {"grid": (20, 40, 60)},
+        {"grid": DAILY, "likelihood_ratio_tests": ("age",)},
+    ],
+)
+def test_splitting_a_follow_up_changes_nothing_even_on_a_coarse_or_merged_grid(settings):
+    middle = (PEOPLE.enrolled + PEOPLE.days) / 2
+    intervals = pd.concat([PEOPLE.assign(enrolled=middle), PEOPLE.assign(days=middle, died=0)])
+    query = make_query(entry="enrolled", **settings)
+
+    answer = ask_nodes(query, intervals, person="patient")
+    assert_same(answer, ask_nodes(query))
+    assert ("need no clustering" in str(answer)) != query.robust
+    assert "far off" not in str(answer)
+
+
+@pytest.mark.slow
+def test_pooled_risk_sets_are_clustered_only_if_the_plan_may_expose_rows():
+    query = make_query("age", grid=DAILY)
+    twice = pd.concat([PEOPLE, PEOPLE])
+
+    answer = ask_nodes(query, twice, person="patient")
+    assert "clusters" not in answer.notes and "treat the rows as independent" in str(answer)
+    assert ask(query, twice, person="patient", min_rows=1).notes["clusters"] == len(PEOPLE)
+    with pytest.raises(HansaError, match="min_rows"):
+        ask_nodes(make_query("age", grid=DAILY, cluster="patient"), twice)
+
+
+@pytest.mark.parametrize("settings", [{"strata": "site"}, {}])
+def test_sums_of_0_4_test_proportional_hazards_only_with_pooled_risk_sets(settings):
+    query = Cox(("age", "female"), "days", robust=True, **settings)
+    table = make_table(COHORT)
+
+    state = query.first()
+    while isinstance(state, dict):
+        sums = {name: 1.0 * values for name, values in query.sums(table, state).items()}
+        assert not any(name.startswith("extended") for name in sums)
+        state = query.next(state, {**sums, CURRENT_PARTIES: np.ones(())})
+
+    assert ("not tested" in str(state)) == ("proportional hazards" not in state.tables) == bool(settings)
 
 
 @pytest.mark.slow
@@ -182,7 +250,7 @@ def test_scale_of_sampling_weights_and_offsets_between_sites_change_nothing():
     expected = ask(query)
 
     np.testing.assert_allclose(answer.values, expected.values, rtol=1e-6)
-    assert_same(answer.tables["proportional hazards"], expected.tables["proportional hazards"])
+    assert get_robust_tests(answer) == pytest.approx(get_robust_tests(expected), rel=1e-7)
     assert answer.notes["concordance"] == pytest.approx(expected.notes["concordance"])
 
 

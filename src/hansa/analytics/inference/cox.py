@@ -10,7 +10,7 @@ Once the factors' levels are settled, the query goes through these phases:
     times       for pooled risk sets without a grid, the parties find the times that have an event
     fit         in each round the server takes a Newton step on the partial likelihood (see the module
                 ``partial_likelihood``)
-    residuals   with ``robust`` or strata by site, one last round pools sums of the rows' residuals
+    residuals   with ``robust``, clusters or strata by site, one last round pools sums of the rows' residuals
 
 The public state of these rounds holds:
 
@@ -22,7 +22,6 @@ The public state of these rounds holds:
     rows, died      the numbers of rows and of events, for the answer
     null likelihood the log-likelihood of the model without covariates
     covariance      after the fit, the inverse of the information
-    trend           after the fit, the sum for the test of proportional hazards
 
 The summary's sums that concern events are named ``event`` (the values that mean an event), ``died`` (their total number)
 and ``events`` (their number at each time of the grid).
@@ -41,12 +40,14 @@ import numpy as np
 from msgspec import structs
 
 from hansa.analytics import wide_sums
+from hansa.analytics.cluster_robust import CLUSTERED
 from hansa.analytics.factors.labels import Label
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference import (
     cox_by_site,
     cox_grid,
+    cox_people,
     cox_pooled,
     event_times,
     events,
@@ -54,18 +55,22 @@ from hansa.analytics.inference import (
     partial_likelihood,
     proportional_hazards,
 )
-from hansa.analytics.inference.checked_model import CheckedModel
+from hansa.analytics.inference.clustered_model import ClusteredModel
 from hansa.analytics.inference.coefficients import Estimates, describe_ridge
+from hansa.analytics.inference.cox_people import DEPENDENT
 from hansa.analytics.inference.design_matrix import RegressionQuery, describe_errors, flag_weights
 from hansa.analytics.inference.events import EventValue
-from hansa.analytics.inference.follow_up import FollowUpColumns, normalize_strata
+from hansa.analytics.inference.follow_up import FollowUp, FollowUpColumns, normalize_strata
 from hansa.analytics.inference.follow_up_checks import CoveredRows, declare_events, declare_follow_up
 from hansa.analytics.inference.model_cells import list_penalties
 from hansa.analytics.query import (
     CURRENT_PARTIES,
+    PARTIES_HAVE_0_5,
+    REPEATED_PEOPLE,
     Answer,
     State,
     Sums,
+    get_min_rows,
     get_suppressed,
     require_columns,
     require_finite,
@@ -83,12 +88,16 @@ from hansa.errors import ConfigError, RunError
 THREAT_MODEL: Final = ThreatModel(
     "The parties receive each column's pooled mean and standard deviation, and every step's coefficients. With strata by"
     " site, the server sees the pooled log-likelihood, gradient and information of every step, the mean and standard"
-    " deviation of the event times, which the parties receive too, and sums of residuals over all rows; it sees no event"
-    " time and no risk set. Without strata by site, the server sees the pooled sums over each time's risk set. Two consecutive sets differ"
+    " deviation of the event times, which the parties receive too, and sums of residuals and of the information over all"
+    " rows, also weighted by time; it sees no event time and no risk set."
+    " Without strata by site, the server sees the pooled sums over each time's risk set. Two consecutive sets differ"
     " by the rows that left or entered between them, so the server can recover the covariates of a row that does so alone,"
-    " though not whose they are. Nodes merge the times of a grid until each has ``min_rows`` events, but fewer rows may be"
-    " censored between two of them. The parties then also receive the times that have an event and which of them are tied,"
-    " and with ``robust`` each risk set's hazard and mean covariates, from which they can recover rows as the server can.",
+    " though not whose they are. Nodes merge the times of a grid until each has ``min_rows`` events, unless their"
+    " profile is ``trusted``, but fewer rows may be censored between two of them."
+    " The parties then also receive the times that have an event and which of them are tied,"
+    " and with ``robust`` or clusters each risk set's hazard and mean covariates, from which they can recover rows as the"
+    " server can. If people have several rows, the server learns at how many parties someone has overlapping rows or"
+    " several events.",
     extends="hansa.analytics.inference.checked_model",
     only_if={
         "With strata by": lambda run: run.component._is_by_site,
@@ -122,14 +131,17 @@ def _get_phase(state: State) -> _Phase:
 
 @final
 @dataclass(frozen=True)
-class Cox(CheckedModel):
+class Cox(ClusteredModel):
     """Cox proportional hazards regression: the hazard ratios of the pooled fit, and a test of proportional hazards.
 
     With ``strata="site"``, each site has its own baseline hazard. The fit then uses the exact times although none leaves
     a site, nodes answer it under their default policy, and the answer has the concordance.
 
     Rows with a missing value are excluded. Integer weights count as repeated rows, also in Efron's method. With
-    fractional weights or ``robust``, tied rows share their mean weight, as in R and lifelines.
+    fractional weights, ``robust`` or ``cluster``, tied rows share their mean weight, as in R and lifelines.
+
+    If the data names its ``person`` column, and someone has several events or overlapping rows, the standard errors are
+    clustered by person. On a grid that spans the sites, this needs ``min_rows = 1``; otherwise the answer has a warning.
 
     Args:
         columns: the covariates. A column of strings is a factor.
@@ -154,6 +166,8 @@ class Cox(CheckedModel):
         contrasts: linear combinations of coefficients to estimate and test, such as ``"ecog + female:ecog"``.
         likelihood_ratio_tests: terms to test, such as ``"stage"`` or ``"female:ecog"``. Each is left out together with the
             interactions that contain it.
+        cluster: the column whose values, within a site, group the rows for sandwich standard errors, in place of the
+            persons. It needs the same of a node's policy as ``robust``.
     """
 
     columns: tuple[str, ...] = ()
@@ -173,6 +187,7 @@ class Cox(CheckedModel):
     entry: str | None = None
     contrasts: tuple[str, ...] = ()
     likelihood_ratio_tests: tuple[str, ...] = ()
+    cluster: str | None = None
 
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "died", "level rows"})
     _has_intercept: ClassVar[bool] = False
@@ -209,7 +224,22 @@ class Cox(CheckedModel):
 
     @property
     def exposes_rows(self) -> bool:
-        return not self._is_by_site and (not self.grid or self.robust)
+        return not self._is_by_site and (not self.grid or self._asks_for_sandwich)
+
+    @property
+    def _asks_for_sandwich(self) -> bool:
+        return self.robust or self.cluster is not None
+
+    def _is_robust(self, state: State) -> bool:
+        return self.robust or CLUSTERED in state
+
+    def _needs_clusters(self, total: Sums) -> bool:
+        if self._asks_for_sandwich:
+            return super()._needs_clusters(total)
+
+        # A score residual needs the hazards. Those of pooled risk sets expose rows, which the plan must have declared.
+        may_know_hazards = self._is_by_site or self.exposes_rows or get_min_rows(total) <= 1
+        return may_know_hazards and bool(total.get(DEPENDENT, 0) > 0.5)
 
     @property
     def _follow_up(self) -> FollowUpColumns:
@@ -254,7 +284,19 @@ class Cox(CheckedModel):
     def _read_rows_on_grid(self, table: Table, design: Design) -> CoveredRows:
         """Return the rows that the query covers, with their times as the model sees them."""
         covered = self._read_rows(table, design)
-        return covered._replace(follow_up=cox_grid.round_to_grid(self.grid, covered.follow_up))
+        if not self.grid:
+            return covered
+
+        is_continued = self._find_continued_rows(table, design)
+        return covered._replace(follow_up=cox_grid.round_to_grid(self.grid, covered.follow_up, is_continued))
+
+    def _read_people(self, table: Table, design: Design) -> tuple[FollowUp, Array | None]:
+        """Return the exact follow-up of the covered rows, and their persons if the table names them."""
+        mask, rows, _ = self._read_rows(table, design)
+        return rows, None if table.persons is None else table.persons[mask]
+
+    def _find_continued_rows(self, table: Table, design: Design) -> Array:
+        return cox_people.find_continued_rows(*self._read_people(table, design))
 
     def _find_events(self, table: Table, design: Design, lowest: float) -> Array:
         return self._read_rows_on_grid(table, design).follow_up.died
@@ -268,10 +310,11 @@ class Cox(CheckedModel):
         if phase == "times":
             return {"times": (self._follow_up.count_pooled_strata(design), *event_times.get_shape(state))}
         if phase == "fit":
-            return cox_by_site.get_step_shapes(size) if self._is_by_site else cox_pooled.get_shapes(state)
+            shapes = cox_by_site.get_step_shapes(size) if self._is_by_site else cox_pooled.get_shapes(state)
+            return {**shapes, DEPENDENT: ()} if DEPENDENT in state else shapes
         if self._is_by_site:
-            return cox_by_site.get_residual_shapes(size, robust=self.robust)
-        return {"meat": (size, size)}
+            return cox_by_site.get_residual_shapes(state, robust=self._is_robust(state))
+        return cox_pooled.get_residual_shapes(state)
 
     def _get_summary_shapes(self, design: Design, size: int) -> Mapping[str, tuple[int, ...]]:
         shapes: dict[str, tuple[int, ...]] = {
@@ -321,21 +364,32 @@ class Cox(CheckedModel):
 
         x = (x - state["centre"]) / state["scale"]
         rows = rows._replace(weights=rows.weights / state["unit"])
-        is_efron = self.ties == "efron"
-        if self._is_by_site and phase == "fit":
-            return cox_by_site.sum_derivatives(x, rows, state, is_efron=is_efron)
-        if self._is_by_site:
-            return cox_by_site.sum_residuals(x, rows, state, self.grid, is_efron=is_efron, robust=self.robust)
+        if "merged" in state:
+            rows = cox_pooled.round_to_merged(rows, state, self._find_continued_rows(table, design))
 
-        rows_at_risk = cox_pooled.select_rows(x, rows, state)
-        if phase == "fit":
-            return cox_pooled.sum_risk_sets(rows_at_risk, state, cox_grid.to_times(self.grid, state["times"]))
-        return {"meat": partial_likelihood.sum_score_products(rows_at_risk, state["at"], state["hazards"])}
+        if phase == "residuals":
+            clusters = self._read_clusters(table, design) if CLUSTERED in state else None
+            return self._sum_residuals(x, rows, state, clusters)
+
+        if self._is_by_site:
+            sums = cox_by_site.sum_derivatives(x, rows, state, is_efron=self.ties == "efron")
+        else:
+            sums = cox_pooled.sum_risk_sets(x, rows, state, cox_grid.to_times(self.grid, state["times"]))
+        if DEPENDENT in state:
+            sums = {**sums, DEPENDENT: np.asarray(cox_people.has_dependent_rows(*self._read_people(table, design)))}
+        return sums
+
+    def _sum_residuals(self, x: Array, rows: FollowUp, state: State, clusters: Array | None) -> Sums:
+        if not self._is_by_site:
+            return cox_pooled.sum_residuals(x, rows, state, clusters)
+        return cox_by_site.sum_residuals(
+            x, rows, state, self.grid, clusters, is_efron=self.ties == "efron", robust=self._is_robust(state)
+        )
 
     def _summarize_rows(self, table: Table, design: Design) -> Sums:
         """Return the sums of the summary round."""
         _, exact_rows, x = self._read_rows(table, design)
-        rows = cox_grid.round_to_grid(self.grid, exact_rows)
+        rows = self._read_rows_on_grid(table, design).follow_up
         times = rows.time[rows.died]
         strata = rows.stratum[rows.died]
 
@@ -372,13 +426,16 @@ class Cox(CheckedModel):
             if isinstance(decoded, list):
                 return self._start_pooled_fit(state, decoded, total)
             return decoded
-        if phase == "fit":
-            take_step = self._step_by_site if self._is_by_site else self._step_on_pooled_sets
-            return take_step(design, state, total)
+        if phase == "residuals":
+            return self._report(design, state, total)
 
-        if self._is_by_site and "clock" in state:
-            state = {**state, "trend": total["trend"][0]}
-        return self._report(design, state, total)
+        if DEPENDENT in state:  # only in the first step
+            if not self._needs_clusters(total):
+                design = design.add_remarks(cox_people.describe_unclustered(float(total[DEPENDENT])))
+            state = design.to_state({name: value for name, value in state.items() if name != DEPENDENT})
+
+        take_step = self._step_by_site if self._is_by_site else self._step_on_pooled_sets
+        return take_step(design, state, total)
 
     def _start(self, design: Design, total: Sums) -> State:
         """Return the state after the summary round: that of the search for event times, or of the first step."""
@@ -402,9 +459,11 @@ class Cox(CheckedModel):
             "rows": np.rint(rows),
             "died": np.rint(total["died"]),
             "unit": wide_sums.choose_weight_unit(moments.weight[0], rows),
-            "repeats": has_integer_weights and not self.robust,
+            "repeats": has_integer_weights and not self._asks_for_sandwich,
         }
         arrays = {name: np.asarray(value, np.float64) for name, value in values.items()}
+        if REPEATED_PEOPLE in total and not self._asks_for_sandwich:
+            arrays[DEPENDENT] = np.ones(())
 
         if self._is_by_site:
             times = wide_sums.decode_moments(total["event times"])
@@ -422,6 +481,7 @@ class Cox(CheckedModel):
             arrays["merged"] = np.array(1)
             design = design.add_remarks(
                 f"The grid was merged into {n_times} times with at least min_rows events each, which ties more events."
+                ' The estimates are therefore approximate; a model with strata = "site" needs no grid.'
             )
         return self._start_pooled_fit(design.to_state(arrays), by_stratum, total)
 
@@ -461,9 +521,12 @@ class Cox(CheckedModel):
     def _step_by_site(self, design: Design, state: State, total: Sums) -> State:
         """Take a Newton step on the parties' own derivatives. On convergence, return the state of the last round."""
         result = self._take_newton_step(design, state, total, is_out_of_range=bool(total["overflow"] > 0.5))
-        if isinstance(result, newton.Maximum):
-            return _record_maximum(state, result, total)
-        return result
+        if not isinstance(result, newton.Maximum):
+            return result
+
+        if "clock" in state and PARTIES_HAVE_0_5 in total:
+            state = {**state, "extended": np.ones(())}
+        return _record_maximum(state, result, total)
 
     def _step_on_pooled_sets(self, design: Design, state: State, total: Sums) -> State | Answer:
         """Take a Newton step on pooled risk sets. On convergence, return the answer or the state of the last round."""
@@ -479,13 +542,16 @@ class Cox(CheckedModel):
             return result
 
         state = _record_maximum(state, result, {**derivatives, "weight": sets.weight.sum()})
+        size = len(result.coefficients)
+        hazards = {"hazards": partial_likelihood.tabulate_hazards(sets, size)}
         if "clock" in state:
-            state = {
-                **state,
-                "trend": cox_pooled.compute_trend(sets, state, total, cox_grid.to_times(self.grid, state["times"])),
-            }
-        if self.robust:
-            return {**state, "hazards": partial_likelihood.tabulate_hazards(sets, len(result.coefficients))}
+            times = proportional_hazards.standardize_times(cox_grid.to_times(self.grid, state["times"]), state)
+            state = {**state, **cox_pooled.extend_derivatives(sets, result.coefficients, total, times)}
+            if PARTIES_HAVE_0_5 in total:
+                hazards["timed hazards"] = partial_likelihood.tabulate_hazards(sets, size, times)
+
+        if self._is_robust(state):
+            return {**state, **hazards}
         return self._report(design, state, {})
 
     def _take_newton_step(
@@ -516,7 +582,7 @@ class Cox(CheckedModel):
         names = self._name_coefficients(design)
         inverse_information = state["covariance"]
         covariance = inverse_information / state["unit"]
-        if self.robust:
+        if self._is_robust(state):
             covariance = newton.compute_sandwich(inverse_information, residual_sums["meat"])
 
         notes = {
@@ -529,14 +595,20 @@ class Cox(CheckedModel):
             notes["concordance"] = cox_by_site.read_concordance(residual_sums)
 
         remarks = [*design.remarks, *describe_ridge(self.ridge)]
+        if self._is_by_site and CLUSTERED in state:
+            remarks.append("The concordance counts all pairs of rows, whichever clusters they belong to.")
+
+        # With pooled risk sets, the server has computed the test's derivatives itself, and kept them in the state.
+        test_sums = {**state, **residual_sums}
         diagnostics = {}
-        if "trend" in state:
-            drift = inverse_information @ state["trend"]
-            diagnostics[proportional_hazards.TABLE] = proportional_hazards.tabulate(names, drift, covariance)
+        if proportional_hazards.SCORE in test_sums:
+            diagnostics[proportional_hazards.TABLE] = proportional_hazards.tabulate(
+                names, test_sums, state["unit"].item(), is_robust=self._is_robust(state)
+            )
         else:
             remarks.append(
                 "Proportional hazards are not tested: the events have too few different times, or a machine of the run may"
-                " have a release before 0.4.0."
+                " have a release before 0.5.0."
             )
 
         # The strata have no coefficients, so the fit predicts without their levels.

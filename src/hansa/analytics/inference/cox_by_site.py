@@ -4,7 +4,8 @@ Each risk set lies within one party, so the log partial likelihood is a sum of t
 their exact times. A Newton round pools that sum, its gradient and its information, as in a generalized linear model. One
 last round pools what the robust errors, the test of proportional hazards and the concordance need.
 
-For that test, the public state has a ``clock``: the pooled mean and standard deviation of the event times.
+For that test, the public state has a ``clock``: the pooled mean and standard deviation of the event times. The
+entry ``extended`` asks for its sums, which a party of 0.4.0 cannot send.
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ from typing import Final
 import numpy as np
 
 from hansa.analytics import wide_sums
-from hansa.analytics.inference import concordance, cox_grid, partial_likelihood, risk_sets
+from hansa.analytics.inference import concordance, cox_grid, partial_likelihood, proportional_hazards, risk_sets
 from hansa.analytics.inference.follow_up import FollowUp
 from hansa.analytics.inference.follow_up_checks import CoveredRows
 from hansa.analytics.inference.partial_likelihood import RiskSets, RowsAtRisk
+from hansa.analytics.inference.proportional_hazards import INFORMATION, MEAT, SCORE
 from hansa.analytics.query import State, Sums
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Support, Variation
@@ -33,11 +35,16 @@ def get_step_shapes(size: int) -> dict[str, tuple[int, ...]]:
     return {"overflow": (), "weight": (), "likelihood": (), "gradient": (size,), "information": (size, size)}
 
 
-def get_residual_shapes(size: int, *, robust: bool) -> dict[str, tuple[int, ...]]:
+def get_residual_shapes(state: State, *, robust: bool) -> dict[str, tuple[int, ...]]:
     """Return the shapes of :func:`sum_residuals`."""
+    size = len(state["at"])
     shapes: dict[str, tuple[int, ...]] = {"pairs": (wide_sums.FLOAT_LIMBS, 2), "trend": (1, size)}
     if robust:
         shapes["meat"] = (size, size)
+    if "extended" in state:
+        shapes |= {SCORE: (1, 2 * size), INFORMATION: (1, 2 * size, 2 * size)}
+        if robust:
+            shapes[MEAT] = shapes[INFORMATION]
     return shapes
 
 
@@ -49,7 +56,7 @@ def declare_event_times(label: str, read: Callable[[Table], CoveredRows]) -> Sup
         rows = covered.follow_up
         return covered.spread(np.where(rows.died, rows.time, np.nan)[:, None], np.nan)
 
-    covers = ("event times", "trend")
+    covers = ("event times", "trend", SCORE, INFORMATION, MEAT)
     return Variation("event times", [label], read_event_times, covers=covers, is_required=False, is_fixed=True)
 
 
@@ -69,35 +76,47 @@ def sum_derivatives(x: Array, rows: FollowUp, state: State, *, is_efron: bool) -
 
 
 def sum_residuals(
-    x: Array, rows: FollowUp, state: State, grid: Sequence[float], *, is_efron: bool, robust: bool
+    x: Array,
+    rows: FollowUp,
+    state: State,
+    grid: Sequence[float],
+    clusters: Array | None,
+    *,
+    is_efron: bool,
+    robust: bool,
 ) -> Sums:
     """Return the sums of the last round, for rows whose times are indices into ``grid`` if that is not empty.
 
     Returns:
         pairs: the weight of the concordant and of the comparable pairs, as limbs.
-        trend: the trend of the Schoenfeld residuals; zero if the state has no clock.
-        meat: with ``robust``, the sum of the outer products of the score residuals.
+        trend: the second half of the extended model's score, which a server of 0.4.0 reads; zero without a clock.
+        others: the sums of the module ``proportional_hazards``, and with ``robust`` its meats, by the rows' ``clusters``.
     """
     beta = state["at"]
-    sums = {name: np.zeros(shape) for name, shape in get_residual_shapes(len(beta), robust=robust).items()}
+    sums = {name: np.zeros(shape) for name, shape in get_residual_shapes(state, robust=robust).items()}
     if not rows.died.any():
         return sums
 
     # A matrix product may round equal rows differently, and so break a tie.
     sums["pairs"] = wide_sums.split_floats(concordance.sum_pairs(rows, (x * beta).sum(axis=1)))
 
-    rows_at_risk, sets, set_times = _sum_risk_sets(x, rows, state, is_efron)
-    hazards = partial_likelihood.tabulate_hazards(sets, len(beta))
-    if robust:
-        sums["meat"] = partial_likelihood.sum_score_products(rows_at_risk, beta, hazards)
+    rows_at_risk, sets, axis = _sum_risk_sets(x, rows, state, is_efron)
+    hazards = {"hazards": partial_likelihood.tabulate_hazards(sets, len(beta))}
 
     if "clock" in state:
-        centre, scale = state["clock"]
-        died = rows_at_risk.died
-        event_sets = rows_at_risk.spans.last[died]
-        residuals = rows_at_risk.x[died] - partial_likelihood.get_expected_covariates(hazards)[event_sets]
-        times = (cox_grid.to_times(grid, set_times[event_sets]) - centre) / scale
-        sums["trend"][0] = (rows_at_risk.weights[died] * times) @ residuals
+        times = proportional_hazards.standardize_times(cox_grid.to_times(grid, axis.times), state)
+        derivatives = proportional_hazards.extend_derivatives(
+            lambda power: partial_likelihood.differentiate_locally(sets, rows_at_risk, beta, times**power)
+        )
+        sums["trend"] = derivatives[SCORE][:, len(beta) :]
+        if "extended" in state:
+            sums.update(derivatives)
+            hazards["timed hazards"] = partial_likelihood.tabulate_hazards(sets, len(beta), times)
+
+    if robust:
+        if clusters is not None:
+            clusters = clusters[risk_sets.find_spans(axis, rows).is_at_risk]
+        sums.update(proportional_hazards.sum_meats(rows_at_risk, beta, hazards, clusters))
     return sums
 
 
@@ -107,8 +126,10 @@ def read_concordance(total: Sums) -> float:
     return float(concordant / comparable) if comparable > 0 else np.nan
 
 
-def _sum_risk_sets(x: Array, rows: FollowUp, state: State, is_efron: bool) -> tuple[RowsAtRisk, RiskSets, Array]:
-    """Return the rows that are at risk, the sums over the risk sets, and the time of each set."""
+def _sum_risk_sets(
+    x: Array, rows: FollowUp, state: State, is_efron: bool
+) -> tuple[RowsAtRisk, RiskSets, risk_sets.Axis]:
+    """Return the rows that are at risk, the sums over the risk sets, and their times and strata."""
     axis = risk_sets.find_local_axis(rows)
     rows_at_risk = partial_likelihood.select_rows_at_risk(_centre_within_strata(x, rows.stratum), rows, axis)
 
@@ -119,7 +140,7 @@ def _sum_risk_sets(x: Array, rows: FollowUp, state: State, is_efron: bool) -> tu
         event_counts = np.ones(len(rows_at_risk.weights))
 
     sets = partial_likelihood.sum_local_risk_sets(rows_at_risk, state["at"], axis, event_counts)
-    return rows_at_risk, sets, axis.times
+    return rows_at_risk, sets, axis
 
 
 def _centre_within_strata(x: Array, strata: Array) -> Array:

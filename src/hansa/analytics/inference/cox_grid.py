@@ -10,15 +10,14 @@ from hansa.analytics.inference.follow_up import FollowUp
 from hansa.core.tensor import Array
 
 
-def round_to_grid(grid: Sequence[float], rows: FollowUp) -> FollowUp:
+def round_to_grid(grid: Sequence[float], rows: FollowUp, is_continued: Array) -> FollowUp:
     """Replace the times by indices into the grid, and censor the events after its end.
 
-    A row is at risk from the grid's first time after its entry to the first at or after its exit.
+    A row is at risk from the grid's first time after its entry to the first at or after its exit. The exit of a row
+    that ``is_continued`` is rounded down instead, because its person would otherwise be in one risk set twice.
     """
-    if not grid:
-        return rows
-
     time = np.searchsorted(grid, rows.time).astype(np.float64)
+    time[is_continued] = np.searchsorted(grid, rows.time[is_continued], side="right") - 1
     entry = np.searchsorted(grid, rows.entry, side="right") - 1.0
     return rows._replace(time=time, entry=entry, died=rows.died & (time < len(grid)))
 

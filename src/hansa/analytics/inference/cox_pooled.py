@@ -8,6 +8,7 @@ The public state describes the risk sets with these entries:
     wide            whether the sums are sent as limbs (see the module ``wide_sums``)
     clock           the centre and the scale of the times, if the parties send the sum for the test of proportional hazards
     hazards         for the sandwich round, each set's hazard and mean covariates
+    timed hazards   the same, multiplied by the standardized time, if the parties send the sum for the robust test
 
 The names of the sums are those that release 0.3.0 sends, so they cannot change. A sum of 0/1 flags, such as ``overflow``,
 counts the parties that set the flag, and is compared with 0.5 because the aggregation may round.
@@ -24,10 +25,10 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from hansa.analytics import wide_sums
-from hansa.analytics.inference import event_times, newton, partial_likelihood, risk_sets
+from hansa.analytics.inference import event_times, newton, partial_likelihood, proportional_hazards, risk_sets
 from hansa.analytics.inference.follow_up import FollowUp
 from hansa.analytics.inference.follow_up_checks import CoveredRows
-from hansa.analytics.inference.partial_likelihood import RiskSets, RowsAtRisk
+from hansa.analytics.inference.partial_likelihood import RiskSets
 from hansa.analytics.inference.risk_sets import Axis
 from hansa.analytics.query import State, Sums
 from hansa.analytics.table import Table
@@ -138,25 +139,18 @@ def get_shapes(state: State) -> dict[str, tuple[int, ...]]:
     return shapes
 
 
-def select_rows(x: Array, rows: FollowUp, state: State) -> RowsAtRisk:
-    """Return those of a party's standardized rows that belong to a risk set."""
+def round_to_merged(rows: FollowUp, state: State, is_continued: Array) -> FollowUp:
+    """Round indices of the grid up to the stratum's merged times, other than after the last or in a continued row."""
     axis = get_axis(state)
-    if "merged" in state:
-        rows = rows._replace(time=_round_up_to_merged(rows, axis))
-    return partial_likelihood.select_rows_at_risk(x, rows, axis)
-
-
-def _round_up_to_merged(rows: FollowUp, axis: Axis) -> Array:
-    """Round indices of the grid up to the stratum's merged times. One after the last stays as it is."""
     time = rows.time.copy()
     for stratum in np.unique(axis.strata):
         merged = axis.times[axis.strata == stratum]
-        is_rounded = (rows.stratum == stratum) & (time <= merged[-1])
+        is_rounded = (rows.stratum == stratum) & (time <= merged[-1]) & ~is_continued
         time[is_rounded] = merged[np.searchsorted(merged, time[is_rounded])]
-    return time
+    return rows._replace(time=time)
 
 
-def sum_risk_sets(rows: RowsAtRisk, state: State, set_times: Array) -> Sums:
+def sum_risk_sets(x: Array, follow_up: FollowUp, state: State, set_times: Array) -> Sums:
     """Return a party's sums for a Newton round; ``set_times`` are the risk sets' times, in the column's unit.
 
     Returns:
@@ -167,6 +161,7 @@ def sum_risk_sets(rows: RowsAtRisk, state: State, set_times: Array) -> Sums:
             the events of each tied set.
         timed events: as ``of events``, with each row multiplied by its standardized time.
     """
+    rows = partial_likelihood.select_rows_at_risk(x, follow_up, get_axis(state))
     x, weights, died, spans = rows
     n_sets = len(state["times"])
     with np.errstate(all="ignore"):
@@ -189,9 +184,28 @@ def sum_risk_sets(rows: RowsAtRisk, state: State, set_times: Array) -> Sums:
         "sets": wide_sums.split_floats(sets) if state["wide"] else sets,
     }
     if "clock" in state:
-        centre, scale = state["clock"]
-        sums["timed events"] = (weights[died] * (set_times[event_sets] - centre) / scale) @ x[died]
+        times = proportional_hazards.standardize_times(set_times, state)
+        sums["timed events"] = (weights[died] * times[event_sets]) @ x[died]
     return sums
+
+
+def get_residual_shapes(state: State) -> dict[str, tuple[int, ...]]:
+    """Return the shapes of :func:`sum_residuals`."""
+    size = len(state["at"])
+    shapes: dict[str, tuple[int, ...]] = {"meat": (size, size)}
+    if "timed hazards" in state:
+        shapes[proportional_hazards.MEAT] = (1, 2 * size, 2 * size)
+    return shapes
+
+
+def sum_residuals(x: Array, rows: FollowUp, state: State, clusters: Array | None) -> Sums:
+    """Return a party's sums for the sandwich round, given each row's cluster."""
+    axis = get_axis(state)
+    if clusters is not None:
+        clusters = clusters[risk_sets.find_spans(axis, rows).is_at_risk]
+
+    rows_at_risk = partial_likelihood.select_rows_at_risk(x, rows, axis)
+    return proportional_hazards.sum_meats(rows_at_risk, state["at"], state, clusters)
 
 
 def build_risk_sets(state: State, total: Sums) -> RiskSets:
@@ -219,15 +233,13 @@ def is_out_of_range(sets: RiskSets, state: State, total: Sums) -> bool:
     return bool(total["overflow"] > 0.5 or sets.at_risk[:, 0].min() < minimum)
 
 
-def compute_trend(sets: RiskSets, state: State, total: Sums, set_times: Array) -> Array:
-    """Return the trend of the Schoenfeld residuals; see the module ``proportional_hazards``."""
-    centre, scale = state["clock"]
-    times = (set_times - centre) / scale
-    expected = partial_likelihood.get_expected_covariates(partial_likelihood.tabulate_hazards(sets, len(state["at"])))
+def extend_derivatives(sets: RiskSets, beta: Array, total: Sums, times: Array) -> Sums:
+    """Return the sums for the test of proportional hazards, given the risk sets' standardized times."""
+    # The test needs no gradient for the second power.
+    event_sums = [total["of events"], total["timed events"], np.zeros(len(beta))]
 
-    # The clock could not know the events' weights, so the times are standardized once more.
-    residuals = total["of events"] - sets.weight @ expected
-    timed_residuals = total["timed events"] - (sets.weight * times) @ expected
-    mean = np.average(times, weights=sets.weight)
-    variance = np.average((times - mean) ** 2, weights=sets.weight)
-    return np.asarray((timed_residuals - mean * residuals) / np.sqrt(variance))
+    def differentiate(power: int) -> Sums:
+        timed_sets = sets._replace(weight=sets.weight * times**power)
+        return partial_likelihood.differentiate(timed_sets, event_sums[power], beta)
+
+    return proportional_hazards.extend_derivatives(differentiate)

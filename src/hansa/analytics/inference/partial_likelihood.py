@@ -111,8 +111,15 @@ def differentiate(sets: RiskSets, event_sum: Array, beta: Array) -> Sums:
     return _combine_terms(sets, tie_sums, first_order, event_sum, beta)
 
 
-def differentiate_locally(sets: RiskSets, rows: RowsAtRisk, beta: Array) -> Sums:
-    """Return the same as :func:`differentiate`, from all rows of the risk sets and the sums of r z alone."""
+def differentiate_locally(sets: RiskSets, rows: RowsAtRisk, beta: Array, factors: Array | None = None) -> Sums:
+    """Return the same as :func:`differentiate`, from all rows of the risk sets and the sums of r z alone.
+
+    With ``factors``, each risk set's term is multiplied by its factor.
+    """
+    event_weights = rows.weights[rows.died]
+    if factors is not None:
+        sets = sets._replace(weight=sets.weight * factors)
+        event_weights = event_weights * factors[rows.spans.last[rows.died]]
     tie_sums = _sum_over_ties(sets)
 
     # A row's r z z^T counts once for each hazard increment (W / d) / P0 to which it is exposed.
@@ -121,7 +128,7 @@ def differentiate_locally(sets: RiskSets, rows: RowsAtRisk, beta: Array) -> Sums
     z = np.column_stack([np.ones(len(rows.x)), rows.x])
     first_order = (z.T * (rows.weights * np.exp(rows.x @ beta) * exposure)) @ z
 
-    event_sum = rows.weights[rows.died] @ rows.x[rows.died]
+    event_sum = event_weights @ rows.x[rows.died]
     return _combine_terms(sets, tie_sums, first_order, event_sum, beta)
 
 
@@ -142,15 +149,16 @@ def _combine_terms(sets: RiskSets, tie_sums: _TieSums, first_order: Array, event
     }
 
 
-def tabulate_hazards(sets: RiskSets, size: int) -> Array:
+def tabulate_hazards(sets: RiskSets, size: int, factors: Array | float = 1.0) -> Array:
     """Return what a party needs for its score residuals, shape (3, times, 1 + size).
 
     With z = (1, P1 / P0), these are per time: the stratum's cumulative sum of z dH for the hazard increments
-    dH = (W / d) / P0, the part f z dH to which a tied event is not exposed, and the mean of z over the ties.
+    dH = (W / d) / P0, the part f z dH to which a tied event is not exposed, and the mean of z over the ties. Each time's z
+    is first multiplied by its entry of ``factors``.
     """
     _, a0, a1, b0, b1, b2 = _sum_over_ties(sets)
-    s = sets.at_risk[:, : size + 1].T
-    d = sets.tied[:, : size + 1].T
+    s = sets.at_risk[:, : size + 1].T * factors
+    d = sets.tied[:, : size + 1].T * factors
 
     cumulative = risk_sets.accumulate((b0 * s - b1 * d).T, sets.strata)
     unexposed = b1 * s - b2 * d
@@ -158,21 +166,20 @@ def tabulate_hazards(sets: RiskSets, size: int) -> Array:
     return np.stack([cumulative, unexposed.T, means.T])
 
 
-def get_expected_covariates(hazards: Array) -> Array:
-    """Return the covariates that the model expects of an event at each time, from :func:`tabulate_hazards`."""
-    return np.asarray(hazards[2, :, 1:])
+def compute_scores(rows: RowsAtRisk, beta: Array, hazards: Array) -> Array:
+    """Return each row's weighted score residual, from :func:`tabulate_hazards`; shape (rows, coefficients)."""
+    x, weights, died, spans = rows
+    cumulative, unexposed, means = hazards
+
+    exposed = risk_sets.sum_over_spans(cumulative, spans) - died[:, None] * unexposed[spans.last]
+    observed = died[:, None] * means[spans.last]
+    excess = observed - np.exp(x @ beta)[:, None] * exposed
+    return np.asarray(weights[:, None] * (x * excess[:, :1] - excess[:, 1:]))
 
 
 def sum_score_products(rows: RowsAtRisk, beta: Array, hazards: Array) -> Array:
     """Return the sum of the outer products of the weighted score residuals, the "meat" of the sandwich estimator."""
-    x, weights, died, spans = rows
-    cumulative, unexposed, _ = hazards
-
-    exposed = risk_sets.sum_over_spans(cumulative, spans) - died[:, None] * unexposed[spans.last]
-    observed = died[:, None] * (x - get_expected_covariates(hazards)[spans.last])
-    expected = np.exp(x @ beta)[:, None] * (x * exposed[:, :1] - exposed[:, 1:])
-
-    scores = weights[:, None] * (observed - expected)
+    scores = compute_scores(rows, beta, hazards)
     return np.asarray(scores.T @ scores)
 
 
