@@ -7,7 +7,7 @@ from scipy import optimize
 
 import hansa as hs
 from hansa.analytics import Analysis, Answer, Cox, Table
-from hansa.analytics.inference import concordance
+from hansa.analytics.inference import concordance, cox_merging
 from hansa.analytics.inference.follow_up import FollowUp
 from hansa.analytics.query import CURRENT_PARTIES
 from hansa.errors import ConfigError, HansaError, RunError
@@ -117,11 +117,10 @@ def test_copies_of_a_person_add_no_precision(strata):
         {"strata": "site"},
         {"strata": "site", "robust": True},
         {"strata": "site", "grid": (20, 40, 60)},
-        {"grid": (20, 40, 60)},
-        {"grid": DAILY, "likelihood_ratio_tests": ("age",)},
+        {"grid": (20, 40, 60), "likelihood_ratio_tests": ("age",)},
     ],
 )
-def test_splitting_a_follow_up_changes_nothing_even_on_a_coarse_or_merged_grid(settings):
+def test_splitting_a_follow_up_changes_nothing_even_on_a_coarse_grid(settings):
     middle = (PEOPLE.enrolled + PEOPLE.days) / 2
     intervals = pd.concat([PEOPLE.assign(enrolled=middle), PEOPLE.assign(days=middle, died=0)])
     query = make_query(entry="enrolled", **settings)
@@ -130,6 +129,20 @@ def test_splitting_a_follow_up_changes_nothing_even_on_a_coarse_or_merged_grid(s
     assert_same(answer, ask_nodes(query))
     assert ("need no clustering" in str(answer)) != query.robust
     assert "far off" not in str(answer)
+
+
+def test_start_stop_rows_count_by_their_time_at_risk_in_a_merged_interval():
+    # In each stratum, the times 1 and 3 are merged, 5 stays alone, and 6 and 9 are merged.
+    events = np.tile(np.bincount([1, 3, 5, 6, 9]), (2, 1))
+    axis = {"strata": np.repeat([0, 1], 3), "times": np.tile([3.0, 5.0, 9.0], 2), "tied": np.ones(6, np.uint8)}
+    state = cox_merging.add_starts(axis, events)
+    assert state["tied"].tolist() == [0, 1, 0] * 2
+
+    entry, time, died = np.array([[-1.0, 0, 1, 2, 6, 7], [10, 1, 4, 5, 9, 7], [0, 1, 0, 1, 0, 0]])
+    rows, origins = cox_merging.apply_merging(FollowUp(time, died > 0, entry, np.arange(6) % 2, np.ones(6)), state)
+    fractions = [np.bincount(origins, rows.weights * (rows.entry < end) * (end <= rows.time)) for end in (3, 5, 9)]
+    expected = [[1, 1, 1], [0.125, 0, 0], [0.5, 0, 0], [0.25, 1, 0], [0, 0, 0.75], [0, 0, 0]]
+    assert np.transpose(fractions).tolist() == expected
 
 
 @pytest.mark.slow

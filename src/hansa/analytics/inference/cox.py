@@ -47,6 +47,7 @@ from hansa.analytics.fit import Fit
 from hansa.analytics.inference import (
     cox_by_site,
     cox_grid,
+    cox_merging,
     cox_people,
     cox_pooled,
     event_times,
@@ -287,16 +288,13 @@ class Cox(ClusteredModel):
         if not self.grid:
             return covered
 
-        is_continued = self._find_continued_rows(table, design)
+        is_continued = cox_people.find_continued_rows(*self._read_people(table, design))
         return covered._replace(follow_up=cox_grid.round_to_grid(self.grid, covered.follow_up, is_continued))
 
     def _read_people(self, table: Table, design: Design) -> tuple[FollowUp, Array | None]:
         """Return the exact follow-up of the covered rows, and their persons if the table names them."""
         mask, rows, _ = self._read_rows(table, design)
         return rows, None if table.persons is None else table.persons[mask]
-
-    def _find_continued_rows(self, table: Table, design: Design) -> Array:
-        return cox_people.find_continued_rows(*self._read_people(table, design))
 
     def _find_events(self, table: Table, design: Design, lowest: float) -> Array:
         return self._read_rows_on_grid(table, design).follow_up.died
@@ -349,7 +347,9 @@ class Cox(ClusteredModel):
         if self._is_by_site:
             supports.append(cox_by_site.declare_event_times(self.time, read))
         elif self.grid:
-            supports.append(cox_pooled.declare_steps(self._follow_up.count_pooled_strata(design), len(self.grid), read))
+            supports.append(
+                cox_merging.declare_steps(self._follow_up.count_pooled_strata(design), len(self.grid), read)
+            )
         return supports
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
@@ -364,11 +364,13 @@ class Cox(ClusteredModel):
 
         x = (x - state["centre"]) / state["scale"]
         rows = rows._replace(weights=rows.weights / state["unit"])
+        clusters = self._read_clusters(table, design) if CLUSTERED in state else None
         if "merged" in state:
-            rows = cox_pooled.round_to_merged(rows, state, self._find_continued_rows(table, design))
+            rows, origins = cox_merging.apply_merging(rows, state)
+            x = x[origins]
+            clusters = origins if clusters is None else clusters[origins]
 
         if phase == "residuals":
-            clusters = self._read_clusters(table, design) if CLUSTERED in state else None
             return self._sum_residuals(x, rows, state, clusters)
 
         if self._is_by_site:
@@ -449,6 +451,8 @@ class Cox(ClusteredModel):
             *describe_errors(total["weighted"], self.robust),
             *cox_grid.describe_changes(total.get("coarse", np.zeros(2))),
         )
+        if self.grid and self.entry is not None and REPEATED_PEOPLE not in total:
+            design = design.add_remarks(cox_people.UNLINKED_ROWS)
 
         moments = wide_sums.decode_moments(total["moments"])
         weighted_parties, fractional_parties = total["weighted"]
@@ -475,7 +479,7 @@ class Cox(ClusteredModel):
 
         # The summary has already counted the events at each time of the grid.
         counts = np.rint(total["events"])
-        by_stratum = list(map(cox_pooled.merge_times, counts, get_suppressed(total, "steps", counts.shape)))
+        by_stratum = list(map(cox_merging.merge_times, counts, get_suppressed(total, "steps", counts.shape)))
         n_times = sum(len(stratum.times) for stratum in by_stratum)
         if n_times < np.count_nonzero(counts):
             arrays["merged"] = np.array(1)
@@ -483,7 +487,10 @@ class Cox(ClusteredModel):
                 f"The grid was merged into {n_times} times with at least min_rows events each, which ties more events."
                 ' The estimates are therefore approximate; a model with strata = "site" needs no grid.'
             )
-        return self._start_pooled_fit(design.to_state(arrays), by_stratum, total)
+
+        state = self._start_pooled_fit(design.to_state(arrays), by_stratum, total)
+        has_start_stop_rows = self.entry is not None and REPEATED_PEOPLE in total
+        return cox_merging.add_starts(state, counts) if "merged" in state and has_start_stop_rows else state
 
     def _check_summary(self, total: Sums, rows: float) -> None:
         """Check that the pooled data have enough rows, a coefficient to fit, and events.

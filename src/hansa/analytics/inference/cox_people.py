@@ -17,6 +17,10 @@ from hansa.core.tensor import Array
 
 DEPENDENT: Final = "dependent rows"
 """The sum that counts the parties with dependent rows, and the entry of the state that asks for it."""
+UNLINKED_ROWS: Final = (
+    "If a follow-up is split into several rows, the data must name its person column; a coarse or merged grid otherwise"
+    " counts that person twice."
+)
 
 
 def has_dependent_rows(rows: FollowUp, persons: Array | None) -> bool:

@@ -4,7 +4,7 @@ The public state describes the risk sets with these entries:
 
     times, strata   the time and the stratum of each set. On a grid, a time is an index into it
     tied            which sets need Efron's correction
-    merged          present if the output checker merged times of the grid, so that each has enough events
+    merged          present if the output checker merged times of the grid (see the module ``cox_merging``)
     wide            whether the sums are sent as limbs (see the module ``wide_sums``)
     clock           the centre and the scale of the times, if the parties send the sum for the test of proportional hazards
     hazards         for the sandwich round, each set's hazard and mean covariates
@@ -19,7 +19,7 @@ Journal of the American Medical Informatics Association 22(6), 2015.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -27,12 +27,9 @@ import numpy as np
 from hansa.analytics import wide_sums
 from hansa.analytics.inference import event_times, newton, partial_likelihood, proportional_hazards, risk_sets
 from hansa.analytics.inference.follow_up import FollowUp
-from hansa.analytics.inference.follow_up_checks import CoveredRows
 from hansa.analytics.inference.partial_likelihood import RiskSets
 from hansa.analytics.inference.risk_sets import Axis
 from hansa.analytics.query import State, Sums
-from hansa.analytics.table import Table
-from hansa.core.disclosure import Steps, Support
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 
@@ -65,29 +62,6 @@ def decode_times(tables: Array, state: State) -> list[EventCounts] | State:
             return {**state, **decoded}
         by_stratum.append(EventCounts(decoded["times"], decoded["counts"]))
     return by_stratum
-
-
-def declare_steps(n_strata: int, n_times: int, read: Callable[[Table], CoveredRows]) -> Support[Table]:
-    """Return the support of the events at each time of a grid. Its finding marks the times that :func:`merge_times` skips."""
-
-    def find_steps(table: Table) -> Array:
-        covered = read(table)
-        rows = covered.follow_up
-        steps = rows.stratum * n_times + rows.time.astype(np.int64)
-        return covered.spread(np.where(rows.died, steps, -1), -1)
-
-    return Steps("steps", (n_strata, n_times), find_steps, keeps_empty=True, is_fixed=True, guards_inference=True)
-
-
-def merge_times(events: Array, is_skipped: Array) -> EventCounts:
-    """Return the events of a stratum on a grid, after merging each skipped time into the next.
-
-    Skipped times at the end are merged with the last remaining one, which moves to the last event.
-    """
-    has_events = events > 0
-    times = np.flatnonzero(has_events & ~is_skipped)
-    times = np.append(times[:-1], np.flatnonzero(has_events)[-1:])
-    return EventCounts(times.astype(np.float64), np.diff(events.cumsum()[times], prepend=0))
 
 
 def start_fit(state: State, by_stratum: Sequence[EventCounts], *, is_efron: bool) -> State:
@@ -137,17 +111,6 @@ def get_shapes(state: State) -> dict[str, tuple[int, ...]]:
     if "clock" in state:
         shapes["timed events"] = (n_coefficients,)
     return shapes
-
-
-def round_to_merged(rows: FollowUp, state: State, is_continued: Array) -> FollowUp:
-    """Round indices of the grid up to the stratum's merged times, other than after the last or in a continued row."""
-    axis = get_axis(state)
-    time = rows.time.copy()
-    for stratum in np.unique(axis.strata):
-        merged = axis.times[axis.strata == stratum]
-        is_rounded = (rows.stratum == stratum) & (time <= merged[-1]) & ~is_continued
-        time[is_rounded] = merged[np.searchsorted(merged, time[is_rounded])]
-    return rows._replace(time=time)
 
 
 def sum_risk_sets(x: Array, follow_up: FollowUp, state: State, set_times: Array) -> Sums:

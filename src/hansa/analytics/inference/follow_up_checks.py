@@ -7,6 +7,7 @@ whole result rests on that row, although the covariate varies widely in the tabl
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -61,9 +62,8 @@ def declare_follow_up(
     if columns.entry is not None:
         # An entry time that only a few rows have would test whether they leave before it.
         names = [columns.entry]
-        supports.append(
-            Variation("entry", names, lambda table: read_variables(table, names), is_fixed=True, guards_inference=True)
-        )
+        read_entry = partial(read_variables, names=names)
+        supports.append(Variation("entry", names, read_entry, may_be_flags=False, is_fixed=True, guards_inference=True))
 
     if columns.is_by_site:
         supports += _declare_local_strata(labels, read)

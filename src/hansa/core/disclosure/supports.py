@@ -362,6 +362,7 @@ class Variation(Support[Source]):
         is_pairwise: whether the variables form a square matrix, whose entries (i, j) and (j, i) are suppressed together.
             ``labels`` then names its rows, and the function ``values`` returns each column alone: entry (i, j) is column i
             in the rows where column j has a value.
+        may_be_flags: whether a variable that is always 0, or always 1, stands for an empty cell.
     """
 
     labels: Sequence[str]
@@ -369,6 +370,7 @@ class Variation(Support[Source]):
     _: KW_ONLY
     is_required: bool = True
     is_pairwise: bool = False
+    may_be_flags: bool = True
 
     @property
     def tally_shape(self) -> tuple[int, ...]:
@@ -394,7 +396,7 @@ class Variation(Support[Source]):
         hidden = find_small_cells(spread.people, criteria.min_rows) | find_small_cells(
             spread.minority, criteria.min_rows
         )
-        if criteria.hide_empty_cells:
+        if criteria.hide_empty_cells and self.may_be_flags:
             hidden = hidden | spread.is_constant_flag
         if self.is_pairwise:
             hidden = hidden | hidden.T
