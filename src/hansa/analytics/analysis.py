@@ -255,7 +255,7 @@ class Analysis(Protocol):
 
         warning = (
             f"nodes refuse this plan unless their policy has min_rows = 1, because {subject} would reveal values of single"
-            ' rows; give a survival query a grid, and a Cox query either strata = "site" or a grid without robust'
+            ' rows; give a survival query a grid, and a Cox query either strata = "site" or a grid without robust or cluster'
         )
         return [warning]
 

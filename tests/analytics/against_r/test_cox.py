@@ -137,10 +137,20 @@ def test_robust_test_of_proportional_hazards_equals_r(oracle, place):
     assert table.columns["robust_chi_squared"] == pytest.approx(oracle["robust"][place], rel=1e-5)
 
 
-@pytest.mark.parametrize("name", ["veteran", "cgd", "cgd by hospital", "pbcseq"])
+@pytest.mark.parametrize("name", ["veteran", "cgd", "pbcseq"])
 def test_new_nodes_answer_a_model_by_site_exactly(oracle, name):
     name += " by site"
     assert_equals_r(CASES[name].ask(oracle, defaults="0.5"), oracle[name])
+
+
+def test_new_nodes_round_a_model_whose_clusters_the_plan_chooses(oracle):
+    name = "cgd by hospital by site"
+    answer = CASES[name].ask(oracle, defaults="0.5", likelihood_ratio_tests=("treat",))
+    errors = oracle[name]["standard_error"]
+    assert answer.columns["standard_error"] == [float(f"{error:.2g}") for error in errors]
+
+    wald = (oracle[name]["coefficient"][0] / errors[0]) ** 2
+    assert answer.tables["likelihood ratio tests"].columns["chi_squared"] == [float(f"{wald:.2g}")]
 
 
 @pytest.mark.parametrize("name", ["veteran pooled", "pbcseq pooled"])

@@ -114,6 +114,7 @@ def aim_at_groups(column, levels):
     yield "clusters", Regression(formula="cd4 ~ 1", cluster=column)
     yield "mixed", MixedModel(columns=(column,), target="cd4", **factor)
     yield "cox", Cox((column,), "days", COARSE, **factor)
+    yield "cox clusters", Cox(("cd4",), "days", strata="site", cluster=column)
     yield "cox strata", Cox(("cd4",), "days", COARSE, strata=column)
     yield "cox local strata", Cox(("cd4",), "days", strata=("site", column))
     yield "survival strata", Survival("days", DAILY, by="hiv", strata=column, report_at=COARSE, horizon=400.0)

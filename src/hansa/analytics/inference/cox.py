@@ -99,7 +99,7 @@ THREAT_MODEL: Final = ThreatModel(
     " and with ``robust`` or clusters each risk set's hazard and mean covariates, from which they can recover rows as the"
     " server can. If people have several rows, the server learns at how many parties someone has overlapping rows or"
     " several events.",
-    extends="hansa.analytics.inference.checked_model",
+    extends="hansa.analytics.inference.clustered_model",
     only_if={
         "With strata by": lambda run: run.component._is_by_site,
         ("Without strata", "Two consecutive", "Nodes merge", "The parties then"): lambda run: (
@@ -166,7 +166,7 @@ class Cox(ClusteredModel):
         entry: the column with the time after which a row is at risk (left truncation); None if all are from the start.
         contrasts: linear combinations of coefficients to estimate and test, such as ``"ecog + female:ecog"``.
         likelihood_ratio_tests: terms to test, such as ``"stage"`` or ``"female:ecog"``. Each is left out together with the
-            interactions that contain it.
+            interactions that contain it. With clusters, the tests are robust Wald tests.
         cluster: the column whose values, within a site, group the rows for sandwich standard errors, in place of the
             persons. It needs the same of a node's policy as ``robust``.
     """
@@ -448,7 +448,7 @@ class Cox(ClusteredModel):
             *events.describe_event(self.event, self.event_value, total["event"]),
             *self._describe_factors(design),
             *self._follow_up.describe_strata("The model", float(total.get("stored site", 0))),
-            *describe_errors(total["weighted"], self.robust),
+            *describe_errors(total["weighted"], self._asks_for_sandwich),
             *cox_grid.describe_changes(total.get("coarse", np.zeros(2))),
         )
         if self.grid and self.entry is not None and REPEATED_PEOPLE not in total:

@@ -360,7 +360,7 @@ def _check_row_counts(policy: Policy, plan: PlanSummary, claims: Sequence[DPClai
             # Exact event times count as single rows whatever the protocol's min_rows, so their remedy comes first.
             cause = "statistics computed from single rows"
             remedy = (
-                'give a survival query a grid, and a Cox query either strata = "site" or a grid without robust. '
+                'give a survival query a grid, and a Cox query either strata = "site" or a grid without robust or cluster. '
                 f"Otherwise {remedy}"
             )
         yield "min_rows", f"= {policy.min_rows} does not allow {cause}; {remedy}"
