@@ -414,12 +414,14 @@ def test_real_nodes_answer_by_site_without_permission_for_output_per_site(tmp_pa
     policy = make_policy(columns=offered)
     assert not policy.per_site_output
 
-    query = make_query("age + female", strata=("site", "stage"), entry="enrolled", robust=True, weights="survey")
+    query = make_query("age + female", strata=("site", "stage"), entry="enrolled", weights="survey")
+    frame = COHORT[["site", *offered]].assign(patient=COHORT.site + (COHORT.index // 6).astype(str))
 
     async def scenario():
-        async with start_hospitals(tmp_path, split_by_site(COHORT[["site", *offered]]), policy) as federation:
+        async with start_hospitals(tmp_path, split_by_site(frame), policy, person="patient") as federation:
             return await ask_real_nodes(federation, query)
 
     answer = drive(scenario(), patience=300.0)
     assert isinstance(answer, Answer), answer
-    assert_same(answer, ask(query))
+    assert answer.notes["clusters"] == frame.patient.nunique()
+    assert_same(answer, ask(query, frame, person="patient"))
