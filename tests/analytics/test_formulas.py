@@ -6,10 +6,11 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.analytics import Analysis, Regression, Study
+from hansa.analytics import Analysis, Cox, MixedModel, Regression, Study
 from hansa.analytics.disclosure.declarations import list_named_columns
 from hansa.analytics.factors.query import Design
 from hansa.analytics.formulas.parser import parse_formula
+from hansa.config import schema
 from hansa.deployment.wire.plan_summary import _columns, summary_of
 from hansa.errors import ConfigError, RunError
 from tests.analytics.pooled import SECURE, ask, assert_equals_fit, fit_glm, load, make_cohort, open_table
@@ -176,3 +177,85 @@ def test_an_interaction_is_not_taken_for_an_import_path():
     labelled = Regression(("stage",), reference={"stage": "Stage:II"})
     for asked in (query, study, labelled):
         assert summary_of(hs.Plan(Analysis(query=asked), aggregation=SECURE)).code == ()
+
+
+@pytest.mark.parametrize(
+    ("model", "formula", "remedy"),
+    [
+        (Regression, "y ~ .", "list the covariates"),
+        (Regression, "cbind(ill, well) ~ x", "weights"),
+        (Regression, "y == 2 ~ x", "event_value"),
+        (Regression, "y ~ poly(x, 2)", "raw = TRUE"),
+        (Regression, "y ~ relevel(factor(x), ref = 2)", "in quotes"),
+        (Regression, "y ~ factor(x, 1:2, c('a', 'b'))", "remove labels"),
+        (Regression, "y ~ factor(x, levels = 1:999999)", "list"),
+        (Regression, "y ~ as.numeric(factor(x))", "variables"),
+        (Regression, "y ~ ns(x, 3, intercept = TRUE)", "remove it"),
+        (Regression, "y ~ x + (1 | site)", "mixed model"),
+        (Regression, "y ~ x + strata(site)", "Cox"),
+        (Regression, "Surv(t, d) ~ x", "Cox"),
+        (Cox, "Surv(t, d > 0) ~ x", "%in%"),
+        (Cox, "Surv(t / 365, d) ~ x", "variables"),
+        (Cox, "Surv(t, u, d, type = 'interval') ~ x", "it takes"),
+        (Cox, "Surv(t, d) ~ x * strata(g)", "term of its own"),
+        (Cox, "Surv(t, d) ~ x * (a + strata(g) + b)", "term of its own"),
+        (MixedModel, "y ~ x + (x | g)", "random slope"),
+        (MixedModel, "y ~ x + (1 | site/g)", "one column"),
+        (MixedModel, "y ~ x + (1 | site) + (1 | g)", "two groupings"),
+        (MixedModel, "y ~ x + 1 | g", "parentheses"),
+    ],
+)
+def test_what_r_would_compute_otherwise_is_rejected_with_a_remedy(model, formula, remedy):
+    with pytest.raises(ConfigError, match=remedy):
+        model(formula=formula)
+
+
+def test_special_terms_are_settings():
+    written_for_r = Cox(formula="Surv(t, state == 'dead') ~ strata(site) + log(x) + cluster(`a (b`) + z")
+    settings = {"time": "t", "event": "state", "event_value": "dead", "strata": "site", "cluster": "a (b"}
+    assert written_for_r == Cox(formula="log(x) + z", **settings)
+    assert MixedModel(formula="y ~ (1|g)") == MixedModel(formula="y ~ 1", cluster="g")
+
+    with pytest.raises(ConfigError, match="remove time"):
+        Cox(formula="Surv(t, d) ~ x", time="u")
+
+
+@pytest.mark.parametrize(
+    ("formula", "remark"),
+    [("pressure - age ~ years", "pressure alone"), ("pressure ~ (years - 1)", "has an intercept")],
+)
+def test_the_answer_says_where_r_reads_another_model(tmp_path, formula, remark):
+    answer = ask(Regression(formula=formula), load(COHORT[:90], tmp_path))
+    assert_equals_fit(answer, fit_glm("pressure ~ years", "linear", COHORT[:90]))
+    assert any(remark in sentence for sentence in answer.sentences)
+
+
+def test_as_numeric_counts_categories_from_one(tmp_path):
+    rows = COHORT[:90].assign(label=COHORT.sex)
+    answer = ask(Regression(formula="pressure ~ as.numeric(label)"), load(rows, tmp_path))
+    slope, intercept = np.polyfit(rows.sex.map({"female": 1, "male": 2}), rows.pressure, 1)
+    assert answer.columns["coefficient"] == pytest.approx([intercept, slope])
+
+
+@pytest.mark.parametrize(
+    ("group", "table"),
+    [
+        ("queries", {"name": "regression"}),
+        ("queries", {"name": "mixed_model"}),
+        ("queries", {"name": "performance", "prediction": "p"}),
+        ("protocols", {"name": "vertical_regression"}),
+        ("protocols", {"name": "mpc_regression"}),
+    ],
+)
+def test_a_plan_file_may_write_a_family_as_r_does(group, table):
+    def read(family):
+        errors = []
+        component = schema.read_entry(group, {**table, "family": family}, "", lambda _, error: errors.append(error))
+        return errors[0] if errors else component.family
+
+    assert read("binomial") == read('binomial(link = "logit")') == "logistic"
+    assert read("gaussian()") == "linear"
+    assert "logit link" in read("binomial(link = 'probit')")
+    assert "'poisson' and robust" in read("binomial(log)")
+    assert "'poisson' and robust" in read("quasipoisson")
+    assert "'logistic'" in read("logistik")

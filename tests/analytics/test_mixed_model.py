@@ -9,6 +9,7 @@ from scipy import special, stats
 
 import hansa as hs
 from hansa.analytics import Analysis, MixedModel, Regression
+from hansa.analytics.multilevel import logistic
 from hansa.errors import ConfigError, HansaError, RunError
 from hansa.reporting.methods.estimators import describe_estimator
 from tests.analytics.simulation import ask
@@ -152,10 +153,11 @@ def test_weights_are_frequencies_and_an_offset_shifts_a_coefficient(family):
 
 
 @pytest.mark.slow
-def test_likelihood_ratio_test_and_contrast_equal_statsmodels():
-    rows = draw_sites()
+@pytest.mark.parametrize("cluster", [None, "unit"])
+def test_likelihood_ratio_test_and_contrast_equal_statsmodels(cluster):
+    rows = draw_sites().assign(unit=1)
     tests = {"likelihood_ratio_tests": ("ward",), "contrasts": ("ward[T.b] - ward[T.c]",)}
-    answer = ask(MixedModel(formula=LINEAR, levels=LEVELS, **tests), rows)
+    answer = ask(MixedModel(formula=LINEAR, levels=LEVELS, cluster=cluster, **tests), rows)
     full, _ = fit_linear(rows, reml=False)
     smaller, _ = fit_linear(rows, reml=False, formula="y ~ x")
 
@@ -235,8 +237,10 @@ def test_invalid_settings_are_rejected_before_the_run():
         MixedModel(formula="ill ~ x", family="logistic", method="reml")
     with pytest.raises(ConfigError, match="likelihood_ratio_tests"):
         MixedModel(formula="y ~ x", method="reml", likelihood_ratio_tests=("x",))
-    with pytest.raises(ConfigError, match="random intercept per site is implied"):
-        MixedModel(formula="y ~ x + (1 | site)")
+    with pytest.raises(ConfigError, match="site_effects"):
+        MixedModel(formula="y ~ x + (1 | ward)", site_effects=True)
+    with pytest.raises(HansaError, match="option person"):
+        ask(MixedModel(formula="y ~ x + (1 | person)"), draw_sites())
     with pytest.raises(HansaError, match="already the random intercept"):
         ask(MixedModel(formula="y ~ x + site"), draw_sites())
     with pytest.raises(ConfigError, match="noise"):
@@ -262,3 +266,50 @@ def test_a_computed_response_equals_the_same_values_in_a_column():
 def test_the_methods_paragraph_names_the_likelihood_that_the_fit_uses(tests, method):
     settings = {"name": "mixed_model", "formula": LINEAR, "likelihood_ratio_tests": tests}
     assert describe_estimator(settings, {}).endswith(f"fitted by {method} likelihood")
+
+
+@pytest.mark.parametrize("family", ["linear", pytest.param("logistic", marks=pytest.mark.slow)])
+def test_clusters_within_sites_equal_the_same_clusters_as_sites(family, monkeypatch):
+    monkeypatch.setattr(logistic, "_BLOCK_CLUSTERS", 2)
+    rows = draw_sites().sample(frac=1, random_state=0)
+    formula = "y ~ x" if family == "linear" else "ill ~ x"
+    as_sites = ask(MixedModel(formula=formula, family=family), rows[20:])
+
+    # Two sites number their units alike, and no row of a third has one.
+    number = rows.hospital.str[1].astype(int)
+    rows = rows.assign(hospital=np.where(number < 3, "a", "b"), unit=number % 3.0)
+    rows.loc[rows.index[:20], ["hospital", "unit"]] = ["c", np.nan]
+    answer = ask(MixedModel(formula=formula, family=family, cluster="unit"), rows)
+
+    assert (answer.notes["sites"], answer.notes["clusters"]) == (2, 5)
+    np.testing.assert_allclose(answer.values, as_sites.values, rtol=1e-5, atol=1e-9)
+    np.testing.assert_allclose(get_variances(answer).values, get_variances(as_sites).values, rtol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cluster", [None, "site", "ward", "person", "patient"])
+def test_a_model_says_whether_it_ignores_repeated_people(cluster):
+    rows = draw_sites()
+    rows["patient"] = rows.index // 3
+    answer = ask(MixedModel(formula="y ~ x", cluster=cluster), rows, person="patient", at_nodes=True)
+
+    (remark,) = [sentence for sentence in answer.sentences if sentence.startswith("People have several rows")]
+    assert ("ignores" in remark and "(1 | person)" in remark) == (cluster not in ("person", "patient"))
+
+
+@pytest.mark.slow
+def test_one_person_cannot_be_one_of_a_few_clusters():
+    rows = draw_sites(sizes=(60, 60, 60))
+    rows["unit"] = np.where(rows.index == 0, 9, rows.index % 2)
+    with pytest.raises(RunError, match="few clusters"):
+        ask(MixedModel(formula="y ~ (1 | unit)"), rows, at_nodes=True)
+
+
+def test_sums_of_small_clusters_need_a_secure_sum():
+    with pytest.raises(ConfigError, match="secure_sum"):
+        ask(MixedModel(formula="y ~ x + (1 | ward)"), draw_sites(), min_rows=5)
+
+
+def test_a_stored_column_called_site_is_not_ignored_silently():
+    answer = ask(MixedModel(formula="y ~ x + (1 | site)"), draw_sites().rename(columns={"ward": "site"}))
+    assert any("own column 'site'" in sentence for sentence in answer.sentences)

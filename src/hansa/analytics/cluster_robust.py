@@ -20,8 +20,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics.answer import Answer
-from hansa.analytics.table import Table
+from hansa.analytics.table import PERSON, Table
 from hansa.core.tensor import Array
+from hansa.errors import DataError
 
 CLUSTERED: Final = "clustered"
 """An entry of a query's state, present if the parties add up their scores by cluster."""
@@ -38,12 +39,20 @@ def read_clusters(table: Table, cluster: str | None = None) -> Array | None:
 
     Args:
         table: a party's rows.
-        cluster: the column with the clusters. None, or the name of the source's person column, means the persons.
+        cluster: the column with the clusters. None, ``"person"``, or the name of the source's person column, means the persons.
     """
     if cluster is None or table.is_person(cluster):
         return table.persons
 
-    column = table.read_column(cluster)
+    try:
+        column = table.read_column(cluster)
+    except DataError:
+        if cluster != PERSON:
+            raise
+        raise DataError(
+            "the clusters are people, but the source names no person column; set its option person"
+        ) from None
+
     codes = np.full(len(column), -1)
     _, codes[column.valid] = np.unique(column.values[column.valid], return_inverse=True)
     return codes

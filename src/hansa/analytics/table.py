@@ -38,6 +38,8 @@ Label: TypeAlias = bool | int | float | str | date
 TARGET: Final = "target"
 """Another name for a data source's target. Classes are read as their indices, unless their names are numeric."""
 
+PERSON: Final = "person"
+"""As a model's cluster, the person column, whose own name an analyst cannot see and may differ between sites."""
 SITE: Final = "@site"
 """The name of a column that holds the party's name in every row. Reading it needs the party's permission."""
 SITE_ALIAS: Final = "site"
@@ -202,6 +204,9 @@ class Table:
 
     def is_person(self, name: str) -> bool:
         """Return whether ``name`` denotes the source's person column, which can be read only as :attr:`persons`."""
+        if name == PERSON and self.persons is not None and name not in self.to_typed():
+            return True
+
         omitted = {} if self._table is None else self._table.omitted
         spellings = [column.casefold().split() for column, option in omitted.items() if option == "person"]
         return name.casefold().split() in spellings

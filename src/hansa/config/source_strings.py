@@ -94,6 +94,8 @@ def add_scheme(source: str) -> str:
 
     path, _, _ = source.partition("?")
     scheme = find_scheme(path)
+    if path.lower().endswith((".rda", ".rdata", ".rds")):
+        scheme = "csv"  # The reader of tables recognizes R's formats, and says how to convert them.
     return f"{scheme}:{source}" if scheme else source
 
 

@@ -112,6 +112,7 @@ def aim_at_groups(column, levels):
     yield "transposed table", TableOne((column,), by="hiv", categorical=(column,), levels={column: levels})
     yield "regression", Regression((column,), target="cd4", **factor)
     yield "clusters", Regression(formula="cd4 ~ 1", cluster=column)
+    yield "mixed clusters", MixedModel(formula="cd4 ~ 1", cluster=column)
     yield "mixed", MixedModel(columns=(column,), target="cd4", **factor)
     yield "cox", Cox((column,), "days", COARSE, **factor)
     yield "cox clusters", Cox(("cd4",), "days", strata="site", cluster=column)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import copy
+import keyword
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -28,6 +29,8 @@ _FUNCTIONS: Final[Mapping[str, Callable[[Array], Array]]] = {
     "log1p": np.log1p,
     "exp": np.exp,
     "sqrt": np.sqrt,
+    "abs": np.abs,
+    "as.numeric": np.positive,
 }
 _OPERATORS: Final[Mapping[type, Callable[..., Array]]] = {
     ast.Add: np.add,
@@ -40,13 +43,30 @@ _OPERATORS: Final[Mapping[type, Callable[..., Array]]] = {
 }
 _MAX_NODES: Final = 200
 """The maximum size of one variable's syntax tree, which bounds the work per row."""
-_QUOTED_OR_CARET: Final = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|`[^`]*`|\^""")
+_MAX_RANGE: Final = 256
+
+QUOTED: Final = r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|`[^`]*`"""
+"""The pattern of a string or a back-quoted name."""
+_WORD: Final = r"[\w.\x80-\U0010ffff]"
+_RANGE: Final = re.compile(r"(-?[0-9]{1,9})\s*:\s*(-?[0-9]{1,9})")
+_TOKEN: Final = re.compile(rf"{QUOTED}|\^|%in%|{_RANGE.pattern}(?!{_WORD})|@?{_WORD}+(?:::{_WORD}+)?")
+_R_OPERATORS: Final = {"^": "**", "%in%": " in "}
+_R_BOOLEANS: Final = {"TRUE": True, "T": True, "FALSE": False, "F": False}
+_PACKAGE: Final = re.compile(r"^(np\.|(base|stats|splines|survival)::)")
 _PLACEHOLDER: Final = "__quoted_"
+_REMEDIES: Final = {
+    "cbind": "Give the successes and the failures a row each, with an outcome of 1 or 0, and their number as weights",
+    "scale": "Write the centre and the scale as numbers, as in I((age - 60) / 10)",
+    "ordered": "Write factor(), which gives the same fit with a coefficient for each level",
+    "interaction": "Write a * b, which gives the same fit",
+    **dict.fromkeys(("s", "rcs", "pspline"), "For a smooth curve, write a natural spline such as ns(age, df = 4)"),
+}
+"""What to write in place of some functions of R."""
 
 
 @final
 class Code:
-    """The syntax tree of one variable of a formula, in which column names may be back-quoted.
+    """The syntax tree of one variable of a formula, in the notation of Python or R.
 
     >>> code = Code('I(`blood pressure`^2/100)')
     >>> code.format(code.tree)
@@ -57,11 +77,11 @@ class Code:
     """
 
     def __init__(self, text: str) -> None:
-        self._quoted_names: dict[str, str] = {}
-        self._source = _QUOTED_OR_CARET.sub(self._translate, text).strip()
+        self._replaced: dict[str, str] = {}  # the text that each placeholder stands for
+        self._source = _TOKEN.sub(self._translate, text).strip()
         try:
             self.tree = ast.parse(self._source, mode="eval").body
-        except (SyntaxError, ValueError, MemoryError):
+        except (SyntaxError, ValueError, MemoryError, RecursionError):
             raise ConfigError(f"{text!r} has invalid syntax; put an unusual column name in `back quotes`") from None
 
         if sum(1 for _ in ast.walk(self.tree)) > _MAX_NODES:
@@ -69,18 +89,26 @@ class Code:
 
     def _translate(self, match: re.Match[str]) -> str:
         """Replace what Python would not parse as a formula means it, and leave strings as they are."""
-        if match[0] == "^":
-            return "**"
-        if not match[0].startswith("`"):
-            return match[0]
+        text = match[0]
+        if text in _R_OPERATORS:
+            return _R_OPERATORS[text]
 
-        placeholder = f"{_PLACEHOLDER}{len(self._quoted_names)}"
-        self._quoted_names[placeholder] = match[0].strip("`")
-        return placeholder
+        is_string_or_number = re.match(r"""['"]|\.?\d""", text) and not _RANGE.fullmatch(text)
+        is_python_name = text.isidentifier() and not keyword.iskeyword(text)
+        if is_string_or_number or is_python_name or text in ("True", "False", "None"):
+            return text
+
+        placeholder = f"{_PLACEHOLDER}{len(self._replaced)}"
+        self._replaced[placeholder] = text
+        return f" {placeholder} "
+
+    def restore(self, name: str) -> str:
+        """Return the text that a name in the tree stands for."""
+        return self._replaced.get(name, name)
 
     def _get_text(self, node: ast.expr) -> str:
-        """Return a node as it was typed. Python normalizes names, which would change the micro sign in a column's."""
-        return ast.get_source_segment(self._source, node) or ""
+        """Return a name or a literal as it was typed. Python normalizes names, which would change a micro sign."""
+        return self.restore(ast.get_source_segment(self._source, node) or "")
 
     def format(self, node: ast.expr) -> str:
         """Return a node's text as patsy writes it: with uniform spaces, and with each literal as it was typed."""
@@ -91,31 +119,30 @@ class Code:
                 return ast.Name(code._get_text(literal))
 
             def visit_Name(self, name: ast.Name) -> ast.Name:
-                is_quoted = name.id in code._quoted_names
-                return ast.Name(f"`{code._quoted_names[name.id]}`" if is_quoted else code._get_text(name))
+                return ast.Name(code._get_text(name))
+
+            def visit_keyword(self, argument: ast.keyword) -> ast.keyword:
+                return ast.keyword(argument.arg and code.restore(argument.arg), self.visit(argument.value))
 
         return ast.unparse(Restorer().visit(copy.deepcopy(node)))
 
     def find_column(self, node: ast.expr) -> str | None:
         """Return the column that a node names, as ``age``, ``ph.ecog``, back-quoted or as ``Q('...')``; else None."""
         match node:
-            case ast.Name(id=name):
-                return self._quoted_names.get(name) or self._get_text(node)
-            case ast.Attribute(value=ast.Name() | ast.Attribute() as prefix, attr=suffix):
-                start = self.find_column(prefix)
-                return None if start is None else f"{start}.{suffix}"
+            case ast.Name() if not _RANGE.fullmatch(self._get_text(node)):
+                return self._get_text(node).strip("`")
             case ast.Call(func=ast.Name(id="Q"), args=[ast.Constant(value=str(name))], keywords=[]):
                 return name
         return None
 
     def find_function(self, node: ast.expr) -> str:
-        """Return the name of the function that a node calls, without NumPy's prefix; empty if it is no call."""
+        """Return the name of the function that a node calls, without its package; empty if it is no call."""
         if not isinstance(node, ast.Call):
             return ""
-        return (self.find_column(node.func) or "").removeprefix("np.")
+        return _PACKAGE.sub("", self.find_column(node.func) or "")
 
     def read_literal(self, node: ast.expr) -> Any:
-        """Return the value of a number, a string, or a list of them.
+        """Return the value of a number, a string, a boolean, or a list of them such as ``[1, 2]``, ``c(1, 2)`` or ``1:2``.
 
         Raises:
             ConfigError: the node is something else.
@@ -127,9 +154,26 @@ class Code:
                 return number
             case ast.UnaryOp(op=ast.USub(), operand=ast.Constant(value=int() | float()) as operand):
                 return -self.read_literal(operand)
-            case ast.List(elts=items) | ast.Tuple(elts=items):
-                return tuple(map(self.read_literal, items))
+            case (
+                ast.List(elts=items) | ast.Tuple(elts=items) | ast.Call(func=ast.Name(id="c"), args=items, keywords=[])
+            ):
+                parts = map(self.read_literal, items)
+                return tuple(item for part in parts for item in (part if isinstance(part, tuple) else (part,)))
+            case ast.Name(id=name) if name in _R_BOOLEANS:
+                return _R_BOOLEANS[name]
+            case ast.Name() if ends := _RANGE.fullmatch(self._get_text(node)):
+                first, last = map(int, ends.groups())
+                step = 1 if first <= last else -1
+                if abs(last - first) < _MAX_RANGE:
+                    return tuple(range(first, last + step, step))
         raise ConfigError(f"{self.format(node)} must be a finite number, a string, or a list of them")
+
+
+@final
+class _FactorCodes(str):
+    """The name of a column in ``as.numeric()``. R numbers a factor's levels from 1, and a table from 0."""
+
+    __slots__ = ()
 
 
 _Step = str | float | tuple[Callable[..., Array], int]
@@ -169,7 +213,7 @@ class Arithmetic:
     @property
     def columns(self) -> list[str]:
         """The names of the columns that it reads."""
-        return list(dict.fromkeys(step for step in self.steps if isinstance(step, str)))
+        return list(dict.fromkeys(str(step) for step in self.steps if isinstance(step, str)))
 
     @property
     def is_column(self) -> bool:
@@ -186,6 +230,8 @@ class Arithmetic:
                 if isinstance(step, tuple):
                     function, arity = step
                     stack[-arity:] = [function(*stack[-arity:])]
+                elif isinstance(step, _FactorCodes) and table.reading.orders.get(step):
+                    stack.append(operands[step] + 1)
                 else:
                     stack.append(operands[step] if isinstance(step, str) else step)
 
@@ -199,6 +245,7 @@ def _list_steps(code: Code, node: ast.expr) -> list[_Step]:
     if column is not None:
         return [column]
 
+    function = code.find_function(node)
     match node:
         case ast.Constant(value=int() | float()):
             return [float(code.read_literal(node))]
@@ -206,10 +253,19 @@ def _list_steps(code: Code, node: ast.expr) -> list[_Step]:
             return [*_list_steps(code, left), *_list_steps(code, right), (_OPERATORS[type(operator)], 2)]
         case ast.UnaryOp(op=operator, operand=operand) if type(operator) in _OPERATORS:
             return [*_list_steps(code, operand), (_OPERATORS[type(operator)], 1)]
-        case ast.Call(args=[argument], keywords=[]) if code.find_function(node) in _FUNCTIONS:
-            return [*_list_steps(code, argument), (_FUNCTIONS[code.find_function(node)], 1)]
+        case ast.Call(args=[argument], keywords=[]) if function in _FUNCTIONS:
+            column = code.find_column(argument)
+            if function == "as.numeric" and column is not None:
+                return [_FactorCodes(column), (np.positive, 1)]
+            return [*_list_steps(code, argument), (_FUNCTIONS[function], 1)]
+        case (
+            ast.Call(args=[argument, base], keywords=[])
+            | ast.Call(args=[argument], keywords=[ast.keyword(arg="base", value=base)])
+        ) if function == "log":
+            return [*_list_steps(code, argument), (np.log, 1), *_list_steps(code, base), (np.log, 1), (np.divide, 2)]
 
-    raise ConfigError(
-        f"{code.format(node)} is not allowed. A term may be C(), bs(), cr(), ns(), offset(), or arithmetic on columns with"
+    general_remedy = (
+        "A term may be C(), factor(), relevel(), poly(), bs(), cr(), ns(), offset(), or arithmetic on columns with"
         f" + - * / ** and {', '.join(_FUNCTIONS)}; define anything else among the plan's variables"
     )
+    raise ConfigError(f"{code.format(node)} is not allowed. {_REMEDIES.get(function, general_remedy)}")

@@ -6,7 +6,7 @@ itself, so that it can bound their number, and :mod:`hansa.analytics.formulas.va
     a + b     both terms                       a - b     a without the term b
     a:b       the interaction                  a * b     a + b + a:b
     a / b     a + a:b                          (...)**n  all interactions of up to n of the terms
-    0 +, - 1  no intercept
+    0 +, - 1  no intercept                     b %in% a  b:a
 
 Reference: Wilkinson and Rogers, "Symbolic Description of Factorial Models for Analysis of Variance", Applied Statistics
 22(3), 1973.
@@ -18,9 +18,11 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import product
 from typing import Any, Final, TypeAlias, final
 
 from hansa.analytics.formulas.arithmetic import Arithmetic
+from hansa.analytics.formulas.masking import MASKED, mask_calls, unmask
 from hansa.analytics.formulas.splines import Spline
 from hansa.analytics.formulas.variables import Computed, Lookup, Variable, parse_variable
 from hansa.errors import ConfigError, MissingExtra
@@ -28,20 +30,10 @@ from hansa.errors import ConfigError, MissingExtra
 Term: TypeAlias = tuple[Variable, ...]
 """A product of variables. The empty one is the intercept."""
 
-_MAX_CHARACTERS: Final = 10_000
+MAX_CHARACTERS: Final = 10_000
 _MAX_TERMS: Final = 300
 _MAX_ORDER: Final = 6
 """The maximum number of variables in an interaction."""
-_QUOTED_OR_CHARACTER: Final = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|.""")
-_PLAIN_CHARACTERS: Final = {
-    "\N{NO-BREAK SPACE}": " ",
-    "\N{MINUS SIGN}": "-",
-    "\N{EN DASH}": "-",
-    "\N{LEFT SINGLE QUOTATION MARK}": "'",
-    "\N{RIGHT SINGLE QUOTATION MARK}": "'",
-    "\N{LEFT DOUBLE QUOTATION MARK}": '"',
-    "\N{RIGHT DOUBLE QUOTATION MARK}": '"',
-}
 
 
 @final
@@ -55,6 +47,7 @@ class Formula:
         response: the left side; None if there is none.
         offsets: what is added to the linear predictor with the coefficient 1.
         keeps_order: whether the coefficients follow the order of ``terms``, instead of patsy's.
+        remarks: for the answer, where R would read the text as another model.
     """
 
     terms: tuple[Term, ...]
@@ -62,6 +55,7 @@ class Formula:
     response: Arithmetic | None = None
     offsets: tuple[Arithmetic, ...] = ()
     keeps_order: bool = False
+    remarks: tuple[str, ...] = ()
 
     @staticmethod
     def of_columns(names: Sequence[str]) -> Formula:
@@ -119,15 +113,16 @@ def parse_formula(text: str) -> Formula:
         ConfigError: it has invalid syntax, something that is not allowed, or too many terms.
         MissingExtra: formulaic is not installed.
     """
-    if len(text) > _MAX_CHARACTERS:
-        raise ConfigError(f"it has more than {_MAX_CHARACTERS:,} characters")
+    if len(text) > MAX_CHARACTERS:
+        raise ConfigError(f"it has more than {MAX_CHARACTERS:,} characters")
     if not text.strip() or text.rstrip().endswith("~"):
         raise ConfigError("it has no right side; write 1 for a model with only an intercept")
 
     try:
-        *left_side, right_side = _split_sides(_build_tree(_undo_typography(text)))
+        *left_side, right_side = _split_sides(_build_tree(mask_calls(text)))
         response = _read_response(_expand(left_side[0])) if left_side else None
-        terms = _expand(right_side)
+        terms = _merge(power for term in _expand(right_side) for power in _expand_polynomials(term))
+        remarks = _compare_with_r(left_side, right_side, has_intercept=() in terms)
     except RecursionError:
         raise ConfigError("it is nested too deeply, or has too many terms") from None
 
@@ -142,7 +137,7 @@ def parse_formula(text: str) -> Formula:
         else:
             raise ConfigError(f"the offset in {name_term(term)} cannot be part of an interaction")
 
-    return Formula(tuple(covariate_terms), () in terms, response, tuple(offsets))
+    return Formula(tuple(covariate_terms), () in terms, response, tuple(offsets), remarks=tuple(remarks))
 
 
 def name_term(term: Term) -> str:
@@ -150,9 +145,25 @@ def name_term(term: Term) -> str:
     return ":".join(variable.name for variable in term)
 
 
-def _undo_typography(text: str) -> str:
-    """Restore the spaces, minus signs and quotation marks that a word processor replaces, except inside quotes."""
-    return _QUOTED_OR_CHARACTER.sub(lambda match: _PLAIN_CHARACTERS.get(match[0], match[0]), text)
+def _compare_with_r(left_side: Sequence[Any], right_side: Any, *, has_intercept: bool) -> list[str]:
+    """Return a remark for each place in which R and statsmodels disagree. The formula means what it does in statsmodels."""
+    remarks = []
+    if left_side and hasattr(left_side[0], "operator"):
+        (response,) = _expand(left_side[0])
+        remarks.append(
+            f"The response is {name_term(response)} alone, because operators on the left side are not arithmetic as they are"
+            " in R. For a difference, write I(after - before)."
+        )
+    if has_intercept and _removes_intercept(right_side):
+        remarks.append("The model has an intercept. To remove it, end the formula with - 1, outside all parentheses.")
+    return remarks
+
+
+def _removes_intercept(node: Any) -> bool:
+    if not hasattr(node, "operator"):
+        return False
+    subtracts_one = node.operator.symbol == "-" and getattr(node.args[-1], "token", "") == "1"
+    return subtracts_one or any(map(_removes_intercept, node.args))
 
 
 def _build_tree(text: str) -> Any:
@@ -163,11 +174,18 @@ def _build_tree(text: str) -> Any:
     except ModuleNotFoundError:
         raise MissingExtra("a query with a formula", "site") from None
 
+    # In R, %in% binds more tightly than * and /.
+    parser = DefaultFormulaParser()
+    operators = parser.operator_resolver.operator_table
+    operators["in"][0].precedence = operators["*"][0].precedence + 1
+
     try:
-        return DefaultFormulaParser().get_ast(text)
+        return parser.get_ast(text)
     except (FormulaicError, SyntaxError, ValueError, IndexError, MemoryError) as error:
         reason, _, _ = str(error).partition("\n")  # the other lines repeat the formula with terminal colours
-        reason = reason.removesuffix(" (<unknown>, line 1)").rstrip(".")
+        reason = unmask(reason).removesuffix(" (<unknown>, line 1)").rstrip(".")
+        if re.search(r"[=<>]", reason):
+            raise ConfigError("it has a comparison; define it among the plan's variables, or set event_value") from None
         raise ConfigError(f"it cannot be parsed ({reason}); put an unusual column name in `back quotes`") from None
 
 
@@ -181,9 +199,9 @@ def _read_response(terms: Sequence[Term]) -> Arithmetic:
     match terms:
         case [(Lookup(column=column),)]:
             return Arithmetic.of_column(column)
-        case [(Computed(argument=argument, is_offset=False),)]:
+        case [(Computed(argument=argument, is_offset=False, powers=()),)]:
             return argument
-    raise ConfigError("the left side must be one column, or arithmetic such as log(cost)")
+    raise ConfigError("the left side must be one column, or arithmetic such as log(cost) or I(after - before)")
 
 
 def _expand(node: Any) -> list[Term]:
@@ -192,13 +210,17 @@ def _expand(node: Any) -> list[Term]:
         return [_read_token(node)]
 
     symbol = node.operator.symbol
+    if symbol == ".":
+        raise ConfigError("'.' would stand for columns that the plan does not name; list the covariates")
+    if symbol == "|":
+        raise ConfigError("a random effect needs parentheses and a mixed model, as in y ~ x + (1 | ward)")
     if symbol in ("**", "^"):
         return _expand_power(*node.args)
 
     operands = [_expand(argument) for argument in node.args]
     if symbol == "+":
         return _merge(term for terms in operands for term in terms)
-    if symbol not in ("-", ":", "*", "/") or len(operands) != 2:
+    if symbol not in ("-", ":", "*", "/", "in") or len(operands) != 2:
         raise ConfigError(f"the operator {symbol!r} is not supported here; join named columns with + - : * / or **")
 
     left, right = operands
@@ -211,13 +233,15 @@ def _expand(node: Any) -> list[Term]:
         return _interact(left, right)
     if symbol == "*":
         return _merge([*left, *right, *_interact(left, right)])
+    if symbol == "in":
+        return _interact(left, [tuple(variable for term in right for variable in term)])
 
     all_of_left = tuple(variable for term in left for variable in term)
     return _merge([*left, *_interact([all_of_left], right)])
 
 
 def _is_interaction_with_one(node: Any) -> bool:
-    return hasattr(node, "operator") and node.operator.symbol in (":", "*", "/") and str(node.args[0]) == "1"
+    return hasattr(node, "operator") and node.operator.symbol in (":", "*", "/", "in") and str(node.args[0]) == "1"
 
 
 def _expand_power(base: Any, exponent: Any) -> list[Term]:
@@ -238,19 +262,23 @@ def _expand_power(base: Any, exponent: Any) -> list[Term]:
 
 def _read_token(token: Any) -> Term:
     kind = token.kind.value
+    if kind == "name" and re.search(MASKED, token.token):
+        return (parse_variable(unmask(token.token)),)
     if kind == "name":
         return (Lookup(token.token, token.token),)
-    if kind == "python":
-        return (parse_variable(_restore_source(token)),)
+    if kind == "python":  # statsmodels also writes I(x) as {x}
+        return (parse_variable(f"I({unmask(token.token)})"),)
     if str(token) == "1":
         return ()
     raise ConfigError(f"{token.token} is no term; write arithmetic in I(), and an unusual column name in `back quotes`")
 
 
-def _restore_source(token: Any) -> str:
-    """Return a call as it was typed, because formulaic rewrites its literals, which are part of coefficients' names."""
-    source: str = token.source[token.source_start : token.source_end + 1]
-    return f"I({token.token})" if source.startswith("{") else source
+def _expand_polynomials(term: Term) -> Iterable[Term]:
+    """Return the term with each power of its polynomials. This comes last, or ``**`` would multiply one's powers."""
+    choices = [
+        variable.powers if isinstance(variable, Computed) and variable.powers else (variable,) for variable in term
+    ]
+    return product(*choices)
 
 
 def _interact(left: Sequence[Term], right: Sequence[Term]) -> list[Term]:

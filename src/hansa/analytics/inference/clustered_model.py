@@ -26,6 +26,10 @@ THREAT_MODEL: Final = ThreatModel(
     extends="hansa.analytics.inference.checked_model",
 )
 
+ALIGNED_CLUSTERS: Final = (
+    "A cluster differed from a site, stratum or level by fewer than min_rows people, whose outcomes a standard error could"
+    " show. That group takes the cluster's place."
+)
 _COUNTS: Final = "cluster counts"
 
 
@@ -54,6 +58,11 @@ class ClusteredModel(CheckedModel):
     """
 
     cluster: str | None = None
+
+    @property
+    def _cluster_column(self) -> str | None:
+        """The column that the parties read for ``cluster``; None if they read none."""
+        return self.cluster
 
     def _needs_clusters(self, total: Sums) -> bool:
         """Return whether the covariance is clustered, from the totals of any of the model's own rounds."""
@@ -100,16 +109,16 @@ class ClusteredModel(CheckedModel):
 
     def check(self, table: Table) -> None:
         super().check(table)
-        cluster_robust.read_clusters(table, self.cluster)
+        cluster_robust.read_clusters(table, self._cluster_column)
 
     def _name_incomplete_columns(self) -> Sequence[str]:
         names = super()._name_incomplete_columns()
-        return names if self.cluster is None else [*names, self.cluster]
+        return names if self._cluster_column is None else [*names, self._cluster_column]
 
     def _find_complete_rows(self, table: Table, design: Design) -> Array:
         is_complete = super()._find_complete_rows(table, design)
-        if self.cluster is not None and not table.is_person(self.cluster):
-            is_complete &= table.read_column(self.cluster).valid
+        if self._cluster_column is not None and not table.is_person(self._cluster_column):
+            is_complete &= table.read_column(self._cluster_column).valid
         return is_complete
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
@@ -130,7 +139,7 @@ class ClusteredModel(CheckedModel):
         if not isinstance(result, Answer) or CLUSTERED not in state:
             return result
 
-        needs_rounding = CHECKS_INFERENCE in total and get_min_rows(total) > 1 and _read_counts(total).is_chosen
+        needs_rounding = CHECKS_INFERENCE in total and get_min_rows(total) > 1 and read_cluster_counts(total).is_chosen
         return protect_clusters(result) if needs_rounding else result
 
     def _complete_round(self, state: State, total: Sums, result: State | Answer) -> State | Answer:
@@ -147,7 +156,7 @@ class ClusteredModel(CheckedModel):
         Raises:
             RunError: there is only one cluster, whose scores add up to zero.
         """
-        counts = _read_counts(total)
+        counts = read_cluster_counts(total)
         clusters = float(counts.clusters)
         if clusters < 2:
             raise RunError(
@@ -162,10 +171,7 @@ class ClusteredModel(CheckedModel):
             f"Standard errors are clustered by {self.cluster} (sandwich, HC0). Equal values at two sites are two clusters."
         )
         if counts.is_aligned:
-            answer = answer.with_remarks(
-                "A cluster differed from a site, stratum or level by fewer than min_rows people, whose outcomes a standard"
-                " error could show. That group takes the cluster's place."
-            )
+            answer = answer.with_remarks(ALIGNED_CLUSTERS)
         if counts.splits_people:
             answer = answer.with_remarks(
                 f"{SEVERAL_ROWS}, and some are in more than one cluster, where their rows are treated as independent. To"
@@ -176,7 +182,8 @@ class ClusteredModel(CheckedModel):
         return answer.with_remarks(*cluster_robust.describe_few_clusters(clusters, len(answer.rows)))
 
 
-def _read_counts(total: Sums) -> _Counts:
+def read_cluster_counts(total: Sums) -> _Counts:
+    """Return the pooled counts of a round whose state has ``CLUSTERED``."""
     return _Counts(*np.rint(total[_COUNTS]).tolist())
 
 

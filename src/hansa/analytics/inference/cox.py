@@ -44,6 +44,7 @@ from hansa.analytics.cluster_robust import CLUSTERED
 from hansa.analytics.factors.labels import Label
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
 from hansa.analytics.fit import Fit
+from hansa.analytics.formulas.special_terms import move_special_terms
 from hansa.analytics.inference import (
     cox_by_site,
     cox_grid,
@@ -152,7 +153,8 @@ class Cox(ClusteredModel):
             for the exact times. Unless the strata include the site, these can reveal single rows to the server and need
             ``min_rows = 1`` in a node's policy, and nodes merge a grid's times until each has ``min_rows`` events.
         event: the column that tells an event from censoring.
-        formula: the right side of a model formula in place of ``columns``, such as ``"age + female * ecog"``.
+        formula: the right side of a model formula in place of ``columns``, such as ``"age + female * ecog"``. As in R,
+            it may also give other settings: ``"Surv(time, status == 2) ~ age + strata(site) + cluster(ward)"``.
         event_value: the value or values of ``event`` that are the event; all others are censored. Not needed for 0/1,
             booleans, or an unambiguous pair such as alive/dead.
         ties: the method for tied event times, ``"efron"`` or ``"breslow"``.
@@ -195,6 +197,7 @@ class Cox(ClusteredModel):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
+        move_special_terms(self, ("Surv", "strata", "cluster"))
         require_finite(self, "grid")
         if not self.formula:
             require_columns(self, self.columns)

@@ -148,7 +148,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
 
         target = getattr(self, "target", None)
         if target is None:
-            raise ConfigError("this model's outcome is in other settings, so leave out the left side")
+            raise ConfigError("the left side must be Surv(TIME, EVENT), or absent if other settings name the outcome")
         if not formula.response.is_column and not self._supports_computed_response:
             raise ConfigError("the left side must be a column; define it among the plan's variables")
 
@@ -585,7 +585,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
             estimates.names,
             estimates.tabulate(),
             notes,
-            remarks=[*remarks, *estimates.describe_perfect_fit()],
+            remarks=[*remarks, *self._formula.remarks, *estimates.describe_perfect_fit()],
             kind=kind,
             tables=estimates.list_tables(self.contrasts),
             fit=self._record_fit(design, estimates.names, estimates.values),

@@ -59,6 +59,10 @@ class KnotSearch(CompoundQuery):
         for name, spline in self._splines.items():
             knots = ", ".join(f"{knot:.6g}" for knot in _read_knots(spline, outcomes[name]))
             remarks.append(f"The knots of {name}, from pooled quantiles and including the boundaries, are {knots}.")
+        if any(spline.kind != "cr" for spline in self._splines.values()):
+            remarks.append(
+                "R chooses other knots by default; for the same fit, pass these as knots and Boundary.knots."
+            )
         return outcomes[_FIT].with_remarks(*remarks)
 
 

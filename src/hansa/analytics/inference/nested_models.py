@@ -100,7 +100,7 @@ def _is_nested(smaller: Answer, full: Answer) -> bool:
 
 
 def _is_clustered(model: Answer) -> bool:
-    return "clusters" in model.notes
+    return "clusters" in model.notes and model.kind != "mixed_model"  # whose likelihood accounts for its clusters
 
 
 def _compute_wald_statistic(full: Answer, smaller_names: Sequence[str]) -> float:

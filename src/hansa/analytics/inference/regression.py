@@ -28,7 +28,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from typing import ClassVar, Final, Literal, final
+from typing import Annotated, ClassVar, Final, Literal, final
 
 import numpy as np
 
@@ -36,6 +36,7 @@ from hansa.analytics.cluster_robust import CLUSTERED, sum_by_cluster
 from hansa.analytics.factors.labels import Label
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
 from hansa.analytics.fit import Fit
+from hansa.analytics.formulas.special_terms import move_special_terms
 from hansa.analytics.inference import events, families, firth, newton
 from hansa.analytics.inference.clustered_model import ClusteredModel
 from hansa.analytics.inference.coefficients import Estimates, describe_ridge, estimate_residual_rounding
@@ -52,6 +53,7 @@ from hansa.analytics.wide_sums import (
     encode_moments,
 )
 from hansa.config import validation
+from hansa.config.families import R_SPELLINGS, normalize_family
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -121,7 +123,7 @@ class Regression(ClusteredModel):
 
     columns: tuple[str, ...] = ()
     target: str = TARGET
-    family: Literal["linear", "logistic", "poisson"] = "linear"
+    family: Annotated[Literal["linear", "logistic", "poisson"], R_SPELLINGS] = "linear"
     ridge: float = 0.0
     _: KW_ONLY
     formula: str = ""
@@ -144,7 +146,8 @@ class Regression(ClusteredModel):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        validation.choice("Regression.family", self.family, ("linear", "logistic", "poisson"))
+        move_special_terms(self, ("cluster",))
+        normalize_family(self, ("linear", "logistic", "poisson"))
         validation.not_negative("Regression.ridge", self.ridge)
         if self.exposure is not None and self.family != "poisson":
             raise ConfigError(f"Regression: exposure needs family='poisson', not {self.family!r}; use offset instead")

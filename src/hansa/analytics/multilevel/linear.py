@@ -1,17 +1,17 @@
-"""The linear model with a random intercept per site, by REML or maximum likelihood (ML).
+"""The linear model with a random intercept per cluster, by REML or maximum likelihood (ML).
 
-The model is y = X b + u + e, with u ~ N(0, g s^2) for each site and e ~ N(0, s^2) for each row. Let Z = [X y], and let site
+The model is y = X b + u + e, with u ~ N(0, g s^2) for each cluster and e ~ N(0, s^2) for each row. Let Z = [X y], and let cluster
 i have n_i rows with the mean z_i. For the variance ratio g, generalized least squares (GLS) needs only
 
     M(g) = sum_i (Z_i - z_i)^T (Z_i - z_i)  +  sum_i n_i / (1 + g n_i) z_i z_i^T,       L(g) = sum_i log(1 + g n_i)
 
-and each site is one term of these sums. With b and s^2 profiled out, the deviance is, up to a constant,
+and each site adds its own clusters' terms. With b and s^2 profiled out, the deviance is, up to a constant,
 
     D(g) = d log r + L(g)  [+ log det M_XX for REML],        r = det M / det M_XX,
 
 where r is the residual sum of squares, and d is the number of rows, less that of the coefficients for REML.
 
-The search runs over t = log(1 + g n), with the mean site size n, which is linear in g near the boundary g = 0 and
+The search runs over t = log(1 + g n), with the mean cluster size n, which is linear in g near the boundary g = 0 and
 logarithmic far from it. The first round evaluates D on a grid of t, because it can have two minima. Later rounds take
 Newton steps within the best bracket. The public state holds ``at``, the values of t to evaluate, the ``bracket``, and the
 number of ``steps``. The paper sends each site's cross-products to the server instead.
@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from hansa.analytics.inference import newton
-from hansa.analytics.multilevel.estimates import MixedFit, Sample
+from hansa.analytics.multilevel.estimates import Clusters, MixedFit, Sample
 from hansa.analytics.query import State, Sums
 from hansa.core.tensor import Array
 from hansa.errors import RunError
@@ -37,7 +37,7 @@ from hansa.errors import RunError
 MAX_STEPS: Final = 40
 _GRID: Final = np.array([0, 0.5, 1, 2, 3, 4, 5, 6, 8, 10, 13])
 _LARGEST: Final = 30.0
-"""The largest t. Beyond it, the residual variance is rounding error beside that of the sites."""
+"""The largest t. Beyond it, the residual variance is rounding error beside that of the clusters."""
 _TOLERANCE: Final = 1e-8
 _NEGLIGIBLE: Final = 1e-12
 """A sum of squares of standardized values counts as zero below this fraction of the number of rows."""
@@ -63,32 +63,32 @@ def list_shapes(state: State, coefficients: int) -> Mapping[str, tuple[int, ...]
     return {"within": matrix, "between": (terms, *matrix), "log determinant": (terms,)}
 
 
-def compute_sums(x: Array, y: Array, weights: Array, state: State, sample: Sample) -> Sums:
-    """Return a site's terms of M and L: at each point of the grid, or at one point with two derivatives in g."""
-    size = weights.sum()
-    z = np.column_stack([x, y])
-    mean = weights @ z / size if size else np.zeros(z.shape[1])
-    centred = z - mean
+def compute_sums(x: Array, y: Array, weights: Array, codes: Array, state: State, sample: Sample) -> Sums:
+    """Return a site's terms of M and L: at each point of the grid, or at one point with two derivatives in g.
 
-    ratios = np.expm1(state["at"]) / sample.mean_site_size
-    shrunk_sizes = size / (1 + ratios * size)
-    log_determinants = np.log1p(ratios * size)
+    The rows are sorted by ``codes``, which identify their clusters.
+    """
+    clusters = Clusters.of(codes)
+    sizes = clusters.sum(weights)
+    z = np.vstack([x.T, y])
+    means = clusters.sum(weights * z) / sizes
+    centred = z - clusters.repeat(means)
+
+    # These have a row for each point or derivative, and a column for each cluster.
+    ratios = np.expm1(state["at"])[:, None] / sample.mean_cluster_size
+    shrunk_sizes = sizes / (1 + ratios * sizes)
+    log_determinants = np.log1p(ratios * sizes)
     if not _is_grid_round(state):
-        # The derivatives are with respect to g n, so that they stay within the range of a secure sum.
-        (shrunk_size,) = shrunk_sizes
-        rate = shrunk_size / sample.mean_site_size
-        shrunk_sizes = shrunk_size * np.array([1, -rate, 2 * rate**2])
-        log_determinants = np.array([log_determinants[0], rate, -(rate**2)])
-
-        # Far from the boundary they are tiny, and would lose digits there. So they are also scaled by powers of 1 + g n.
-        powers = np.exp(state["at"]) ** np.arange(3)
-        shrunk_sizes = shrunk_sizes * powers
-        log_determinants = log_determinants * powers
+        # The derivatives are with respect to g n, so that they stay within the range of a secure sum. Far from the
+        # boundary they are tiny, and would lose digits there. So they are also scaled by powers of 1 + g n.
+        rates = shrunk_sizes / sample.mean_cluster_size * np.exp(state["at"])
+        shrunk_sizes = shrunk_sizes * np.vstack([np.ones_like(rates), -rates, 2 * rates**2])
+        log_determinants = np.vstack([log_determinants, rates, -(rates**2)])
 
     return {
-        "within": (weights * centred.T) @ centred,
-        "between": shrunk_sizes[:, None, None] * np.outer(mean, mean),
-        "log determinant": log_determinants,
+        "within": (weights * centred) @ centred.T,
+        "between": np.array([(factors * means) @ means.T for factors in shrunk_sizes]),
+        "log determinant": log_determinants.sum(axis=1),
     }
 
 
@@ -121,7 +121,7 @@ def advance(state: State, total: Sums, sample: Sample, names: Sequence[str], *, 
     target = t - deviance.slope / curvature if curvature > 0 else math.nan
     if abs(target - t) < _TOLERANCE or high - low < _TOLERANCE:
         if t > _LARGEST - 1:
-            raise build_constant_outcome_error()
+            raise build_constant_outcome_error(sample)
         return _build_fit(t, matrices[0], _Curve(*log_residual), deviance, degrees, sample)
 
     steps = int(state["steps"]) + 1
@@ -144,22 +144,22 @@ def _require_identified(total: Sums, sample: Sample, names: Sequence[str]) -> No
     negligible = _NEGLIGIBLE * sample.weight
     rank_within = np.linalg.matrix_rank(within[:-1, :-1], tol=negligible, hermitian=True)
     if np.linalg.matrix_rank(within, tol=negligible, hermitian=True) == rank_within:
-        raise build_constant_outcome_error()
+        raise build_constant_outcome_error(sample)
 
-    constant_within_sites = len(names) - rank_within
-    if constant_within_sites >= sample.sites:
+    constant_within_clusters = len(names) - rank_within
+    if constant_within_clusters >= sample.clusters:
         raise RunError(
-            f"the site variance is not identified: with the intercept, {constant_within_sites} coefficients are constant"
-            f" within each of the {sample.sites} sites, and fit every site's mean",
-            remedy="remove a covariate that describes the site, or use Regression",
+            f"the {sample.noun} variance is not identified: with the intercept, {constant_within_clusters} coefficients are constant"
+            f" within each of the {sample.clusters} {sample.noun}s, and fit every {sample.noun}'s mean",
+            remedy=f"remove a covariate that describes the {sample.noun}, or use Regression",
         )
 
 
-def build_constant_outcome_error() -> RunError:
+def build_constant_outcome_error(sample: Sample) -> RunError:
     """Return the error for a model whose residuals are zero, or only rounding errors."""
     return RunError(
-        "the residual variance is zero: within each site, the covariates determine the outcome",
-        remedy="check that the outcome varies within the sites",
+        f"the residual variance is zero: within each {sample.noun}, the covariates determine the outcome",
+        remedy=f"check that the outcome varies within the {sample.noun}s",
     )
 
 
@@ -188,22 +188,22 @@ def _build_fit(
     """Return the GLS fit at the best variance ratio, with standard errors of the variances by the delta method."""
     inverse = np.linalg.inv(matrix[:-1, :-1])
     residual_variance = math.exp(log_residual.value) / degrees
-    ratio = math.expm1(t) / sample.mean_site_size
-    site_variance = ratio * residual_variance
+    ratio = math.expm1(t) / sample.mean_cluster_size
+    cluster_variance = ratio * residual_variance
 
     # At the boundary the estimates are not normally distributed, and the ratio counts as known.
     is_interior = t > 0 and deviance.curvature > 0
     variance_of_t = 2 / deviance.curvature if is_interior else 0.0
-    ratio_slope = math.exp(t) / sample.mean_site_size
-    site_slope = residual_variance * ratio_slope + site_variance * log_residual.slope
-    site_error = math.sqrt(2 * site_variance**2 / degrees + site_slope**2 * variance_of_t)
+    ratio_slope = math.exp(t) / sample.mean_cluster_size
+    cluster_slope = residual_variance * ratio_slope + cluster_variance * log_residual.slope
+    cluster_error = math.sqrt(2 * cluster_variance**2 / degrees + cluster_slope**2 * variance_of_t)
     icc_error = ratio_slope / (1 + ratio) ** 2 * math.sqrt(variance_of_t)
 
     return MixedFit(
         coefficients=inverse @ matrix[:-1, -1],
         covariance=residual_variance * inverse,
-        site_variance=site_variance,
-        site_variance_error=site_error if is_interior else math.nan,
+        cluster_variance=cluster_variance,
+        cluster_variance_error=cluster_error if is_interior else math.nan,
         residual_variance=residual_variance,
         residual_variance_error=residual_variance * math.sqrt(2 / degrees + log_residual.slope**2 * variance_of_t),
         icc_error=icc_error if is_interior else math.nan,

@@ -1,15 +1,15 @@
-"""The logistic model with a random intercept per site, by maximum likelihood with adaptive Gauss-Hermite quadrature.
+"""The logistic model with a random intercept per cluster, by maximum likelihood with adaptive Gauss-Hermite quadrature.
 
-The model is logit P(y = 1) = X b + s z, with z ~ N(0, 1) for each site. The log-likelihood is a sum with one term per site:
+The model is logit P(y = 1) = X b + s z, with z ~ N(0, 1) for each cluster. The log-likelihood is a sum with one term per cluster:
 
     sum_i log integral exp(l_i(b, s, z)) phi(z) dz
 
-where l_i is the ordinary log-likelihood of site i. Each site integrates on nodes that it centres on the mode of its
+where l_i is the ordinary log-likelihood of cluster i. Its site integrates on nodes that it centres on the mode of the
 integrand and scales by the curvature there. By Louis's identity, the gradient of its term is the posterior mean of the
 gradient of l_i, and its information is the posterior mean of that of l_i, less the posterior covariance of the gradient.
 
 The server takes Newton steps (:mod:`hansa.analytics.inference.newton`) in b and t, where s = s_0 sinh(t), and s_0 is about the
-standard error of one site's own intercept. The likelihood is even in t, so a variance of zero is an ordinary maximum and
+standard error of one cluster's own intercept. The likelihood is even in t, so a variance of zero is an ordinary maximum and
 no boundary. For a large s it is nearly concave in t, which it is not in s.
 
 References: Pinheiro and Bates, "Approximations to the Log-Likelihood Function in the Nonlinear Mixed-Effects Model",
@@ -22,25 +22,26 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from functools import cache
+from itertools import pairwise
 from typing import Final
 
 import numpy as np
 
 from hansa.analytics.inference import newton
 from hansa.analytics.inference.model_cells import list_penalties
-from hansa.analytics.multilevel.estimates import MixedFit, Sample
+from hansa.analytics.multilevel.estimates import Clusters, MixedFit, Sample
 from hansa.analytics.query import State, Sums
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 
 _NODE_COUNTS: Final = (31, 101, 301)
 _NODE_SPACING: Final = 0.4
-"""A site takes the fewest quadrature nodes that lie this close in log odds. One without events needs many, because its
+"""The quadrature takes the fewest nodes that lie this close in log odds. A cluster without events needs many, because its
 integrand is a wide normal density that the likelihood cuts off sharply."""
 LATENT_VARIANCE: Final = math.pi**2 / 3
 """The variance of the standard logistic distribution, which takes the place of a residual variance."""
 LARGEST_ACCURATE_SD: Final = 10.0
-"""Up to this s, the error of a site's log-likelihood is below 1e-4 even if the site has no events."""
+"""Up to this s, the error of a cluster's log-likelihood is below 1e-4 even if the cluster has no events."""
 _INITIAL_SD: Final = 0.5
 _LARGEST_SD: Final = 25.0
 _LARGEST_STEP: Final = 1.0
@@ -50,6 +51,8 @@ _ZERO: Final = 1e-4
 _NEAR_MAXIMUM: Final = 1e-2
 """Below this Newton decrement, a step needs no check, and the quadrature's error could make the check fail."""
 _MAX_MODE_STEPS: Final = 100
+_BLOCK_CLUSTERS: Final = 2048
+"""The clusters are integrated in blocks of this size, which bounds the memory for their nodes."""
 
 
 def start(coefficients: Array, sample: Sample) -> State:
@@ -63,48 +66,74 @@ def list_shapes(state: State, coefficients: int) -> Mapping[str, tuple[int, ...]
     return {"likelihood": (), "gradient": (size,), "information": (size, size)}
 
 
-def compute_sums(x: Array, y: Array, offset: Array, weights: Array, state: State, sample: Sample) -> Sums:
-    """Return a site's marginal log-likelihood, and its gradient and information with respect to b and s."""
+def compute_sums(x: Array, y: Array, offset: Array, weights: Array, codes: Array, state: State, sample: Sample) -> Sums:
+    """Return a site's marginal log-likelihood, and its gradient and information with respect to b and s.
+
+    The rows are sorted by ``codes``, which identify their clusters.
+    """
     eta = x @ state["at"][:-1] + offset
     sd = _compute_sd_unit(sample) * math.sinh(state["at"][-1])
-    nodes, posterior, likelihood = _integrate(eta, y, weights, sd)
 
-    # The nodes are visited one by one, because an array of all rows at all nodes could exhaust the memory.
-    gradients = np.zeros((len(nodes), x.shape[1] + 1))
-    variance_moments = np.zeros((3, len(y)))  # each row's posterior mean of its variance times 1, z and z^2
-    for index in np.flatnonzero(posterior > 1e-20):
+    sums = {name: np.zeros(shape) for name, shape in list_shapes(state, x.shape[1]).items()}
+    block_starts = Clusters.of(codes).starts[::_BLOCK_CLUSTERS]
+    for start, end in pairwise([*block_starts, len(codes)]):
+        rows = slice(start, end)
+        block = _sum_block(x[rows], y[rows], eta[rows], weights[rows], Clusters.of(codes[rows]), sd)
+        for name, value in block.items():
+            sums[name] += value
+    return sums
+
+
+def _sum_block(x: Array, y: Array, eta: Array, weights: Array, clusters: Clusters, sd: float) -> Sums:
+    """Return the share of some clusters in :func:`compute_sums`."""
+    nodes, posterior, likelihood = _integrate(eta, y, weights, clusters, sd)
+    columns = np.ascontiguousarray(x.T)
+    size = len(columns) + 1
+
+    # These are posterior means: of each cluster's gradient, of its outer product, and of each row's variance times 1, z
+    # and z^2. The nodes are visited one by one, because an array of all rows at all nodes could exhaust the memory.
+    mean_gradients = np.zeros((size, nodes.shape[1]))
+    gradient_products = np.zeros((size, size))
+    variance_moments = np.zeros((3, len(y)))
+    for index in np.flatnonzero(posterior.max(axis=1) > 1e-20):
         z = nodes[index]
-        residuals, variances = _evaluate_rows(eta + sd * z, y)
+        probabilities = posterior[index]
+        residuals, variances = _evaluate_rows(eta + clusters.repeat(sd * z), y)
         scores = weights * residuals
-        gradients[index] = np.append(scores @ x, z * scores.sum())
-        variance_moments += posterior[index] * np.outer([1, z, z**2], weights * variances)
+        gradients = np.vstack([clusters.sum(scores * columns), z * clusters.sum(scores)])
+
+        mean_gradients += probabilities * gradients
+        gradient_products += (probabilities * gradients) @ gradients.T
+        variance_moments += clusters.repeat(probabilities * np.array([np.ones_like(z), z, z**2])) * (
+            weights * variances
+        )
 
     cross = variance_moments[1] @ x
-    information = np.block([[(variance_moments[0] * x.T) @ x, cross[:, None]], [cross, variance_moments[2].sum()]])
-
-    gradient = posterior @ gradients
-    deviations = gradients - gradient
-    information -= (posterior * deviations.T) @ deviations
-    return {"likelihood": np.asarray(likelihood), "gradient": gradient, "information": information}
+    information = np.block([[(variance_moments[0] * columns) @ x, cross[:, None]], [cross, variance_moments[2].sum()]])
+    information -= gradient_products - mean_gradients @ mean_gradients.T
+    return {"likelihood": np.asarray(likelihood), "gradient": mean_gradients.sum(axis=1), "information": information}
 
 
-def _integrate(eta: Array, y: Array, weights: Array, sd: float) -> tuple[Array, Array, float]:
-    """Return a site's quadrature nodes for z, their posterior probabilities, and its marginal log-likelihood."""
-    mode, curvature = _find_mode(eta, y, weights, sd)
+def _integrate(eta: Array, y: Array, weights: Array, clusters: Clusters, sd: float) -> tuple[Array, Array, float]:
+    """Return the nodes for z and their posterior probabilities, shape (nodes, clusters), and the marginal log-likelihood."""
+    modes, curvatures = _find_modes(eta, y, weights, clusters, sd)
 
     # Near its centre, a rule with n nodes has the spacing pi / sqrt(n).
-    needed = (math.pi * sd / _NODE_SPACING) ** 2 / curvature
+    needed = (math.pi * sd / _NODE_SPACING) ** 2 / curvatures.min()
     count = next((count for count in _NODE_COUNTS if count >= needed), _NODE_COUNTS[-1])
     standard_nodes, log_weights = _make_quadrature_rule(count)
-    nodes = mode + standard_nodes / math.sqrt(curvature)
+    nodes = modes + standard_nodes[:, None] / np.sqrt(curvatures)
 
     signs = 1 - 2 * y
-    likelihoods = np.array([-weights @ np.logaddexp(0, signs * (eta + sd * z)) for z in nodes])
-    log_masses = likelihoods + log_weights + (standard_nodes**2 - nodes**2 - math.log(curvature)) / 2
+    log_masses = (log_weights + standard_nodes**2 / 2)[:, None] - (nodes**2 + np.log(curvatures)) / 2
+    for index, z in enumerate(nodes):
+        losses = np.logaddexp(0, signs * (eta + clusters.repeat(sd * z)))
+        log_masses[index] -= clusters.sum(weights * losses)
 
-    largest = log_masses.max()
+    largest = log_masses.max(axis=0)
     masses = np.exp(log_masses - largest)
-    return nodes, masses / masses.sum(), largest + math.log(masses.sum())
+    totals = masses.sum(axis=0)
+    return nodes, masses / totals, float((largest + np.log(totals)).sum())
 
 
 @cache
@@ -114,33 +143,32 @@ def _make_quadrature_rule(count: int) -> tuple[Array, Array]:
     return nodes, np.log(weights / weights.sum())
 
 
-def _find_mode(eta: Array, y: Array, weights: Array, sd: float) -> tuple[float, float]:
-    """Return the posterior mode of a site's z, and the negative second derivative of the log posterior there."""
+def _find_modes(eta: Array, y: Array, weights: Array, clusters: Clusters, sd: float) -> tuple[Array, Array]:
+    """Return the posterior mode of each cluster's z, and the negative second derivative of the log posterior there."""
     # The log posterior is concave, so the sign of its slope brackets the mode. Bisection replaces a step that overshoots.
-    high = abs(sd) * float(weights.sum())
+    high = abs(sd) * clusters.sum(weights)
     low = -high
-    z = 0.0
-    curvature = 1.0
-    previous_step = math.inf
+    z = np.zeros_like(high)
+    curvatures = np.ones_like(high)
+    previous_steps = np.full_like(high, np.inf)
     for _ in range(_MAX_MODE_STEPS):
-        residuals, variances = _evaluate_rows(eta + sd * z, y)
-        slope = sd * float(weights @ residuals) - z
-        curvature = sd**2 * float(weights @ variances) + 1
-        step = slope / curvature
-        if abs(step) < 1e-12 * (1 + abs(z)):
+        residuals, variances = _evaluate_rows(eta + clusters.repeat(sd * z), y)
+        slopes = sd * clusters.sum(weights * residuals) - z
+        curvatures = sd**2 * clusters.sum(weights * variances) + 1
+        steps = slopes / curvatures
+        has_converged = np.abs(steps) < 1e-12 * (1 + np.abs(z))
+        if has_converged.all():
             break
 
-        if slope > 0:
-            low = z
-        else:
-            high = z
-        if not low < z + step < high or abs(step) > 2 * previous_step:
-            step = (low + high) / 2 - z
+        low = np.where(slopes > 0, z, low)
+        high = np.where(slopes > 0, high, z)
+        overshoots = (z + steps <= low) | (z + steps >= high) | (np.abs(steps) > 2 * previous_steps)
+        steps = np.where(overshoots, (low + high) / 2 - z, steps)
 
-        previous_step = abs(step)
-        z += step
+        previous_steps = np.abs(steps)
+        z = np.where(has_converged, z, z + steps)
 
-    return z, curvature
+    return z, curvatures
 
 
 def _evaluate_rows(eta: Array, y: Array) -> tuple[Array, Array]:
@@ -163,15 +191,15 @@ def advance(state: State, total: Sums, sample: Sample, names: Sequence[str]) -> 
     t = float(state["at"][-1])
     if abs(unit * math.sinh(t)) > _LARGEST_SD:
         raise RunError(
-            f"the mixed model did not converge: the sd of the sites' intercepts exceeds {_LARGEST_SD:g}, because the site and"
-            " the covariates all but determine the outcome",
-            remedy="check that the outcome varies within the sites, and look for separation",
+            f"the mixed model did not converge: the sd of the {sample.noun}s' intercepts exceeds {_LARGEST_SD:g}, because"
+            f" the {sample.noun} and the covariates all but determine the outcome",
+            remedy=f"check that the outcome varies within the {sample.noun}s, and look for separation",
         )
 
     if state["decrement"] < _NEAR_MAXIMUM:
         state = {**state, "likelihood": np.array(-np.inf)}
 
-    parameters = [*names, "(site variance)"]
+    parameters = [*names, f"({sample.noun} variance)"]
     penalized = newton.penalize(_convert_to_t(total, unit, t), state["at"], list_penalties(state, parameters))
     result = newton.step(state, _limit_step(penalized), parameters)
     if not isinstance(result, newton.Maximum):
@@ -180,8 +208,8 @@ def advance(state: State, total: Sums, sample: Sample, names: Sequence[str]) -> 
 
 
 def _compute_sd_unit(sample: Sample) -> float:
-    """Return s_0: the standard error of the log odds at a site of the mean size, if half of its rows have the event."""
-    return min(2 / math.sqrt(sample.mean_site_size), 1.0)
+    """Return s_0: the standard error of the log odds at a cluster of the mean size, if half of its rows have the event."""
+    return min(2 / math.sqrt(sample.mean_cluster_size), 1.0)
 
 
 def _convert_to_t(total: Sums, unit: float, t: float) -> Sums:
@@ -211,20 +239,20 @@ def _limit_step(sums: Sums) -> Sums:
 def _build_fit(maximum: newton.Maximum, unit: float) -> MixedFit:
     """Return the fit, with the standard errors of the variance by the delta method."""
     t = abs(float(maximum.coefficients[-1]))
-    site_variance = 0.0
-    site_error = math.nan
+    cluster_variance = 0.0
+    cluster_error = math.nan
     if t > _ZERO:
-        site_variance = (unit * math.sinh(t)) ** 2
-        site_error = unit**2 * math.sinh(2 * t) * math.sqrt(maximum.covariance[-1, -1])
+        cluster_variance = (unit * math.sinh(t)) ** 2
+        cluster_error = unit**2 * math.sinh(2 * t) * math.sqrt(maximum.covariance[-1, -1])
 
     return MixedFit(
         coefficients=maximum.coefficients[:-1],
         covariance=maximum.covariance[:-1, :-1],
-        site_variance=site_variance,
-        site_variance_error=site_error,
+        cluster_variance=cluster_variance,
+        cluster_variance_error=cluster_error,
         residual_variance=LATENT_VARIANCE,
         residual_variance_error=math.nan,
-        icc_error=site_error * LATENT_VARIANCE / (site_variance + LATENT_VARIANCE) ** 2,
+        icc_error=cluster_error * LATENT_VARIANCE / (cluster_variance + LATENT_VARIANCE) ** 2,
         log_likelihood=maximum.likelihood,
     )
 
@@ -232,5 +260,5 @@ def _build_fit(maximum: newton.Maximum, unit: float) -> MixedFit:
 def predict_site_effect(eta: Array, y: Array, weights: Array, site_variance: float) -> Array:
     """Return the conditional mode of a site's intercept, and its conditional variance from the curvature there."""
     sd = math.sqrt(site_variance)
-    mode, curvature = _find_mode(eta, y, weights, sd)
+    (mode,), (curvature,) = _find_modes(eta, y, weights, Clusters.of(np.zeros(len(y))), sd)
     return np.array([sd * mode, site_variance / curvature])

@@ -1,7 +1,7 @@
-"""Linear and logistic mixed models with a random intercept per site, from pooled sums.
+"""Linear and logistic mixed models with a random intercept per cluster, from pooled sums.
 
-Sites are independent, so the marginal likelihood is a sum with one term per site, which that site computes from its own rows.
-No party reads the site column, and the answer names no site. :mod:`~hansa.analytics.multilevel.linear` and
+A cluster is a whole site, or lies within one. Clusters are independent, so the marginal likelihood is a sum with one term
+for each, which its site computes from its own rows. The answer names none. :mod:`~hansa.analytics.multilevel.linear` and
 :mod:`~hansa.analytics.multilevel.logistic` have the two algorithms.
 
 A *summary round* first pools each column's mean and standard deviation, and the fit runs on standardized columns. After it,
@@ -9,6 +9,7 @@ the public state has the algorithm's own entries, and these:
 
 - ``centre`` and ``scale``: the standardization of each covariate, of the response and of the offset.
 - ``weight`` and ``sites``: the sum of the rows' weights, and the number of sites that have rows.
+- ``clusters``: their number, present if they lie within the sites.
 """
 
 from __future__ import annotations
@@ -16,24 +17,39 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import ClassVar, Final, Literal, final
+from typing import Annotated, ClassVar, Final, Literal, final
 
 import numpy as np
 from msgspec import structs
 
+from hansa.analytics.cluster_robust import SEVERAL_ROWS
 from hansa.analytics.factors.labels import Label
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
+from hansa.analytics.formulas.special_terms import move_special_terms
+from hansa.analytics.formulas.variables import RANDOM_EFFECT
 from hansa.analytics.inference import events, families, newton
+from hansa.analytics.inference.clustered_model import ALIGNED_CLUSTERS, read_cluster_counts
 from hansa.analytics.inference.coefficients import Estimates, estimate_residual_rounding
 from hansa.analytics.inference.design_matrix import flag_weights
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.multilevel import linear, logistic
 from hansa.analytics.multilevel.estimates import VARIANCE_COMPONENTS, MixedFit, Sample
 from hansa.analytics.multilevel.site_effects import RandomInterceptModel, WithSiteEffects
-from hansa.analytics.query import Answer, Query, State, Sums, list_weight_remarks, require_rows
-from hansa.analytics.table import TARGET, Table
+from hansa.analytics.query import (
+    CHECKS_INFERENCE,
+    REPEATED_PEOPLE,
+    Answer,
+    Query,
+    State,
+    Sums,
+    get_min_rows,
+    list_weight_remarks,
+    require_rows,
+)
+from hansa.analytics.table import SITE, SITE_ALIAS, TARGET, Table
 from hansa.analytics.wide_sums import MOMENTS_SHAPE, decode_moments, encode_moments
 from hansa.config import validation
+from hansa.config.families import R_SPELLINGS, normalize_family
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -46,13 +62,26 @@ THREAT_MODEL: Final = ThreatModel(
     " about ten sites, assume that it can solve for each site's number of rows and the means of its outcome and covariates,"
     " or in a logistic model its number of events. The sums carry no names, but a site's size usually identifies it. A site"
     " with fewer than ``min_rows`` complete rows therefore takes no part. The parties receive the pooled means and standard"
-    " deviations, and the parameters of every step.",
+    " deviations, and the parameters of every step. With clusters within the sites, the server can likewise separate the"
+    " clusters by their number of rows, so assume that it learns the means of the outcome and the covariates of a cluster,"
+    " or a person, whose number of rows no other has, though not whose they are.",
     extends="hansa.analytics.inference.checked_model",
+    only_if={"With clusters within": lambda run: not run.component._is_by_site},
 )
 
 _ROWS_PER_COEFFICIENT: Final = 10
 """The rows that a site needs if the server sees its own sums, as in a regression."""
-_FEW_SITES: Final = 10
+_FEW_CLUSTERS: Final = 10
+_CLUSTER_SUMS: Final = ("clusters", "people in small clusters", "stores site")
+"""The sums that the setting ``cluster`` adds to the summary round."""
+_IGNORES_PEOPLE: Final = (
+    f"{SEVERAL_ROWS}, but the model ignores that, so its standard errors and tests can be far off. Write (1 | person) as the"
+    " formula's random effect, or use Regression, which clusters by person."
+)
+_STORED_SITE: Final = (
+    "Each party is one site, whatever its own column 'site' holds. To group by that column, give it another name among the"
+    " plan's variables."
+)
 
 # The pooled moments, and the state's centres and scales, cover the covariates, then the response, then the offset.
 _COVARIATES: Final = slice(None, -2)
@@ -63,7 +92,7 @@ _OFFSET: Final = -1
 @final
 @dataclass(frozen=True, kw_only=True)
 class MixedModel(RandomInterceptModel):
-    """A linear or logistic mixed model with a random intercept per site, as ``(1 | site)`` in lme4.
+    """A linear or logistic mixed model with a random intercept per site, per person, or per value of a column.
 
     The answer has the fixed effects, and tables such as ``variance components``. Rows with a missing value are
     excluded, and the source's weights count as frequencies.
@@ -72,7 +101,10 @@ class MixedModel(RandomInterceptModel):
     'ill'
 
     Args:
-        formula: the outcome and the fixed effects, such as ``"pressure ~ age * sex"``. The random intercept is implied.
+        formula: the outcome and the fixed effects, such as ``"pressure ~ age * sex"``. As in lme4, a term such as
+            ``(1 | ward)`` sets ``cluster``.
+        cluster: the column whose values have an intercept each, or ``"person"`` for the person column that each site's
+            source names. Equal values at two sites are two clusters. By default each site is one cluster.
         family: ``"linear"``, or ``"logistic"`` for a binary outcome.
         method: ``"reml"`` or ``"ml"``. By default a linear model uses REML, unless it has ``likelihood_ratio_tests``. A
             logistic one always uses maximum likelihood.
@@ -88,7 +120,8 @@ class MixedModel(RandomInterceptModel):
     """
 
     formula: str = ""
-    family: Literal["linear", "logistic"] = "linear"
+    cluster: str | None = None
+    family: Annotated[Literal["linear", "logistic"], R_SPELLINGS] = "linear"
     method: Literal["reml", "ml"] | None = None
     site_effects: bool = False
     columns: tuple[str, ...] = ()
@@ -106,7 +139,8 @@ class MixedModel(RandomInterceptModel):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        validation.choice("MixedModel.family", self.family, ("linear", "logistic"))
+        move_special_terms(self, (RANDOM_EFFECT,))
+        normalize_family(self, ("linear", "logistic"))
         if self.method is not None:
             validation.choice("MixedModel.method", self.method, ("reml", "ml"))
         if self.family == "logistic" and self.method == "reml":
@@ -116,14 +150,32 @@ class MixedModel(RandomInterceptModel):
                 "MixedModel: likelihood_ratio_tests are not valid with REML, whose likelihoods are not comparable between"
                 " different fixed effects; remove method"
             )
-        if "|" in self.formula and "`" not in self.formula:
+        if self.site_effects and not self._is_by_site:
             raise ConfigError(
-                "MixedModel: the formula takes only fixed effects; remove the term with '|', since a random intercept per"
-                " site is implied, and other random effects are not supported"
+                f"MixedModel: the intercepts per {self.cluster} are never released, since they may describe single people;"
+                " remove site_effects"
             )
 
         object.__setattr__(self, "event_value", events.normalize_event("MixedModel", self.event_value))
         self._normalize_factors()
+        if not self._is_by_site and self.cluster in self._declare_levels():
+            raise ConfigError(
+                f"MixedModel: '{self.cluster}' is already the random intercept; remove it from the factors"
+            )
+
+    @property
+    def _is_by_site(self) -> bool:
+        """Whether each site is one cluster. The plan alone decides this, because it determines what is disclosed."""
+        return self.cluster in (None, SITE, SITE_ALIAS)
+
+    @property
+    def _cluster_column(self) -> str | None:
+        return None if self._is_by_site else self.cluster
+
+    @property
+    def searches(self) -> bool:  # type: ignore[override]
+        """Whether the sums of several rounds jointly reveal a few rows, as those of small clusters do."""
+        return not self._is_by_site
 
     def expand(self) -> Query:
         return WithSiteEffects(replace(self, site_effects=False)) if self.site_effects else super().expand()
@@ -143,7 +195,7 @@ class MixedModel(RandomInterceptModel):
 
     def check(self, table: Table) -> None:
         for name in self.list_covariates():
-            if table.is_site(name):
+            if self._is_by_site and table.is_site(name):
                 raise DataError(
                     f"MixedModel: '{name}' is already the random intercept; remove it from the covariates, or use"
                     " Regression for a fixed effect per site"
@@ -190,6 +242,7 @@ class MixedModel(RandomInterceptModel):
             "moments": moments,
             "weighted": (2,),
             "event": events.SPELLING_SHAPE,
+            **({} if self.cluster is None else dict.fromkeys(_CLUSTER_SUMS, ())),
         }
 
     def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
@@ -212,18 +265,46 @@ class MixedModel(RandomInterceptModel):
                 "moments": np.array([encode_moments(column, weights) for column in (*x.T, *numbers.T)]),
                 "weighted": flag_weights(table, weights),
                 "event": events.spell_event(table, self.target, self.event_value),
+                **({} if self.cluster is None else self._summarize_clusters(table, design)),
             }
 
-        standardized = (np.column_stack([x, numbers]) - state["centre"]) / state["scale"]
+        codes = self._read_clusters(table, design)
+        order = np.argsort(codes, kind="stable")
+        codes = codes[order]
+        weights = weights[order]
+
+        standardized = (np.column_stack([x, numbers])[order] - state["centre"]) / state["scale"]
         x = np.column_stack([np.ones(len(x)), standardized[:, _COVARIATES]])
         y = standardized[:, _RESPONSE]
         if self.family == "linear":
-            sums = linear.compute_sums(x, y, weights, state, _get_sample(state))
+            sums = linear.compute_sums(x, y, weights, codes, state, _get_sample(state))
         else:
-            sums = logistic.compute_sums(x, y, standardized[:, _OFFSET], weights, state, _get_sample(state))
+            sums = logistic.compute_sums(x, y, standardized[:, _OFFSET], weights, codes, state, _get_sample(state))
         return {"rows": np.asarray(len(x)), **sums}
 
+    def _read_clusters(self, table: Table, design: Design) -> Array:
+        if not self._is_by_site:
+            return super()._read_clusters(table, design)
+
+        mask, _, _ = self._select_rows(table, design)
+        return np.zeros(np.count_nonzero(mask), np.intp)
+
+    def _summarize_clusters(self, table: Table, design: Design) -> Sums:
+        mask, _, _ = self._select_rows(table, design)
+        persons = np.flatnonzero(mask) if table.persons is None else table.persons[mask]
+        member_clusters, members = np.unique([self._read_clusters(table, design), persons], axis=1)
+        is_small = np.bincount(member_clusters) < (1 if table.checker is None else table.checker.min_rows)
+
+        return {
+            "clusters": np.asarray(len(is_small)),
+            "people in small clusters": np.asarray(len(np.unique(members[is_small[member_clusters]]))),
+            "stores site": np.asarray(self.cluster == SITE_ALIAS and not table.is_site(SITE_ALIAS)),
+        }
+
     # The server's steps.
+
+    def _needs_clusters(self, total: Sums) -> bool:
+        return not self._is_by_site
 
     def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
         names = [newton.INTERCEPT, *self._name_coefficients(design)]
@@ -257,7 +338,12 @@ class MixedModel(RandomInterceptModel):
             )
 
         moments = decode_moments(total["moments"])
-        sample = Sample(weight=float(moments.weight[0]), sites=round(total["sites"].item()))
+        counts = {"weight": np.array(float(moments.weight[0])), "sites": np.array(round(total["sites"].item()))}
+        if not self._is_by_site:
+            counts["clusters"] = np.array(round(total["clusters"].item()))
+            self._require_hidden_people(total)
+
+        sample = _get_sample(counts)
         _require_replication(sample, size)
 
         centre = moments.mean.copy()
@@ -275,8 +361,34 @@ class MixedModel(RandomInterceptModel):
             *self._describe_factors(design),
             *list_weight_remarks(bool(total["weighted"][0] > 0.5)),
         )
-        summary = {"centre": centre, "scale": scale, "weight": np.array(sample.weight), "sites": np.array(sample.sites)}
-        return design.to_state({**first_step, **summary})
+        if total.get("stores site", 0) > 0.5:
+            design = design.add_remarks(_STORED_SITE)
+        if self._is_by_site and REPEATED_PEOPLE in total:
+            design = design.add_remarks(_IGNORES_PEOPLE)
+        return design.to_state({**first_step, "centre": centre, "scale": scale, **counts})
+
+    def _require_hidden_people(self, total: Sums) -> None:
+        """Raise ``RunError`` if a few people are one of a few clusters, whose variance would then give their mean."""
+        has_few_people = 0 < round(total["people in small clusters"].item()) < get_min_rows(total)
+        if CHECKS_INFERENCE in total and has_few_people and round(total["clusters"].item()) < _FEW_CLUSTERS:
+            raise RunError(
+                f"one of the few clusters by '{self.cluster}' has fewer than min_rows people, and the fit would describe them",
+                remedy="merge its rare values, or make it a factor of a Regression",
+            )
+
+    def _report_clusters(self, answer: Answer, total: Sums) -> Answer:
+        """Add the remarks on clusters within the sites, and on whether they account for the rows of one person."""
+        counts = read_cluster_counts(total)
+        if counts.is_chosen:
+            answer = answer.with_remarks(f"Equal values of {self.cluster} at two sites are two clusters.")
+        if counts.is_aligned:
+            answer = answer.with_remarks(ALIGNED_CLUSTERS)
+        if REPEATED_PEOPLE not in total:
+            return answer
+
+        if counts.splits_people or (counts.is_chosen and counts.clusters < total[REPEATED_PEOPLE]):
+            return answer.with_remarks(_IGNORES_PEOPLE)
+        return answer.with_remarks(f"{SEVERAL_ROWS}, which share that person's random intercept.")
 
     def _guess_coefficients(self, event_rate: float, size: int) -> Array:
         """Return the coefficients of the logistic model that has only an intercept."""
@@ -305,61 +417,63 @@ class MixedModel(RandomInterceptModel):
         return fit._replace(
             coefficients=coefficients,
             covariance=transform @ fit.covariance @ transform.T,
-            site_variance=fit.site_variance * response_scale**2,
-            site_variance_error=fit.site_variance_error * response_scale**2,
+            cluster_variance=fit.cluster_variance * response_scale**2,
+            cluster_variance_error=fit.cluster_variance_error * response_scale**2,
             residual_variance=fit.residual_variance * response_scale**2,
             residual_variance_error=fit.residual_variance_error * response_scale**2,
             log_likelihood=fit.log_likelihood - log_jacobian,
         )
 
     def _report(self, design: Design, state: State, total: Sums, fit: MixedFit) -> Answer:
+        sample = _get_sample(state)
         if self.family == "linear":
             rounding = estimate_residual_rounding(
                 fit.coefficients[1:], state["centre"][:_OFFSET], state["scale"][:_OFFSET]
             )
             if fit.residual_variance <= rounding**2:
-                raise linear.build_constant_outcome_error()
+                raise linear.build_constant_outcome_error(sample)
 
         names = [newton.INTERCEPT, *self._name_coefficients(design)]
         ratio = "odds_ratio" if self.family == "logistic" else ""
         estimates = Estimates(names, fit.coefficients, fit.covariance, ratio=ratio)
 
-        sites = _get_sample(state).sites
         notes = {
             "rows": float(np.rint(total["rows"])),
-            "sites": float(sites),
+            **{name: float(state[name]) for name in ("sites", "clusters") if name in state},
             "rounds": float(state["steps"] + 1),
             "restricted_log_likelihood" if self._is_reml else "log_likelihood": fit.log_likelihood,
         }
-        remarks = [*design.remarks, *self._describe_fit(fit, sites)]
+        remarks = [*design.remarks, *self._describe_fit(fit, sample)]
         answer = self._build_answer(design, estimates, "mixed_model", notes, remarks)
-        return structs.replace(answer, tables={VARIANCE_COMPONENTS: fit.tabulate_variances(), **answer.tables})
+        return structs.replace(
+            answer, tables={VARIANCE_COMPONENTS: fit.tabulate_variances(sample.noun), **answer.tables}
+        )
 
-    def _describe_fit(self, fit: MixedFit, sites: int) -> list[str]:
-        """Return the remarks on the method, and on how far to trust the site variance."""
+    def _describe_fit(self, fit: MixedFit, sample: Sample) -> list[str]:
+        """Return the remarks on the method, and on how far to trust the variance of the intercepts."""
+        noun = sample.noun
+        model = f"The model has a random intercept per {self._cluster_column or 'site'}"
         if self.family == "linear":
-            remarks = [
-                f"The model has a random intercept per site, and is fitted by {'REML' if self._is_reml else 'ML'}."
-            ]
+            remarks = [f"{model}, and is fitted by {'REML' if self._is_reml else 'ML'}."]
         else:
             remarks = [
-                "The model has a random intercept per site, and is fitted by ML with adaptive Gauss-Hermite quadrature.",
-                "Odds ratios hold within a site, and the ICC is on the latent scale.",
+                f"{model}, and is fitted by ML with adaptive Gauss-Hermite quadrature.",
+                f"Odds ratios hold within a {noun}, and the ICC is on the latent scale.",
             ]
 
-        if fit.site_variance == 0:
+        if fit.cluster_variance == 0:
             remarks.append(
-                "The site variance is estimated as zero (a singular fit), so the coefficients are those of a model without"
+                f"The {noun} variance is estimated as zero (a singular fit), so the coefficients are those of a model without"
                 " the random intercept."
             )
-        if self.family == "logistic" and fit.site_variance > logistic.LARGEST_ACCURATE_SD**2:
+        if self.family == "logistic" and fit.cluster_variance > logistic.LARGEST_ACCURATE_SD**2:
             remarks.append(
-                "The sites differ so much that the quadrature, and with it the fit, has only about three digits."
+                f"The {noun}s differ so much that the quadrature, and with it the fit, has only about three digits."
             )
-        if sites < _FEW_SITES:
+        if sample.clusters < _FEW_CLUSTERS:
             remarks.append(
-                f"With {sites} sites their variance is imprecise, and the intervals of the intercept and of covariates that"
-                " describe a site are too narrow."
+                f"With {sample.clusters} {noun}s their variance is imprecise, and the intervals of the intercept and of"
+                f" covariates that describe a {noun} are too narrow."
             )
         return remarks
 
@@ -370,20 +484,22 @@ def _is_fitting(state: State) -> bool:
 
 
 def _get_sample(state: State) -> Sample:
-    return Sample(weight=float(state["weight"]), sites=int(state["sites"]))
+    if "clusters" in state:
+        return Sample(float(state["weight"]), int(state["clusters"]), "cluster")
+    return Sample(float(state["weight"]), int(state["sites"]), "site")
 
 
 def _require_replication(sample: Sample, coefficients: int) -> None:
-    """Check that there are several sites, and several rows within them, as it takes to tell two variances apart."""
-    if sample.sites < 2:
+    """Check that there are several clusters, and several rows within them, as it takes to tell two variances apart."""
+    if sample.clusters < 2:
         raise RunError(
-            f"a random intercept needs at least 2 sites with complete rows, but {sample.sites} has some",
+            f"a random intercept needs at least 2 {sample.noun}s with complete rows, but {sample.clusters} has some",
             remedy="use Regression",
         )
 
-    needed = max(sample.sites + 1, coefficients + 2)
+    needed = max(sample.clusters + 1, coefficients + 2)
     if sample.weight < needed:
         raise RunError(
-            f"the {sample.sites} sites have {sample.weight:g} rows in total, but the mixed model needs {needed}",
+            f"the {sample.clusters} {sample.noun}s have {sample.weight:g} rows in total, but the mixed model needs {needed}",
             remedy="use Regression; if the rows have weights, these must be frequencies",
         )

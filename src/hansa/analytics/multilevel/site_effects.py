@@ -18,7 +18,7 @@ from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.disclosure.declarations import declare_complete_rows, read_variables
 from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.fit import Fit
-from hansa.analytics.inference.checked_model import CheckedModel
+from hansa.analytics.inference.clustered_model import ClusteredModel
 from hansa.analytics.inference.model_output import LAST_DIGITS, get_exact, is_rounded
 from hansa.analytics.multilevel import linear, logistic
 from hansa.analytics.multilevel.estimates import RESIDUAL_VARIANCE, SITE_VARIANCE, VARIANCE_COMPONENTS
@@ -42,7 +42,7 @@ _PREDICTOR: Final = "@linear predictor"
 _COLUMNS: Final = (_OUTCOME, _PREDICTOR)
 
 
-class RandomInterceptModel(CheckedModel):
+class RandomInterceptModel(ClusteredModel):
     """What the prediction of site effects needs of a mixed model, beyond its linear predictor."""
 
     family: str

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import ClassVar, Final, Literal, NamedTuple, final
+from typing import Annotated, ClassVar, Final, Literal, NamedTuple, final
 
 import numpy as np
 
@@ -38,7 +38,7 @@ from hansa.analytics.ranks.statistics import AUC, compute_auc, format_bound
 from hansa.analytics.row_selection import RowFilter, RowSelection, describe_missing
 from hansa.analytics.table import TARGET, Label, Table
 from hansa.analytics.wide_sums import MOMENTS_SHAPE, choose_weight_unit, decode_moments, encode_moments
-from hansa.config import validation
+from hansa.config.families import R_SPELLINGS, normalize_family
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -107,7 +107,7 @@ class Performance(Groupable, Weightable):
     prediction: str
     target: str = TARGET
     _: KW_ONLY
-    family: Literal["logistic", "linear", "poisson"] = "logistic"
+    family: Annotated[Literal["logistic", "linear", "poisson"], R_SPELLINGS] = "logistic"
     event_value: EventValue = None
     bands: int | tuple[float, ...] = 5
 
@@ -117,7 +117,7 @@ class Performance(Groupable, Weightable):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        validation.choice("Performance.family", self.family, ("logistic", "linear", "poisson"))
+        normalize_family(self, ("logistic", "linear", "poisson"))
         if self.event_value is not None and not self._is_logistic:
             raise ConfigError(f"Performance: event_value needs family='logistic', not {self.family!r}")
 

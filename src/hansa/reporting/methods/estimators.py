@@ -184,7 +184,9 @@ def _describe_mixed_model(query: Settings, _: Settings) -> str:
     method = "maximum likelihood" if uses_ml else "restricted maximum likelihood"
     if family == "logistic":
         method = "maximum likelihood with quadrature"
-    return f"a {family} mixed model {_describe_terms(query)} with a random intercept per site, fitted by {method}"
+
+    cluster = query.get("cluster") or "site"
+    return f"a {family} mixed model {_describe_terms(query)} with a random intercept per {cluster}, fitted by {method}"
 
 
 def _describe_meta_analysis(query: Settings, variables: Settings) -> str:

@@ -30,13 +30,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, final
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, final
 
 import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.config.families import R_SPELLINGS, normalize_family
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner, LocalWork
@@ -178,7 +179,7 @@ class VerticalRegression(Protocol):
     uses = frozenset()
     reads_float64 = True
 
-    family: Family = "logistic"
+    family: Annotated[Family, R_SPELLINGS] = "logistic"
     classes: int = 2
     epochs: int = 30
     batch_size: int | None = None
@@ -199,7 +200,7 @@ class VerticalRegression(Protocol):
         coerce_fields(self)
         check_split("VerticalRegression", self.align.split, test=self.test, label_epsilon=self.label_epsilon)
         name = type(self).__name__
-        validation.choice(f"{name}.family", self.family, tuple(TARGETS))
+        normalize_family(self, tuple(TARGETS))
         validation.choice(f"{name}.scheme", self.scheme, ("paillier", "textbook-paillier", "okamoto-uchiyama"))
         validation.choice(f"{name}.security_level", self.security_level, ("112-bit", "128-bit", "toy"))
 

@@ -33,13 +33,14 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, NamedTuple, final, get_args
+from typing import Annotated, Any, Final, Literal, NamedTuple, final, get_args
 
 import msgspec
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.config.families import R_SPELLINGS, normalize_family
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
@@ -208,7 +209,7 @@ class MPCRegression(Protocol):
     uses = frozenset()
     reads_float64 = True
 
-    family: Literal["linear", "logistic", "poisson"] = "logistic"
+    family: Annotated[Literal["linear", "logistic", "poisson"], R_SPELLINGS] = "logistic"
     classes: int = 2
     epochs: int = 100
     batch_size: int = 1000
@@ -226,7 +227,7 @@ class MPCRegression(Protocol):
     def __post_init__(self) -> None:
         coerce_fields(self)
         check_split("MPCRegression", self.align.split, test=self.test, label_epsilon=self.label_epsilon)
-        validation.choice("MPCRegression.family", self.family, ("linear", "logistic", "poisson"))
+        normalize_family(self, ("linear", "logistic", "poisson"))
         if self.learning_rate is not None:
             validation.positive("MPCRegression.learning_rate", self.learning_rate)
 

@@ -35,6 +35,8 @@ _SIGNATURES: Final = (
 """The pattern of each binary format's first bytes, with its scheme."""
 _DECOMPRESSORS: Final[tuple[tuple[bytes, Any], ...]] = ((GZIP_MAGIC, gzip), (BZIP2_MAGIC, bz2), (XZ_MAGIC, lzma))
 _WORKBOOK_MEMBERS: Final = frozenset({"xl/workbook.xml", "xl/workbook.bin", "content.xml"})
+_R_DATA: Final = re.compile(rb"RD[ABX][23]\n[ABX]\n|X\n\x00{3}[\x02\x03]|A\n[23]\n\d{6}\n(?:131840|197888)\n")
+"""The first bytes of what R's ``save`` and ``saveRDS`` write, after decompression."""
 _JSON: Final = re.compile(r'\s*(?:\[\s*)?\{\s*"(?:[^"\\\n]|\\.)*"\s*:')
 _LIBSVM: Final = re.compile(r"[-+]?[\d.]+(?:[eE][-+]?\d+)?(?:[ \t]+qid:\d+)?(?:[ \t]+\d+:[-+.\w]+)*[ \t]*")
 
@@ -43,7 +45,7 @@ def sniff_scheme(path: Path) -> str:
     """Return the scheme that reads a file; empty for delimited text and for unknown content.
 
     Raises:
-        DataError: the file is unreadable.
+        DataError: the file is unreadable, or in R's own format.
     """
     try:
         with path.open("rb") as file:
@@ -71,6 +73,13 @@ def sniff_scheme(path: Path) -> str:
                     head = file.read(_HEAD_BYTES)
     except DECOMPRESSION_ERRORS:
         return ""  # the reader reports the damage
+
+    if _R_DATA.match(head):
+        function = "load" if head.startswith(b"RD") else "readRDS"
+        raise DataError(
+            f"{path} is an R data file, which Hansa cannot read; open it in R with {function}(), and save the data frame"
+            """ with write.csv(rows, "rows.csv", row.names = FALSE, na = "")"""
+        )
 
     is_utf16 = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return _sniff_text(head.decode("utf-16" if is_utf16 else "utf-8-sig", "replace"))
