@@ -45,6 +45,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | `[cohort]` | The [criteria](../how-to/define-a-cohort.md#cohort) that a row must meet, as SQL conditions | yes |
 | `[variables]` | [Derived columns](../how-to/define-a-cohort.md#variables), as SQL expressions, recodings or bands | yes |
 | `target`, `features` | [What a model predicts, and from what](../how-to/define-a-cohort.md#training); by default as each site's source says | yes |
+| `optional_columns` | [Columns that some sites may lack](../how-to/define-a-cohort.md#columns-that-some-sites-lack) | yes |
 | `[preparation]` | [How each site's rows become examples](../how-to/prepare-training-data.md) | yes |
 | `[codebook]` | Categories, fill values and scales on which the parties' tables agree | yes |
 | `name` | A label for the run | yes |

@@ -6,7 +6,7 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Regression, Statistics, TableOne
-from hansa.analytics.disclosure.small_sites import ROLL_CALL, answer_roll_call, require_enough_sites
+from hansa.analytics.disclosure.roll_call import ROLL_CALL, answer_roll_call, require_enough_sites
 from hansa.core.disclosure import DisclosureError
 from hansa.errors import RunError
 

@@ -320,6 +320,10 @@ class Table:
         """Return whether a name denotes a column that the plan derives."""
         return self._table is not None and self._resolve(name) in self._table.variables
 
+    def is_absent(self, name: str) -> bool:
+        """Return whether a name denotes one of the plan's optional columns that this party lacks."""
+        return self._table is not None and self._resolve(name) in self._table.absent
+
     def has_read(self, name: str) -> bool:
         """Return whether a stored column has been read so far."""
         return self._resolve(name) in self._names_read
@@ -513,6 +517,8 @@ class Table:
         column = self.read_column(name)
         numbers = [_parse_value(edge, column) if isinstance(edge, str) else edge for edge in edges]
         if any(map(math.isnan, numbers)):
+            if self._is_untyped(name):
+                return np.full(len(self), -1)
             raise ColumnError(
                 f"the column {name!r} holds no dates, but the query's edges are dates", "set parse_dates="
             )
@@ -526,6 +532,11 @@ class Table:
             bins = np.searchsorted(self.round(numbers, name), self._to_numbers(name, column), side="right")
 
         return np.where(column.valid, bins, -1)
+
+    def _is_untyped(self, name: str) -> bool:
+        """Return whether a column may have no type here, because it is absent or may be derived from an absent one."""
+        lacks_columns = self._table is not None and bool(self._table.absent)
+        return self.is_absent(name) or (lacks_columns and self.is_variable(name))
 
     def locate_each(self, names: Sequence[str], edges: Array) -> Array:
         """Return :meth:`locate` of several columns, shape (rows, len(names)); ``edges`` has a row of numbers for each."""
@@ -680,7 +691,13 @@ class Table:
 
         In the last case, the order is recorded for :attr:`reading`.
         """
-        if column.kind != "string" or not column.categories:
+        if column.kind != "string":
+            return column.to_float64()
+        if not column.categories:
+            # The parties compare their orders, so one that lacks the column reports the declared order too.
+            has_order = self.is_absent(name) and self._resolve(name) in self.to_typed().ordinal
+            if has_order and (order := self._resolve_order(name, column)):
+                self._orders[name] = order
             return column.to_float64()
 
         words = [text.lower() for text in column.categories]

@@ -142,6 +142,8 @@ class Explanation:
             lines += ["", f"target: {self.study.target}"]
         if self.study.features:
             lines += ["", f"features: {', '.join(self.study.features)}"]
+        if self.study.optional_columns:
+            lines += ["", f"optional columns: {', '.join(self.study.optional_columns)}"]
         return lines
 
     def _describe_disclosures(self) -> list[str]:

@@ -32,7 +32,7 @@ from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.construction import Construction
 from hansa.core.privacy.events import Mechanism
 from hansa.core.protocol import Aggregation, Protocol
-from hansa.core.study import Study, parse_study
+from hansa.core.study import STUDY_KEYS, Study, parse_study
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError
 from hansa.plan import checks, digests
@@ -94,6 +94,7 @@ class Plan:
         variables: derived columns by name, each a SQL expression or a recoding; see :class:`~hansa.core.study.Study`.
         target: the column or variable to predict, in place of the one that each party's source names.
         features: the columns and variables from which a model predicts; empty for all that the target does not depend on.
+        optional_columns: the columns that some sites may lack. Such a site reads them as missing in every row.
         preparation: how each site turns its table's rows into examples, in a simulation and at a node alike. It takes
             the modelling options of a table source, such as ``{"drop": ["notes"], "missing": "drop"}``.
         defaults: the edition of the defaults, ``"0.5"``; empty for those of earlier releases. The plan takes the edition's
@@ -102,7 +103,7 @@ class Plan:
             and as it is now. The plan fills this in itself; see :meth:`get_original`.
 
     Attributes:
-        study: ``cohort``, ``variables``, ``target`` and ``features``, parsed.
+        study: ``cohort``, ``variables``, ``target``, ``features`` and ``optional_columns``, parsed.
 
     Raises:
         PlanError: the parts are incompatible; the error lists every reason.
@@ -125,6 +126,7 @@ class Plan:
     variables: Mapping[str, str | Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
     target: str = field(default="", kw_only=True)
     features: Sequence[str] = field(default=(), kw_only=True)
+    optional_columns: Sequence[str] = field(default=(), kw_only=True)
     preparation: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     defaults: str = field(default="", kw_only=True)
     purpose: str = field(default="", kw_only=True)
@@ -250,13 +252,13 @@ class Plan:
     def _attach_study(self) -> list[str]:
         """Parse the cohort and the variables, and give their settings the form that TOML reads back. Return the errors."""
         errors: list[str] = []
-        written = {"cohort": self.cohort, "variables": self.variables, "target": self.target, "features": self.features}
+        written = {key: getattr(self, key) for key in STUDY_KEYS}
         study = parse_study(written, lambda place, message: errors.append(f"[{place}] {message}"))
         if errors:
             return errors
 
         settings = study.to_dict()
-        self._set(study=study, features=study.features)
+        self._set(study=study, features=study.features, optional_columns=study.optional_columns)
         self._set(cohort=settings.get("cohort", {}), variables=settings.get("variables", {}))
         return checks.check_study(self.protocol, study)
 

@@ -21,6 +21,7 @@ def list_driver_queries(plan: Plan) -> list[Plan]:
             cohort=plan.cohort,
             variables=plan.variables,
             target=plan.target,
+            optional_columns=plan.optional_columns,
         )
         for analysis, aggregation in analyses
     ]

@@ -20,6 +20,7 @@ def outline_study(study: Study, codebook: Mapping[str, Mapping[str, Any]]) -> St
         label_readers=tuple((label, names) for label, names in readers.items() if names is not None),
         categories=_list_categories(codebook),
         has_expressions=bool(study.cohort or study.variables),
+        has_optional_columns=bool(study.optional_columns),
         strings=tuple(sorted({text for variable in study.variables for text in variable.expression.strings})),
         sources=tuple(_trace_sources(study).items()),
     )

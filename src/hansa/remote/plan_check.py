@@ -16,6 +16,7 @@ import numpy as np
 from hansa.core.escaping import printable
 from hansa.core.examples import Examples, Shard
 from hansa.core.table import Column, ColumnError, Table
+from hansa.core.table.table import OPTIONAL_HINT
 from hansa.data.forms import check_shard
 from hansa.data.readers.detection.categories import fold
 from hansa.data.site.request import DataRequest
@@ -316,7 +317,7 @@ def _check_codebook(plan: Plan, owner: _DataOwner, dataset: DatasetEntry) -> Ite
         column = columns.get(fold(name))
         if column is None:
             hint = nearest(name, [column.name for column in dataset.columns])
-            message = f"[codebook] {dataset.name!r} has no column {name!r}; {hint}"
+            message = f"[codebook] {dataset.name!r} has no column {name!r}; {hint} ({OPTIONAL_HINT})"
             yield _Fault(owner, message, is_certain=not dataset.hides_columns)
         elif column.type == "string" and code and not code.get("categories"):
             message = (
@@ -367,7 +368,7 @@ def _compare_features(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntr
 
         differences = _describe_differences(types, expected)
         if differences:
-            remedy = "horizontal training needs the same features at all parties: drop the others in the plan's [preparation], or in node.toml"
+            remedy = "horizontal training needs the same features at all parties: drop the others in the plan's [preparation], or in node.toml, or list them in the plan's optional_columns"
             is_certain = _lists_all_columns(owner, dataset) and _lists_all_columns(reference, reference_dataset)
             yield _Fault(owner, f"{prefix}: it {', and '.join(differences)}; {remedy}", is_certain)
 

@@ -8,6 +8,7 @@ from msgspec import structs
 
 from hansa.core.study import Study
 from hansa.core.study.definitions import fold_name
+from hansa.core.table.table import OPTIONAL_HINT
 from hansa.data.site.request import DataRequest
 from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry
 from hansa.errors import nearest
@@ -17,10 +18,11 @@ from hansa.plan.preparation import list_names
 def list_missing_columns(study: Study, dataset: DatasetEntry) -> Iterator[str]:
     """Yield a sentence for each column that the study reads and the dataset does not publish."""
     names = [column.name for column in dataset.columns if column.role != "id"]
-    published = set(map(fold_name, names))
+    usable = set(map(fold_name, [*names, *study.optional_columns]))
     for name in study.columns:
-        if fold_name(name) not in published:
-            yield f"the plan's definitions read the column {name!r}, which {dataset.name!r} lacks; {nearest(name, names)}"
+        if fold_name(name) not in usable:
+            hint = f"{nearest(name, names)} ({OPTIONAL_HINT})"
+            yield f"the plan's definitions read the column {name!r}, which {dataset.name!r} lacks; {hint}"
 
 
 def apply_request(request: DataRequest, dataset: DatasetEntry) -> DatasetEntry:
@@ -31,6 +33,8 @@ def apply_request(request: DataRequest, dataset: DatasetEntry) -> DatasetEntry:
     encoded = set(map(fold_name, list_names(options.get("encode", ()))))
 
     columns = {fold_name(column.name): column for column in dataset.columns}
+    for name in study.optional_columns:
+        columns.setdefault(fold_name(name), ColumnEntry(name, "unknown", "feature"))
     for variable in study.variables:
         columns[fold_name(variable.name)] = ColumnEntry(variable.name, "unknown", "feature")
 

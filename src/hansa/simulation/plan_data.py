@@ -39,7 +39,7 @@ from hansa.data.neighbours import (
     format_declarations,
     require_independent_clients,
 )
-from hansa.data.raw import Address, SeparateTables, allow_unlabelled
+from hansa.data.raw import Address, SeparateTables, allow_unlabelled, skip_features
 from hansa.data.readers import parquet_streaming
 from hansa.data.readers.detection.record import get_formats, require_common_units
 from hansa.data.site.preparation import read_with_gaps, split_and_convert
@@ -276,6 +276,7 @@ def apply_study(plan: Plan, data: FederatedData) -> FederatedData:
     """
     data = prepare_sites(plan, data)
     data = prepare_for(data, _choose_study(plan, data))
+    _require_optional_columns(plan, data)
 
     unchanged = {"standardize": "none", "missing": "error"}  # these suit any data
     stated = [option for option, value in plan.preparation.items() if value not in (AUTO, unchanged.get(option))]
@@ -303,7 +304,37 @@ def _choose_study(plan: Plan, data: FederatedData) -> Study:
 def _convert_for_queries(plan: Plan, data: FederatedData) -> FederatedData:
     """Return ``data`` in the form ``table``, with the plan's cohort and variables."""
     data = prepare_sites(plan, data)
+    if plan.optional_columns:
+        data = _read_optional_columns(plan, data)
     return select_study(convert_form(data, "table"), _choose_study(plan, data))
+
+
+def _read_optional_columns(plan: Plan, data: FederatedData) -> FederatedData:
+    """Return data whose tables have the plan's optional columns. Tables that were read without the plan may not."""
+    tables = data.origin.tables
+    if tables is None:
+        return data
+
+    first_tables = map(tables, range(min(len(data), MAX_SITES)))
+    if any(table.resolve(name) not in table for table in first_tables for name in plan.optional_columns):
+        with skip_features():
+            data = prepare_for(data, plan.study) if data.origin.read_again else data
+
+    _require_optional_columns(plan, data)
+    return data
+
+
+def _require_optional_columns(plan: Plan, data: FederatedData) -> None:
+    """Check that some party has each optional column, as a hub does, because the name is probably misspelled otherwise."""
+    tables = data.origin.tables
+    if tables is None:
+        return
+
+    for name in plan.optional_columns:
+        if all(table.resolve(name) in table.absent for table in map(tables, range(len(data)))):
+            first_tables = map(tables, range(min(len(data), MAX_SITES)))
+            stored = {column for table in first_tables for column in table.names if column not in table.absent}
+            raise DataError(f"[optional_columns] no site has the column '{name}'; {nearest(name, sorted(stored))}")
 
 
 def select_query_data(plan: Plan, role_data: Mapping[str, FederatedData]) -> dict[str, FederatedData]:

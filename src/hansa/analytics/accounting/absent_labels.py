@@ -88,6 +88,9 @@ def flag_absent_labels(
         if origin == "codebook" and not table.has_read(column):
             continue
 
+        if table.is_absent(column):  # the answer states the sites that it covers instead
+            continue
+
         masks = _match_rows(source, column, origin, [labels[position].label for position in positions])
         flags[positions] = [mask is not None and count_people(source.persons, mask) < min_rows for mask in masks]
 

@@ -68,6 +68,7 @@ class DataQuality(Groupable, Weightable):
 
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "below", "above", "possible"})
     reveals: ClassVar[Reveals] = "no sums"
+    has_optional_columns: ClassVar[bool] = True
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 64
 
@@ -79,6 +80,11 @@ class DataQuality(Groupable, Weightable):
             has_all_ranges = len(self.columns) == len(self.low) == len(self.high)
             if not has_all_ranges or (np.array(self.low) > self.high).any():
                 raise ConfigError("DataQuality: low and high need one value per column, with low <= high")
+
+    @property
+    def counts_only_missing(self) -> bool:
+        """Whether the answer says nothing about the values, so that it may cover a column of a single site."""
+        return not self.low
 
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""

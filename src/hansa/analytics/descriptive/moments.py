@@ -459,6 +459,9 @@ class Correlation(CrossProducts):
 
     # Pairwise deletion needs sums per pair of columns, so this class replaces both rounds of its base class.
 
+    is_pairwise: ClassVar[bool] = True
+    """Tells the roll call that each pair of columns has its own rows."""
+
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         size = len(self.columns)
         if _is_second_pass(state):

@@ -50,6 +50,8 @@ CHECKER_SHAPES: Final[Shapes] = {FLAGS: (FLAG_COUNT,), PARTIAL: ()}
 _REQUEST: Final = "@tally/"
 _SPELLING_RULES: Final = "@spelling rules"
 _LEFT_OUT: Final = "@left out"
+_UNCOVERED: Final = "@uncovered"
+_COVERAGE: Final = "@coverage remarks"
 _COUNTS_ROWS: Final = "@counts rows"
 _SENDS_FOOTPRINTS: Final = "@sends footprints"
 POSITION: Final = "@position"
@@ -72,6 +74,8 @@ class PublicState:
         peers_have_0_5: whether no machine has a release before 0.5.0. Otherwise all sums keep the layout of 0.4.0.
         left_out: the variables without which the query goes on, because they single out a few people.
         sends_footprints: whether :mod:`~hansa.analytics.disclosure.footprints` accompany the sums of the accounting.
+        uncovered: those of ``left_out`` that are left out because too few sites have them instead.
+        coverage_remarks: the remarks on the lines that cover fewer sites than the others.
     """
 
     query: State
@@ -83,6 +87,8 @@ class PublicState:
     peers_have_0_5: bool = False
     left_out: tuple[str, ...] = ()
     sends_footprints: bool = False
+    uncovered: tuple[str, ...] = ()
+    coverage_remarks: tuple[str, ...] = ()
 
     @property
     def are_peers_current(self) -> bool:
@@ -102,6 +108,8 @@ class PublicState:
             peers_have_0_5=self.peers_have_0_5,
             left_out=self.left_out,
             sends_footprints=self.sends_footprints,
+            uncovered=self.uncovered,
+            coverage_remarks=self.coverage_remarks,
         )
 
     def to_tensors(self) -> dict[str, Tensor]:
@@ -117,8 +125,10 @@ class PublicState:
             arrays[_COUNTS_ROWS] = np.array(True)
         if self.peers_have_0_5:
             arrays[PARTIES_HAVE_0_5] = np.array(True)
-        if self.left_out:
-            arrays[_LEFT_OUT] = np.frombuffer(msgspec.json.encode(self.left_out), np.uint8)
+        texts = {_LEFT_OUT: self.left_out, _UNCOVERED: self.uncovered, _COVERAGE: self.coverage_remarks}
+        for name, entries in texts.items():
+            if entries:
+                arrays[name] = np.frombuffer(msgspec.json.encode(entries), np.uint8)
         if self.sends_footprints:
             arrays[_SENDS_FOOTPRINTS] = np.array(True)
         return {name: Tensor(np.asarray(value)) for name, value in arrays.items()}
@@ -131,7 +141,7 @@ class PublicState:
         requested = []
         partial_parties = 0
         spelling_rules = None
-        left_out: tuple[str, ...] = ()
+        texts: dict[str, tuple[str, ...]] = {_LEFT_OUT: (), _UNCOVERED: (), _COVERAGE: ()}
         for name, tensor in tensors.items():
             if name.startswith(FINDING):
                 findings[name.removeprefix(FINDING)] = tensor.array
@@ -141,8 +151,8 @@ class PublicState:
                 partial_parties = int(tensor.array)
             elif name == _SPELLING_RULES:
                 spelling_rules = tuple(map(SpellingRule, tensor.array.tolist()))
-            elif name == _LEFT_OUT:
-                left_out = msgspec.json.decode(tensor.array.tobytes(), type=tuple[str, ...])
+            elif name in texts:
+                texts[name] = msgspec.json.decode(tensor.array.tobytes(), type=tuple[str, ...])
             elif name not in (_COUNTS_ROWS, _SENDS_FOOTPRINTS, PARTIES_HAVE_0_5, POSITION):
                 query[name] = tensor.array
 
@@ -154,7 +164,9 @@ class PublicState:
             spelling_rules=spelling_rules,
             counts_rows=_COUNTS_ROWS in tensors,
             peers_have_0_5=PARTIES_HAVE_0_5 in tensors,
-            left_out=left_out,
+            left_out=texts[_LEFT_OUT],
+            uncovered=texts[_UNCOVERED],
+            coverage_remarks=texts[_COVERAGE],
             sends_footprints=_SENDS_FOOTPRINTS in tensors,
         )
 

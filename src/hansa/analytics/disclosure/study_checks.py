@@ -27,13 +27,23 @@ def declare_study(query: Query, study: StudyOutline, declared: Sequence[Support[
     labels = ["rows of the cohort"]
     labels += [f"values of '{name}'" for name in names]
     labels += [f"different values of '{name}'" for name in names]
+    subsets = [support for support in declared if isinstance(support, Subset)]
+
+    # With optional columns, the roll call judges rows and values, because a site that adds nothing has no say there.
+    counted = slice(None)
+    if study.has_optional_columns:
+        counted = slice(1 + len(names), None)
+        subsets = []
+
+    def count_contributors(table: Table) -> Array:
+        return _count_contributors(table, names)[counted]
 
     supports: list[Support[Table]] = [
         *_declare_cohorts(study),
-        Sites("sites", labels, partial(_count_contributors, names=names), is_fixed=True, guards_inference=True),
+        Sites("sites", labels[counted], count_contributors, is_fixed=True, guards_inference=True),
         Extremes("extremes", names, partial(_read_derived, names=names), is_fixed=True, guards_inference=True),
     ]
-    return supports + [_declare_sites(support) for support in declared if isinstance(support, Subset)]
+    return supports + [_declare_sites(support) for support in subsets]
 
 
 def _declare_cohorts(study: StudyOutline) -> list[Support[Table]]:

@@ -1,4 +1,4 @@
-"""How the server goes on without a variable that singles out a few people, and how the answer shows that."""
+"""How the server goes on without a variable that singles out a few people or sites, and how the answer shows that."""
 
 from __future__ import annotations
 
@@ -47,13 +47,14 @@ def leave_out(setup: QuerySetup, state: PublicState, finding: SingledOut) -> Pub
     raise DisclosureError(_hide_sites(setup, finding.what), remedy=finding.remedy)
 
 
-def mark_left_out(setup: QuerySetup, answer: Answer) -> Answer:
+def mark_left_out(setup: QuerySetup, state: PublicState, answer: Answer) -> Answer:
     """Return a query's answer with a remark on each variable that is left out."""
     names = dict.fromkeys(_hide_sites(setup, find_subject(label)) for label in setup.left_out)
     for name in names:
-        answer = answer.with_remarks(
-            f"{name} is left out, with all that is computed from it, because it would single out fewer than min_rows people."
-        )
+        reason = "it would single out fewer than min_rows people"
+        if name in map(find_subject, state.uncovered):
+            reason = "a result with it would cover fewer sites than a policy's min_parties allows"
+        answer = answer.with_remarks(f"{name} is left out, with all that is computed from it, because {reason}.")
 
         has_line_per_variable = "coefficient" in answer.names or set(getattr(setup.query, "columns", ())) & set(
             answer.rows

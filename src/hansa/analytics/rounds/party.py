@@ -14,7 +14,7 @@ from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.analytics import spelling_rules
 from hansa.analytics.disclosure.leverage_checks import select_designs, select_unflagged
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
-from hansa.analytics.disclosure.small_sites import ROLL_CALL, answer_roll_call
+from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, answer_roll_call
 from hansa.analytics.rounds.person_sums import sum_over_persons
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup, RoundSetup
 from hansa.analytics.table import SITE, Table
@@ -106,6 +106,7 @@ def compute_tallies(setup: QuerySetup, data: PartyRows, state: PublicState) -> R
     checker = _check_columns(setup, data, state, table)
     if setup.has_roll_call(state):
         tallies[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
+    tallies |= _count_coverage(setup, data, state, table)
     return ReleasedSums({FLAGS: checker.criteria.to_flags(), **tallies})
 
 
@@ -133,6 +134,9 @@ def _sum_rows(round: RoundSetup, data: PartyRows) -> ReleasedSums:
     sums = _compute_query_sums(round, data, table)
 
     sums |= _compute_footprints(round, data, table, sums)
+    if state.counts_rows and setup.may_leave_out:
+        coverage = _count_coverage(setup, data, state, table)
+        sums |= {name: term * (not _has_withheld_all(round, sums)) for name, term in coverage.items()}
     if state.asks_for_spellings:
         columns = map(table.read_column, setup.query.list_hashed_columns())
         sums[SPELLING_FLAGS] = np.array([spelling_rules.flag_spellings(column) for column in columns])
@@ -247,6 +251,23 @@ def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dic
     return {**release.sums, FLAGS: checker.criteria.to_flags(), PARTIAL: np.array(float(release.is_partial))}
 
 
+def _count_coverage(setup: QuerySetup, data: PartyRows, state: PublicState, table: Table) -> dict[str, Array]:
+    """Return the party's term in the count of each line's sites; nothing if the exchange has none."""
+    coverage = setup.plan_coverage(state)
+    if coverage is None:
+        return {}
+
+    checker = get_checker(data.shard, setup.min_rows)
+    term = coverage.compute_term(table, checker, judges_locally=not setup.is_secure or checker.rules.scope == "site")
+    _check_columns(setup, data, state, table)
+    return {COVERAGE: term}
+
+
+def _has_withheld_all(round: RoundSetup, sums: Mapping[str, Array]) -> bool:
+    """Return whether a party's own rows allowed none of the query's sums."""
+    return bool(sums[PARTIAL]) and not any(np.any(sums[name]) for name in round.setup.query.shapes(round.state.query))
+
+
 def _compute_footprints(
     round: RoundSetup, data: PartyRows, table: Table, sums: Mapping[str, Array]
 ) -> dict[str, Array]:
@@ -256,8 +277,7 @@ def _compute_footprints(
     if layout is None:
         return {}
 
-    has_withheld_all = sums[PARTIAL] and not any(np.any(sums[name]) for name in setup.query.shapes(round.state.query))
-    if has_withheld_all:
+    if _has_withheld_all(round, sums):
         return {name: np.zeros(shape) for name, shape in layout.shapes.items()}
 
     checker = get_checker(data.shard, setup.min_rows)
@@ -278,7 +298,8 @@ def _check_columns(setup: QuerySetup, data: PartyRows, state: PublicState, table
     checker = get_checker(data.shard, setup.min_rows)
     columns = data.list_columns_read(table)
     checker.require_allowed_columns(columns - {SITE})
-    if SITE not in columns:
+    accepts_own_sums = setup.study.has_optional_columns and checker.allows_per_site_output
+    if SITE not in columns and not accepts_own_sums:
         return checker
 
     # An owner who allows output per site has agreed to sums to which no other site adds.

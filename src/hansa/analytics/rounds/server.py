@@ -19,7 +19,7 @@ from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.footprints import Footprint, FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import judge_flags, select_designs
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
-from hansa.analytics.disclosure.small_sites import describe_small_sites, require_enough_sites
+from hansa.analytics.disclosure.roll_call import COVERAGE, Coverage, describe_small_sites, require_enough_sites
 from hansa.analytics.factors.level_guesses import encode_labels
 from hansa.analytics.noise import Noise, describe_noise
 from hansa.analytics.query import (
@@ -94,7 +94,9 @@ def add_findings(setup: QuerySetup, state: PublicState, tallies: Sums) -> Public
     if not setup.pools_tallies:
         return state
 
-    require_enough_sites(tallies)
+    state = _judge_coverage(setup, state, tallies)
+    if state.left_out != setup.left_out:
+        return state
 
     if state.requested:
         designs = select_designs(setup.list_requested(state))
@@ -113,6 +115,27 @@ def add_findings(setup: QuerySetup, state: PublicState, tallies: Sums) -> Public
 
     requested = tuple(design.name for design in select_designs(unknown)) if criteria.check_inference else ()
     return dataclasses.replace(state, findings={**state.findings, **findings}, requested=requested)
+
+
+def _judge_coverage(setup: QuerySetup, state: PublicState, total: Sums) -> PublicState:
+    """Return the state with the remarks on each line's sites, or without the columns that too few sites have.
+
+    Raises:
+        DisclosureError: too few sites add to the query as a whole.
+    """
+    require_enough_sites(total)
+    if COVERAGE not in total:
+        return state
+
+    coverage = Coverage(setup.query, state.query, setup.study.has_optional_columns)
+    try:
+        coverage.require_enough_sites(total, setup.min_rows)
+    except SingledOut as finding:
+        narrowed = leave_out(setup, state, finding)
+        uncovered = (*state.uncovered, *narrowed.left_out[len(state.left_out) :])
+        return dataclasses.replace(narrowed, uncovered=uncovered)
+
+    return dataclasses.replace(state, coverage_remarks=coverage.describe(total, setup.min_rows))
 
 
 def _describe_leverage(setup: QuerySetup, state: PublicState, total: Sums) -> list[str]:
@@ -147,13 +170,16 @@ def finish_round(
     Raises:
         RunError: the query has no answer on this data.
     """
-    require_enough_sites(total)
-
     rules, has_followed_rules = _settle_spelling_rules(state, total)
     if not has_followed_rules:
         note = "the query restarts, because the parties spell categories differently"
         first_state = state.with_query(setup.query.first())
         return NextRound(dataclasses.replace(first_state, spelling_rules=rules), note=note)
+
+    state = _count_partial_parties(setup, state, total, len(sites), quorum)
+    state = _judge_coverage(setup, state, total)
+    if state.left_out != setup.left_out:
+        return NextRound(state, accounting)
 
     if state.findings:
         try:
@@ -162,7 +188,6 @@ def finish_round(
             return NextRound(leave_out(setup, state, finding), accounting)
         state = dataclasses.replace(state, findings=findings)
 
-    state = _count_partial_parties(setup, state, total, len(sites), quorum)
     accounting = accounting or _build_accounting(setup, state, total, len(sites))
     if accounting and accounting.people_used and state.peers_have_0_5:
         total = {**total, REPEATED_PEOPLE: np.array(float(accounting.people_used))}
@@ -172,8 +197,8 @@ def finish_round(
         next_state = dataclasses.replace(_carry_over(setup, state, result), spelling_rules=rules)
         return NextRound(next_state, accounting)
 
-    result = result.with_remarks(*describe_small_sites(total))
-    result = mark_left_out(setup, result).with_remarks(*_describe_leverage(setup, state, total))
+    result = result.with_remarks(*describe_small_sites(total), *state.coverage_remarks)
+    result = mark_left_out(setup, state, result).with_remarks(*_describe_leverage(setup, state, total))
     if setup.has_noise:
         result = replace(result, remarks=[describe_noise(noise), *result.sentences])
     if setup.has_row_noise:

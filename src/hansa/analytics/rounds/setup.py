@@ -18,7 +18,7 @@ from hansa.analytics.disclosure.declarations import list_indicators, list_named_
 from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import select_unflagged
 from hansa.analytics.disclosure.output_checks import CHECKER_SHAPES, PublicState
-from hansa.analytics.disclosure.small_sites import ROLL_CALL, ROLL_CALL_SIZE
+from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, ROLL_CALL_SIZE, Coverage
 from hansa.analytics.query import Query
 from hansa.analytics.rounds.size import add_derived_terms
 from hansa.analytics.spelling_rules import SpellingRule
@@ -84,6 +84,11 @@ class QuerySetup:
         return self.checks_outputs and self.is_secure
 
     @property
+    def may_leave_out(self) -> bool:
+        """Whether the server may go on without a variable that too few people or sites hold."""
+        return self.pools_tallies or (self.checks_outputs and self.study.has_optional_columns)
+
+    @property
     def compares_sums(self) -> bool:
         """Whether the query's sums may nearly equal those of another query, or those of another of its own columns."""
         has_several_lines = self.query.reveals == "lines" and len(list_named_columns(self.query)) > 1
@@ -114,7 +119,7 @@ class QuerySetup:
 
         query = self.query
         for label in left_out[len(self.left_out) :]:
-            narrowed = query.leave_out(label) if self.pools_tallies else None
+            narrowed = query.leave_out(label) if self.may_leave_out else None
             if narrowed is None:
                 raise MessageRefused("the server leaves out a variable that the query needs")
             query = narrowed
@@ -180,9 +185,18 @@ class QuerySetup:
         """Return whether the exchanges count the sites that are too small to add anything."""
         return state.peers_have_0_5 and self.checks_outputs
 
+    def plan_coverage(self, state: PublicState) -> Coverage | None:
+        """Return the count of each line's sites. It accompanies the tallies, which precede any sum, and the census."""
+        if state.peers_have_0_5 and (state.requested or state.counts_rows) and self.may_leave_out:
+            return Coverage(self.query, state.query, self.study.has_optional_columns)
+        return None
+
     def list_shapes(self, state: PublicState, parties: int) -> Shapes:
         """Return the shapes of the sums that are sent in an exchange."""
         roll_call: Shapes = {ROLL_CALL: (ROLL_CALL_SIZE,)} if self.has_roll_call(state) else {}
+        coverage = self.plan_coverage(state)
+        if coverage is not None:
+            roll_call = {**roll_call, COVERAGE: coverage.shape}
         if state.requested:
             return {**output_checks.list_tally_shapes(self.list_requested(state)), **roll_call}
 

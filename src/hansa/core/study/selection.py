@@ -18,6 +18,7 @@ from hansa.core.expressions import evaluate, evaluate_condition
 from hansa.core.study.definitions import Definition, fold_name
 from hansa.core.study.study import Study
 from hansa.core.table import IN_COHORT, Column, ColumnError, Table
+from hansa.core.table.table import OPTIONAL_HINT
 from hansa.core.tensor import Array
 from hansa.errors import nearest
 
@@ -130,7 +131,8 @@ def require_column(name: str, table: Table, subject: str, hint: str = "") -> str
         return resolved
 
     offered = [column for column in table.names if column not in table.hidden]
-    raise ColumnError(f"{subject} the column '{name}', which the table does not offer", hint or nearest(name, offered))
+    hint = hint or f"{nearest(name, offered)} ({OPTIONAL_HINT})"
+    raise ColumnError(f"{subject} the column '{name}', which the table does not offer", hint)
 
 
 def _require_free_name(name: str, table: Table) -> None:

@@ -13,7 +13,8 @@ from hansa.errors import ConfigError, nearest
 
 MAX_CRITERIA: Final = 100
 MAX_VARIABLES: Final = 500
-STUDY_KEYS: Final = ("target", "features", "cohort", "variables")
+MAX_OPTIONAL_COLUMNS: Final = 500
+STUDY_KEYS: Final = ("target", "features", "optional_columns", "cohort", "variables")
 """The settings of a plan that make up its study."""
 
 
@@ -30,6 +31,7 @@ class Study:
         variables: the derived columns.
         target: the column or variable to predict; empty for the one that each party's source names.
         features: the columns and variables from which a model predicts; empty for all that the target does not depend on.
+        optional_columns: the columns that a party may lack. It then reads them as missing in every row.
         options: the plan's modelling options as (name, value) pairs, in the study with which a site reads its table.
             They are no definitions, so neither the digest nor :meth:`to_dict` covers them.
     """
@@ -38,10 +40,11 @@ class Study:
     variables: tuple[Definition, ...] = ()
     target: str = ""
     features: tuple[str, ...] = ()
+    optional_columns: tuple[str, ...] = field(default=(), kw_only=True)
     options: tuple[tuple[str, Any], ...] = field(default=(), kw_only=True)
 
     def __bool__(self) -> bool:
-        return bool(self.cohort or self.variables or self.target or self.features)
+        return bool(self.cohort or self.variables or self.target or self.features or self.optional_columns)
 
     def with_options(self, options: Mapping[str, Any]) -> Study:
         """Return the study with further modelling options. A ``target`` among them applies if the study has none."""
@@ -55,17 +58,21 @@ class Study:
         """The SHA-256, in hex, of the definitions in their order. It ignores how the SQL is spaced or capitalized."""
         criteria = [[criterion.name, criterion.expression.text] for criterion in self.cohort]
         variables = [[variable.name, variable.expression.text, variable.unit] for variable in self.variables]
-        canonical = json.dumps(["hansa.study/1", criteria, variables, self.target, self.features])
+        optional = [self.optional_columns] if self.optional_columns else []
+        canonical = json.dumps(["hansa.study/1", criteria, variables, self.target, self.features, *optional])
         return sha256(canonical.encode()).hexdigest()
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The columns of a party's own table that any of the definitions reads."""
+        """The columns of a party's own table that any of the definitions reads, and the optional ones."""
         names = [name for criterion in self.cohort for name in criterion.expression.columns]
         names += [variable.name for variable in self.variables]
         if self.target:
             names.append(self.target)
-        return self.trace_columns([*names, *self.features])
+
+        columns = self.trace_columns([*names, *self.features])
+        keys = set(map(fold_name, columns))
+        return (*columns, *(name for name in self.optional_columns if fold_name(name) not in keys))
 
     def find_variable(self, name: str) -> Definition | None:
         """Return the variable that a name refers to, or None if it refers to a column of the table."""
@@ -103,6 +110,7 @@ class Study:
         settings = {
             "target": self.target,
             "features": list(self.features),
+            "optional_columns": list(self.optional_columns),
             "cohort": {criterion.name: criterion.written for criterion in self.cohort},
             "variables": {variable.name: variable.written for variable in self.variables},
         }
@@ -110,7 +118,7 @@ class Study:
 
     @staticmethod
     def from_dict(settings: Mapping[str, Any]) -> Study:
-        """Parse a mapping with some of the keys ``cohort``, ``variables``, ``target`` and ``features``.
+        """Parse a mapping with some of the keys of :data:`STUDY_KEYS`.
 
         >>> Study.from_dict({"cohort": {"adult": "age >= 18"}, "variables": {"age": "months / 12"}}).columns
         ('months',)
@@ -145,7 +153,22 @@ def parse_study(settings: Mapping[str, Any], note: Note) -> Study:
         target = ""
 
     features = _parse_features(settings.get("features", ()), target, note)
-    return Study(cohort, variables, target, features)
+    study = Study(cohort, variables, target, features)
+    return replace(study, optional_columns=_parse_optional_columns(settings.get("optional_columns", ()), study, note))
+
+
+def _parse_optional_columns(names: object, study: Study, note: Note) -> tuple[str, ...]:
+    if not isinstance(names, list | tuple) or not all(isinstance(name, str) and name.strip() for name in names):
+        note("optional_columns", 'expected a list of columns, such as ["lactate"]')
+        return ()
+    if len(names) > MAX_OPTIONAL_COLUMNS:
+        note("optional_columns", f"it lists {len(names)} columns; the limit is {MAX_OPTIONAL_COLUMNS}")
+        return ()
+
+    for name in names:
+        if study.find_variable(name) is not None and fold_name(name) not in map(fold_name, study.columns):
+            note("optional_columns", f"'{name}' is a variable; list the columns that it reads")
+    return tuple({fold_name(name): name for name in names}.values())
 
 
 def _check_linked_names(variables: Sequence[Definition], note: Note) -> None:

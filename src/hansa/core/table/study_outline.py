@@ -34,6 +34,7 @@ class StudyOutline:
         selections: how many of the last ``criteria`` are not the plan's, but select the rows of a part of a compound query.
         strings: the text literals of the variables, among which are the categories that they assign.
         sources: each variable with the stored columns from which it is computed, all by their folded names.
+        has_optional_columns: whether the plan lets some sites lack a column.
     """
 
     criteria: tuple[str, ...] = ()
@@ -44,6 +45,7 @@ class StudyOutline:
     selections: int = 0
     strings: tuple[str, ...] = ()
     sources: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    has_optional_columns: bool = False
 
     def add_selection(self, label: str) -> StudyOutline:
         """Return the outline for a part that sees only some of the cohort's rows."""

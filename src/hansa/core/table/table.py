@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol, final
@@ -20,6 +20,8 @@ IN_COHORT: Final = -1
 """The entry of :attr:`Attrition.excluded_by` for a row that meets every criterion."""
 LINKED_ROWS: Final = "(rows)"
 """Stands among a linked table's columns for the rows themselves, which a count reads even if it names no column."""
+OPTIONAL_HINT: Final = "if only some sites have it, list it in the plan's optional_columns"
+"""The remedy for a column that a site lacks."""
 
 
 class ColumnError(DataError):
@@ -99,6 +101,7 @@ class Table:
         ids: the names of the source's ID columns, which are not among ``columns``.
         outcomes: the event and exposure columns, which belong to the target.
         omitted: the source's columns that are not among ``columns``, each with the option that omits it.
+        absent: the plan's optional columns that the source lacks. They are among ``columns``, without any value.
 
     Attributes:
         peers: the tables of all parties, if they were read separately in one process.
@@ -118,6 +121,7 @@ class Table:
         "_size",
         "_source_columns",
         "_source_size",
+        "absent",
         "attrition",
         "auxiliary",
         "hidden",
@@ -149,6 +153,7 @@ class Table:
         ids: tuple[str, ...] = (),
         outcomes: frozenset[str] = frozenset(),
         omitted: Mapping[str, str] | None = None,
+        absent: frozenset[str] = frozenset(),
     ) -> None:
         self._columns = dict(columns)  # shared with selections of rows, so each column is converted once
         self._source_columns = self._columns  # those before any variable
@@ -171,6 +176,7 @@ class Table:
         self.ids = ids
         self.outcomes = outcomes
         self.omitted = omitted or {}
+        self.absent = absent
         self.hidden: frozenset[str] = frozenset()
         self.linked: Mapping[str, LinkedTable] = {}
         self.peers: tuple[Table, ...] = ()
@@ -210,7 +216,7 @@ class Table:
         """
         column = self._columns.get(name)
         if column is None:
-            raise ColumnError(f"the table has no column {name!r}", nearest(name, self._columns))
+            raise ColumnError(f"the table has no column {name!r}", f"{nearest(name, self._columns)} ({OPTIONAL_HINT})")
 
         if not isinstance(column, Column):
             column = column()
@@ -266,6 +272,14 @@ class Table:
         extended.omitted = {name: option for name, option in self.omitted.items() if name not in variables}
         if self.target in variables:
             extended.threshold = None
+        return extended
+
+    def with_empty_columns(self, names: Iterable[str]) -> Table:
+        """Return a source's table with a column of missing values for each of these names that it lacks."""
+        make_empty = partial(Column.from_numbers, np.broadcast_to(np.nan, self._source_size))
+        extended = self.with_variables({name: make_empty for name in names if self.resolve(name) not in self})
+        extended._source_columns = extended._columns
+        extended.variables = self.variables
         return extended
 
     def with_derived_column(self, name: str, values: Array) -> Table:

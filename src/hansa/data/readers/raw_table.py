@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import final
 
+from hansa.core.table.spelling import fold
 from hansa.data.raw import skips_features
 from hansa.data.readers.cells.typed import concatenate_cells
 from hansa.data.readers.row_origins import RowOrigins
@@ -30,6 +31,7 @@ class FileLayout:
         renamed: the spelling of each column that was renamed to match the options or other files.
         encoding_doubt: the warning that a guessed code page calls for, without the file's name; otherwise empty.
         is_screened: whether the rows were screened for DP, so that one row must not change how others are read.
+        absent_columns: the folded names of the plan's optional columns that the file lacks, and that were added empty.
     """
 
     delimiter: str = ""
@@ -40,6 +42,7 @@ class FileLayout:
     renamed: Mapping[str, str] = field(default_factory=dict)
     is_screened: bool = False
     encoding_doubt: str = field(default="", kw_only=True)
+    absent_columns: frozenset[str] = field(default=frozenset(), kw_only=True)
 
 
 @final
@@ -63,6 +66,16 @@ class RawTable:
     def __post_init__(self) -> None:
         if not self.layouts:
             object.__setattr__(self, "layouts", (FileLayout(),) * len(self.files))
+
+    @property
+    def absent_columns(self) -> frozenset[str]:
+        """The columns that are only there because the plan declares them optional: none of the files has them."""
+        by_file = [layout.absent_columns for layout in self.layouts]
+        if not any(by_file):
+            return frozenset()
+
+        keys = frozenset.intersection(*by_file)
+        return frozenset(name for name in self.columns if fold(name) in keys)
 
 
 def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:

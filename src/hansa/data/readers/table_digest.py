@@ -65,9 +65,13 @@ def order_and_digest(table: RawTable, options: TableOptions, held_out: int) -> R
         return table
 
     names = sort_columns(list(table.columns), tables.order)
-    tables.columns = tuple(names)
+
+    # The data's version must not depend on the plan.
+    absent = table.absent_columns
+    stored = {name: table.columns[name] for name in names if name not in absent}
+    tables.columns = tuple(stored)
     linked = sorted(f" {source.name}={source.digest}" for source in options.tables)
-    tables.digests.append(digest_table(table, options, held_out) + "".join(linked))
+    tables.digests.append(digest_table(replace(table, columns=stored), options, held_out) + "".join(linked))
     return replace(table, columns={name: table.columns[name] for name in names})
 
 

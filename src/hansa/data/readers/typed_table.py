@@ -69,6 +69,7 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
         ids=tuple(_PERSON_ID if name == options.person else name for name in options.ids),
         outcomes=frozenset({options.event, options.exposure} - {""}),
         omitted=hidden,
+        absent=table.absent_columns,
     )
     typed.linked = {source.name: source.link(table, options) for source in options.tables}
     return typed.with_persons(number_persons(table, options)) if options.person else typed

@@ -16,6 +16,7 @@ from hansa.core.table.run_schema import ColumnSchema, RunSchema, Variables, Voca
 from hansa.data.readers.categorical_columns import MAX_CATEGORIES
 from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.detection.record import require_same_units
+from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
 from hansa.data.signature.site_schema import has_truth_values
 from hansa.data.signature.vocabularies import (
@@ -152,12 +153,12 @@ class _Merger:
         if extra:
             return (
                 f"its table has the column {_quote(extra)}, which {self._others} lack; name the common columns as the"
-                " plan's features, or exclude it at the node with drop="
+                " plan's features, list it in optional_columns, or exclude it at the node with drop="
             )
         if absent:
             return (
                 f"its table lacks the column {_quote(absent)}, which {self._others} have; name the common columns as the"
-                " plan's features, or exclude it at the other nodes with drop="
+                " plan's features, list it in optional_columns, or exclude it at the other nodes with drop="
             )
         return (
             f"the names of its {len(site_names.names)} feature columns differ from the {len(names.names)} of"
@@ -193,7 +194,13 @@ class _Merger:
         if any(map(has_truth_values, candidates)):
             kinds |= {site: "categories" for site, column in by_site.items() if column.is_binary}
 
-        kind = _name_kind(earlier) if earlier else _find_majority(kinds.values())
+        absent = [site for site, column in by_site.items() if column.is_absent]
+        known_kinds = [kind for site, kind in kinds.items() if site not in absent]
+        kind = _name_kind(earlier) if earlier else _find_majority(known_kinds or kinds.values())
+        for site in absent:
+            kinds[site] = kind
+            levels[site] = make_vocabulary([MISSING_CATEGORY])
+
         for site in by_site:
             if kinds[site] != kind:
                 self._exclude(

@@ -24,6 +24,7 @@ from hansa.core.tensor import Array
 from hansa.data.federated import FederatedData, Packed
 from hansa.data.raw import RawData
 from hansa.data.readers.detection.categories import DeclaredCategories
+from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.signature.affine import Affine, ColumnCode, list_columns, list_features
 from hansa.data.signature.signature import Signature
 from hansa.errors import DataError
@@ -344,6 +345,9 @@ def _recode_column(values: Array, source: ColumnCode, target: ColumnCode, adjust
     if source.categories:
         categories = source.categories
         source_codes = decode_categories(block, source)
+    elif np.isnan(block).all():  # a column without values has no type of its own
+        categories = [MISSING_CATEGORY]
+        source_codes = np.zeros(len(block), np.int64)
     else:
         categories = _name_truth_values(block, target)
         source_codes = np.rint(block[:, 0]).astype(np.int64)

@@ -171,9 +171,22 @@ class _SiteDescriber:
         return structs.replace(
             column_format,
             is_binary=may_be_binary and is_binary(self._unscale(self._read_columns[column.name])),
+            is_absent=self._is_absent(column.name) or msgspec.UNSET,
             scale_digest=_digest_scale(scale),
             scale=scale if has_entry and shares_scale else None,
         )
+
+    def _is_absent(self, name: str) -> bool:
+        """Return whether a feature is an optional column that the site lacks, or a variable that is empty without one."""
+        table = self._table
+        if table is None or not table.absent:
+            return False
+        if not self._is_variable(name):
+            return name in table.absent
+
+        sources = map(table.resolve, self._data.origin.study.trace_columns([name]))
+        is_empty = bool(np.isnan(self._unscale(self._read_columns[name])).all())
+        return self._may_describe_rows and is_empty and not table.absent.isdisjoint(sources)
 
     @property
     def _may_describe_rows(self) -> bool:
@@ -309,7 +322,8 @@ def _digest_scale(scale: Scale) -> str:
 def align_to_schema(data: Packed, schema: RunSchema, *, converts_numbers: bool = True) -> FederatedData:
     """Return the data with the run's order of columns, its levels and its classes. The names keep the site's spelling.
 
-    With ``converts_numbers``, a column of 0 and 1 may become "no" and "yes". Without, whether this fails depends only on the
+    With ``converts_numbers``, a column of 0 and 1 may become "no" and "yes", and an absent one the level "missing".
+    Without, whether this fails depends only on the
     site's lists of names and on no single row, so that a hub cannot probe the rows with a schema of its choice.
 
     Raises:
@@ -324,6 +338,8 @@ def align_to_schema(data: Packed, schema: RunSchema, *, converts_numbers: bool =
     for name, label, column in zip(names, schema.names.labels, schema.columns, strict=True):
         local = local_columns[name]
         may_convert = converts_numbers and column.levels is not None and has_truth_values(column.levels)
+        if converts_numbers and data.origin.study.optional_columns and not local.categories:
+            may_convert = may_convert or bool(np.isnan(data.x[:, local.start]).all())
         if column.levels is not None and not local.categories and not (may_convert and "reading" in data.recipe):
             raise DataError(f"its column {label!r} holds numbers, and the run's holds categories; set encode={label}")
         codebook[name] = _make_entry(local, data.recipe, label, column, schema.encoding)

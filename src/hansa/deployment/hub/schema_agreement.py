@@ -57,6 +57,12 @@ def compare_data(run_events: RunEvents, record: Record, seats: Sequence[Seat], m
     if is_vertical:  # each party has other columns
         return Outcome(None, None, newcomer_mismatches)
 
+    absent = Counter(name for shape in shapes.values() for name in set(shape.absent or ()))
+    for name, sites in sorted(absent.items()):
+        if sites == len(shapes):
+            reason = f"no site has the column {name[:60]!r}; correct it in the plan's optional_columns, or remove it"
+            return Outcome(None, None, dict.fromkeys(shapes, reason))
+
     reports = run_events.data_versions.list_reports(record.run)
     schemas = {node: report.schema for node, report in reports.items() if report.schema and node in shapes}
 

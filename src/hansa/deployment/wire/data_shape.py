@@ -63,6 +63,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             query, further pairs say which of its columns hold dates and which hold numbers.
         reading: a digest of how the party reads the columns of a driver's queries; omitted unless the driver both trains
             and queries.
+        absent: those of the plan's ``optional_columns`` that the party lacks, as the plan spells them.
     """
 
     features: Annotated[tuple[Side, ...], msgspec.Meta(max_length=_MAX_DIMENSIONS)]
@@ -75,10 +76,11 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     folded: ShortDigest = ""
     units: Annotated[tuple[tuple[ShortDigest, ShortDigest], ...], msgspec.Meta(max_length=MAX_CODES)] = ()
     reading: ShortDigest | msgspec.UnsetType = msgspec.UNSET
+    absent: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_CODES)] | msgspec.UnsetType = msgspec.UNSET
 
     def without_spelling(self) -> DataShape:
         """Return the shape without the fields that protocol 1 lacks, which only the hub's comparison needs."""
-        return msgspec.structs.replace(self, folded="", units=())
+        return msgspec.structs.replace(self, folded="", units=(), absent=msgspec.UNSET)
 
     @property
     def _folded(self) -> str:

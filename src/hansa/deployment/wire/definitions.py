@@ -39,6 +39,11 @@ class EncodedDefinitions(msgspec.Struct, frozen=True):
     digest: str
     encoded: str
 
+    @property
+    def has_optional_columns(self) -> bool:
+        """Whether the plan let sites lack a column. JSON escapes the quotes within a text, so only the key matches."""
+        return '"optional_columns": [' in self.encoded
+
 
 @final
 class Definitions(msgspec.Struct, frozen=True):
@@ -59,6 +64,11 @@ class Definitions(msgspec.Struct, frozen=True):
     columns: tuple[str, ...] = ()
     encoded: str = ""
 
+    @property
+    def optional_columns(self) -> list[str]:
+        """The columns that a site may lack."""
+        return list(json.loads(self.encoded or "{}").get("optional_columns", ()))
+
     def to_history(self) -> EncodedDefinitions:
         """Return the definitions as the query history stores them."""
         return EncodedDefinitions(self.digest, self.encoded)
@@ -74,6 +84,8 @@ class Definitions(msgspec.Struct, frozen=True):
             lines.append(f"target: {self.target}")
         if self.features:
             lines.append(f"features: {', '.join(self.features)}")
+        if self.optional_columns:
+            lines.append(f"optional columns: {', '.join(self.optional_columns)}")
         return lines
 
 

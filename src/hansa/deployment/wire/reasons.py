@@ -151,8 +151,8 @@ class DataUnusable(Code, frozen=True, tag="data-unusable"):
 
     def __str__(self) -> str:
         return (
-            f"its dataset {self.dataset!r} cannot be used with this plan; check the plan's column names, or ask the"
-            " node's owner, who finds the cause in the node's log"
+            f"its dataset {self.dataset!r} cannot be used with this plan; check the plan's column names and its"
+            " optional_columns, or ask the node's owner, who finds the cause in the node's log"
         )
 
 

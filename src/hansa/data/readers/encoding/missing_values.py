@@ -33,7 +33,8 @@ def select_rows(
     """
     for column in feature_columns:
         if column.absent.all() and column.name not in options.codebook and options.missing != "keep":
-            raise DataError(f"column '{column.name}' has no values; exclude it with drop={column.name}")
+            remedy = f"exclude it with drop={column.name}, or give it a fill or its categories in a codebook"
+            raise DataError(f"column '{column.name}' has no values; {remedy}")
 
     must_be_complete = [*required, Column(options.party, provenance.owner_missing)]
     if options.missing not in ("mean", "keep"):

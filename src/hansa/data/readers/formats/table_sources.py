@@ -313,6 +313,12 @@ def _build(
         test_tables[:] = [apply_mapping(table, options) for table in test_tables]
         options = get_mapped_options(options)
 
+    if options.study.optional_columns:
+        from hansa.data.readers.derived.optional_columns import add_absent_columns  # few plans need it
+
+        tables[:] = [add_absent_columns(table, options) for table in tables]
+        test_tables[:] = [add_absent_columns(table, options) for table in test_tables]
+
     # The rows of a study are screened later, once its variables are known.
     source_options = get_source_options(options)
     has_study = source_options is not options

@@ -23,6 +23,8 @@ def check_definitions(policy: Policy, plan: PlanSummary) -> Violations:
         kinds = "a cohort, variables, a target or features"
         if any(item.kind == "formula" for item in plan.definitions.items):
             kinds += ", nor arithmetic or splines in a formula"
+        if plan.definitions.optional_columns:
+            kinds += ", nor optional_columns"
         yield "expressions", f'= "none" does not allow {kinds}; {remedy}'
 
     for name in plan.definitions.columns:

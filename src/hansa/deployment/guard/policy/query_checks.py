@@ -78,7 +78,11 @@ def find_differencing(
 
     unapproved = _omit_approved(query, overlapping, target)
     groups = _list_groups([query.parties, *(earlier.parties for _, earlier in unapproved)])
-    isolated = tuple(group for group in groups if len(group) < policy.min_parties)
+
+    # With optional columns, even a large group may have only one site that adds to a sum.
+    compared = [query, *(earlier for _, earlier in unapproved)]
+    may_add_nothing = any(each.definitions and each.definitions.has_optional_columns for each in compared)
+    isolated = tuple(group for group in groups if may_add_nothing or len(group) < policy.min_parties)
 
     conflicts = repeats
     if isolated:

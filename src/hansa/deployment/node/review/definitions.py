@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from hansa.core.escaping import printable
@@ -25,6 +25,8 @@ def describe_definitions(facts: DefinitionFacts | None) -> list[Section]:
         items.append(Item("Target", names=(escape(definitions.target),)))
     if definitions.features:
         items.append(Item("Features", names=tuple(map(escape, definitions.features))))
+    if definitions.optional_columns:
+        items.append(Item("Optional columns", describe_optional_columns(definitions.optional_columns)))
 
     if facts.findings and facts.findings.problems:
         points = tuple(printable(problem, _MAX_PROBLEM_CHARS) for problem in facts.findings.problems)
@@ -38,6 +40,14 @@ def describe_definitions(facts: DefinitionFacts | None) -> list[Section]:
 
     needs_attention = not facts.is_approved
     return [Section("definitions", "Cohort and variables", lead, tuple(items), tone="open" if needs_attention else "")]
+
+
+def describe_optional_columns(names: Sequence[str]) -> str:
+    """Return what an owner accepts by approving a plan with optional columns."""
+    return (
+        f"{', '.join(map(escape, names))}. A result that needs one covers only the sites that have it. Its difference from"
+        " another result can show a single site's totals, above all if that site alone lacks the column."
+    )
 
 
 def _describe_items(items: tuple[Definition, ...], findings: DefinitionFindings | None) -> Iterator[Item]:

@@ -15,6 +15,7 @@ from hansa.core.escaping import printable, unmistakable
 from hansa.deployment.guard.run_facts import RunFacts, reads_option
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import flows
+from hansa.deployment.node.review.definitions import describe_optional_columns
 from hansa.deployment.node.review.model import Item, Section, as_sentence, escape
 from hansa.deployment.node.review.sections import SITE_COLUMN, review_run
 from hansa.privacy import phrases
@@ -104,6 +105,8 @@ def _summarize_data(facts: RunFacts) -> Iterator[Item]:
         yield Item("Cohort", "; ".join(criteria))
     if variables:
         yield Item("Variables", f"{', '.join(map(escape, variables))}. Read their definitions before you approve.")
+    if definitions and definitions.optional_columns:
+        yield Item("Optional columns", describe_optional_columns(definitions.optional_columns))
 
 
 def _collect_warnings(sections: Mapping[str, Section]) -> Iterator[Item]:

@@ -20,4 +20,5 @@ def review_definitions(study: Study, table: Table) -> DefinitionFindings:
     for variable in study.variables:
         rows.append(int(np.count_nonzero(cohort[cohort.resolve(variable.name)].valid)))
 
-    return DefinitionFindings(rows_read, tuple(rows), problems=tuple(find_study_problems(study, table)))
+    absent = [f"this site lacks the column '{name}', so it is missing in every row" for name in sorted(table.absent)]
+    return DefinitionFindings(rows_read, tuple(rows), problems=(*absent, *find_study_problems(study, table)))

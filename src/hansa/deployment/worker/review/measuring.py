@@ -105,14 +105,26 @@ def measure(
     if check is not None:
         for_queries = _measure_for_queries(site, check, declared_only)
         if request.form == "table":
-            return structs.replace(for_queries, version=version, definitions=definitions)
+            return structs.replace(_add_absent_columns(for_queries, site), version=version, definitions=definitions)
 
     if declared_only:
         _require_declarations(data)
     measured = _measure_for_training(site, entries)
     if for_queries is not None:
         measured = _combine(measured, for_queries)
-    return structs.replace(measured, version=version, definitions=definitions)
+    return structs.replace(_add_absent_columns(measured, site), version=version, definitions=definitions)
+
+
+def _add_absent_columns(measured: Measured, site: PreparedSite) -> Measured:
+    """Return the measurements with the optional columns that this party lacks, so that the hub notices if all do."""
+    tables = site.divided.origin.tables
+    optional_columns = site.request.study.optional_columns
+    if tables is None or not optional_columns:
+        return measured
+
+    table = tables(site.index)
+    absent = tuple(name for name in optional_columns if table.resolve(name) in table.absent)
+    return structs.replace(measured, shape=structs.replace(measured.shape, absent=absent or UNSET))
 
 
 def _review_study(site: PreparedSite) -> DefinitionFindings:

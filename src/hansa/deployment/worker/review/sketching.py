@@ -66,7 +66,8 @@ class _Site:
     def __init__(self, table: Table, min_rows: int) -> None:
         self.table = table
         self.min_rows = min_rows
-        self.sketcher = ContentSketcher(_hash_rows(table, table.names), table.persons)
+        stored = [name for name in table.names if name not in table.absent]  # the others depend on the plan
+        self.sketcher = ContentSketcher(_hash_rows(table, stored), table.persons)
         linked = sorted((name, each.digest) for name, each in table.linked.items())
         self.digest = make_digest(self.sketcher.sketch(np.arange(len(table))), *linked)
 
@@ -74,7 +75,7 @@ class _Site:
         """Sketch each column of an earlier query in its cohort; none if the table no longer suits its definitions."""
         try:
             study = Study.from_dict(json.loads(query.definitions or "{}"))
-            cohort = select_cohort(study, self.table)
+            cohort = select_cohort(study, self.table.with_empty_columns(study.optional_columns))
             everyone = np.ones(len(cohort), bool)
             columns = frozenset((*query.columns, *cohort.variables))
             return _Cohort(self, study, cohort).sketch([RowSet(columns, everyone, everyone)])

@@ -1,0 +1,114 @@
+"""Nodes that lack an optional column answer and train as a rehearsal does, and keep their history of queries."""
+
+import dataclasses
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import hansa as hs
+from hansa.analytics import Analysis, Statistics
+from hansa.deployment.guard.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy.query_checks import find_differencing
+from hansa.deployment.wire.definitions import summarize_study
+from hansa.deployment.wire.plan_summary import Answered
+from hansa.simulation.plan_data import prepare_data
+from tests.analytics.test_optional_columns import OPTIONAL, make_tables
+from tests.deployment.federation import drive
+from tests.generated.disclosure.test_real_nodes import read_answer, start_hospitals
+
+pytestmark = pytest.mark.slow
+
+POLICY = dataclasses.replace(SAFE_POLICY, protocols=("*",), submitters=("*",), data=("*",))
+LEARNERS = {
+    "softmax": 'protocol = { name = "fedavg", rounds = 5 }\nlearner.name = "softmax"',
+    "trees": 'protocol = { name = "boosting", rounds = 3 }\nlearner.name = "boosted_trees"',
+}
+
+
+def make_query(columns=("age", "lactate"), optional_columns=OPTIONAL, **settings):
+    protocol = Analysis(query=Statistics(columns))
+    return hs.Plan(protocol, aggregation=hs.secure_sum(), defaults="0.5", optional_columns=optional_columns, **settings)
+
+
+def make_training(learner):
+    settings = f'defaults = "0.5"\ntarget = "died"\noptional_columns = {OPTIONAL}\nvariables.unit = "UPPER(ward)"'
+    return hs.plan.parse(f'{settings}\naggregation = [{{ name = "secure_sum" }}]\n{LEARNERS[learner]}', {})[0]
+
+
+async def run_approved(fed, plan):
+    run = await fed.submit(plan.to_toml())
+
+    def approve_until_ended():
+        for node in fed.nodes.values():
+            if node.runs.state(run) == "pending":
+                node.offers.approve(run)
+        return fed.hub.runs.table.get(run).status in ("completed", "failed", "stopped")
+
+    await fed.until(approve_until_ended)
+    return run
+
+
+def test_new_nodes_answer_twice_and_train(tmp_path):
+    tables = make_tables()
+    expected = pd.concat(tables)[["age", "lactate"]].mean().to_dict()
+
+    async def scenario():
+        async with start_hospitals(tmp_path, tables, POLICY) as fed:
+            for optional_columns in (OPTIONAL, ["LACTATE"]):
+                answer = await read_answer(fed, await run_approved(fed, make_query(optional_columns=optional_columns)))
+                assert "2 of 3 sites" in str(answer)
+                assert answer["mean"] == pytest.approx(expected)
+
+            misspelled = await run_approved(fed, make_query(("lactat",), ["lactat"]))
+            assert "no site has the column 'lactat'" in await read_answer(fed, misspelled)
+
+            for learner in LEARNERS:
+                view = await fed.end(await run_approved(fed, make_training(learner)))
+                assert view.status == "completed", view.cause
+
+    drive(scenario())
+
+
+def test_data_version_and_sketches_do_not_depend_on_the_plan():
+    from hansa.data.readers.table_digest import digest_tables
+    from hansa.deployment.wire.row_sketches import EarlierQuery, SketchRequest
+    from hansa.deployment.worker.review.sketching import sketch_plan
+
+    earlier = make_query(cohort={"low": "COALESCE(lactate, 0) < 3"})
+    request = SketchRequest(min_rows=5, earlier=(EarlierQuery(summarize_study(earlier.study).encoded, ("age",)),))
+    source = hs.data.load(make_tables()).partition(hs.data.ByColumn("file"))
+
+    def review(plan):
+        with digest_tables() as read:
+            shard = prepare_data(plan, source).shard(0)
+        own, of_earlier = sketch_plan(plan, shard, request, "version")
+        assert of_earlier.sketches
+        return read.digests, own.table, of_earlier
+
+    assert review(make_query()) == review(make_query(("age",), ()))
+
+
+def test_any_change_of_parties_waits_for_the_owner():
+    def find(definitions, parties):
+        earlier = Answered("first", tuple("abcde"), True, ("lactate",), definitions=definitions)
+        return find_differencing(POLICY, Answered("second", tuple(parties), True, ("lactate",)), "2", [("1", earlier)])
+
+    optional = summarize_study(make_query().study).to_history()
+    assert find(optional, "abc") is not None  # perhaps only one of d and e has the column
+    assert find(optional, "abcde") is None
+    assert find(None, "abc") is None
+
+
+@pytest.mark.filterwarnings("ignore:.*missing in every row")
+@pytest.mark.parametrize("learner", LEARNERS)
+def test_training_reads_absent_features_as_missing(learner):
+    plan = make_training(learner)
+    source = hs.data.load(make_tables(5, 2)).partition(hs.data.ByColumn("file"))
+
+    data = prepare_data(plan, source)
+    lacking = pd.DataFrame(data.shard(0).train.x, columns=data.features)
+    assert lacking[["lactate", "seen"]].isna().all(axis=None)
+    np.testing.assert_array_equal(lacking[["ward=missing", "unit=missing", "ward=icu"]].mean(), [1, 1, 0])
+
+    hs.simulate(plan, source, progress=False).raise_if_failed()
