@@ -116,6 +116,7 @@ nav:
           - how-to/analyse-survival.md
           - how-to/combine-analyses.md
           - how-to/export-tables-and-figures.md
+          - how-to/run-a-study-from-r.md
           - how-to/query-with-differential-privacy.md
           - how-to/prepare-training-data.md
           - how-to/partition-data.md

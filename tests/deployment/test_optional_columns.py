@@ -19,7 +19,7 @@ from tests.generated.disclosure.test_real_nodes import read_answer, start_hospit
 
 pytestmark = pytest.mark.slow
 
-POLICY = dataclasses.replace(SAFE_POLICY, protocols=("*",), submitters=("*",), data=("*",))
+POLICY = dataclasses.replace(SAFE_POLICY, protocols=("*",), learners=("*",), submitters=("*",), data=("*",))
 LEARNERS = {
     "softmax": 'protocol = { name = "fedavg", rounds = 5 }\nlearner.name = "softmax"',
     "trees": 'protocol = { name = "boosting", rounds = 3 }\nlearner.name = "boosted_trees"',
@@ -64,7 +64,7 @@ def test_new_nodes_answer_twice_and_train(tmp_path):
             assert "no site has the column 'lactat'" in await read_answer(fed, misspelled)
 
             for learner in LEARNERS:
-                view = await fed.end(await run_approved(fed, make_training(learner)))
+                view = await fed.end(await run_approved(fed, make_training(learner).for_parties(3)))
                 assert view.status == "completed", view.cause
 
     drive(scenario())

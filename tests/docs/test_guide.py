@@ -33,6 +33,12 @@ def test_generated_reference_lists_every_registered_name(group: str) -> None:
     assert {registry.standard_name(group, name) for name in registry.names(group)} <= headings
 
 
+def test_reference_gives_each_query_its_name_in_a_plan() -> None:
+    page = (DOCS / "reference/queries.md").read_text(encoding="utf-8")
+    for name in registry.names("queries"):
+        assert re.search(rf"`{registry.find('queries', name).__name__}`[^|]*\|[^|]*`{name}`", page), name
+
+
 def test_toml_plan_equals_python_plan(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     steps = read_steps((DOCS / "how-to/write-a-plan.md").read_text(encoding="utf-8"))
     file = next(step for step in steps if isinstance(step, File))

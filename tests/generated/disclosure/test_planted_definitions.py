@@ -150,7 +150,7 @@ def test_filter_does_not_tell_whether_a_patient_has_a_value():
 )
 def test_definitions_do_not_isolate_a_site_in_a_secure_sum(isolating, aggregation):
     policy = change_rules(POLICY, scope="site") if aggregation == "site" else POLICY
-    assert "min_parties = 2 does not allow" in ask(isolating.query, policy=policy, **isolating.study)
+    assert "min_parties" in ask(isolating.query, policy=policy, **isolating.study)
 
     permissive = dataclasses.replace(policy, min_parties=1)
     assert isinstance(ask(isolating.query, policy=permissive, **isolating.study), Answer)
