@@ -8,6 +8,7 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Statistics
+from hansa.data.site.binding import Binding
 from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.guard.policy.query_checks import find_differencing
 from hansa.deployment.wire.definitions import summarize_study
@@ -15,7 +16,8 @@ from hansa.deployment.wire.plan_summary import Answered
 from hansa.simulation.plan_data import prepare_data
 from tests.analytics.test_optional_columns import OPTIONAL, make_tables
 from tests.deployment.federation import drive
-from tests.generated.disclosure.test_real_nodes import read_answer, start_hospitals
+from tests.deployment.table_sites import start_sites
+from tests.generated.disclosure.test_real_nodes import read_answer
 
 pytestmark = pytest.mark.slow
 
@@ -52,9 +54,12 @@ async def run_approved(fed, plan):
 def test_new_nodes_answer_twice_and_train(tmp_path):
     tables = make_tables()
     expected = pd.concat(tables)[["age", "lactate"]].mean().to_dict()
+    for name, table in tables.items():
+        table.to_csv(tmp_path / f"{name}.csv", index=False)
+    bindings = {name: Binding(f"csv:{tmp_path / name}.csv") for name in tables}
 
     async def scenario():
-        async with start_hospitals(tmp_path, tables, POLICY) as fed:
+        async with start_sites(tmp_path, bindings, policy=POLICY) as fed:
             for optional_columns in (OPTIONAL, ["LACTATE"]):
                 answer = await read_answer(fed, await run_approved(fed, make_query(optional_columns=optional_columns)))
                 assert "2 of 3 sites" in str(answer)

@@ -165,7 +165,10 @@ def _parse_optional_columns(names: object, study: Study, note: Note) -> tuple[st
         note("optional_columns", f"it lists {len(names)} columns; the limit is {MAX_OPTIONAL_COLUMNS}")
         return ()
 
+    linked_tables = {variable.link.table for variable in study.variables if variable.link}
     for name in names:
+        if "." in name and fold_name(name).partition(".")[0] in linked_tables:
+            note("optional_columns", f"'{name}' is in a linked table; only columns of the main table can be optional")
         if study.find_variable(name) is not None and fold_name(name) not in map(fold_name, study.columns):
             note("optional_columns", f"'{name}' is a variable; list the columns that it reads")
     return tuple({fold_name(name): name for name in names}.values())

@@ -46,7 +46,8 @@ def describe_optional_columns(names: Sequence[str]) -> str:
     """Return what an owner accepts by approving a plan with optional columns."""
     return (
         f"{', '.join(map(escape, names))}. A result that needs one covers only the sites that have it. Its difference from"
-        " another result can show a single site's totals, above all if that site alone lacks the column."
+        " another result can show a single site's totals, above all if that site alone lacks the column. A trained model"
+        " can show the mean of a feature that only one site has."
     )
 
 
