@@ -28,6 +28,7 @@ def test_errors_are_clustered_by_person(settings):
     assert answer.notes["clusters"] == answer.accounting.people_used == 150
     assert "(150 people)" in str(answer)
     assert "independent" not in str(answer)
+    assert "few" not in str(answer)
 
 
 @pytest.mark.slow
@@ -86,6 +87,20 @@ def test_nodes_cluster_by_an_identifier_with_thousands_of_values():
 def test_doubtful_errors_have_a_warning(settings, warning):
     answer = ask(Regression(formula="logistic ~ treated + dose", family="logistic", **settings), VISITS, person="mrn")
     assert warning in " ".join(answer.sentences)
+
+
+def test_many_rows_without_a_person_have_a_warning():
+    answer = ask(Regression(formula=FORMULA), VISITS.assign(mrn=VISITS.mrn.mask(VISITS.index < 300)), person="mrn")
+    assert "A few clusters hold many of the rows" in " ".join(answer.sentences)
+
+
+def test_older_peers_get_a_warning_in_place_of_clusters(monkeypatch):
+    monkeypatch.setattr("hansa.simulation.engine.party.SimulatedParty.may_have_peers_before_0_5", True)
+    answer = ask(Regression(formula=FORMULA, robust=True), VISITS, person="mrn")
+
+    assert "treat the rows as independent" in " ".join(answer.sentences)
+    assert "clusters" not in answer.notes
+    assert not answer.accounting.people_used
 
 
 def test_an_answer_without_inference_has_people_and_no_warning():

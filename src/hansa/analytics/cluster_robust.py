@@ -29,7 +29,8 @@ CLUSTERED: Final = "clustered"
 SEVERAL_ROWS: Final = "People have several rows"
 """The beginning of every remark on how an answer treats the rows of one person."""
 
-_FEW_CLUSTERS: Final = 50
+_FEW_CLUSTERS: Final = 100
+"""In generated studies, the intervals reach their nominal coverage with this many people, and not with 40."""
 _INFERENCE: Final = re.compile(r"(.*[ _])?(p_value|p_kruskal|standard_error|low)", re.DOTALL)
 _ALL_INFERENCE: Final = "the standard errors, intervals and tests"
 

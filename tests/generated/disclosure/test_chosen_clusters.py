@@ -5,7 +5,7 @@ import pytest
 from scipy import stats
 
 import hansa as hs
-from hansa.analytics import Analysis, Regression
+from hansa.analytics import Analysis, Cox, Regression
 from tests.analytics.cohorts import SECURE, split_by_site
 from tests.analytics.visits import make_visits
 
@@ -15,10 +15,10 @@ PATIENTS = make_visits(people=600).drop_duplicates("mrn").drop(columns="mrn").so
 PATIENTS = PATIENTS.assign(number=np.arange(600), ward=np.arange(600) // 20, linear=PATIENTS.linear + 0.5)
 
 
-def fit(query, clusters, *, is_checked, rows=PATIENTS):
+def fit(query, clusters, *, is_checked):
     edition = {"defaults": "0.5"} if is_checked else {}
     plan = hs.Plan(Analysis(query=query, min_rows=5), aggregation=SECURE, variables={"unit": clusters}, **edition)
-    return hs.simulate(plan, hs.data.load(split_by_site(rows)), progress=False).raise_if_failed().results["server"]
+    return hs.simulate(plan, hs.data.load(split_by_site(PATIENTS)), progress=False).raise_if_failed().results["server"]
 
 
 def read_variances(answer):
@@ -61,3 +61,10 @@ def test_wald_tests_are_rounded_too():
     tests = fit(query, "number + 0", is_checked=True).tables["likelihood ratio tests"]
     assert tests.get_texts("p_value") == ["~0.000"]
     assert tests["chi_squared"]["dose"].is_integer()
+
+
+def test_a_cox_model_has_both_protections():
+    query = Cox(formula="dose", time="survey", event="logistic", strata=("site", "ward"), cluster="unit")
+    answer = fit(query, "CASE WHEN number = 0 THEN 99 ELSE ward END", is_checked=True)
+    assert answer.notes["clusters"] == PATIENTS.groupby(["site", "ward"]).ngroups
+    assert answer.get_texts("standard_error")[0].startswith("~")

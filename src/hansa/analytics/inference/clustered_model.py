@@ -21,8 +21,8 @@ from hansa.core.tensor import Array
 from hansa.errors import RunError
 
 THREAT_MODEL: Final = ThreatModel(
-    "If standard errors are clustered, the server also sees the number of clusters, and the exact pooled products of their"
-    " scores.",
+    "If standard errors are clustered, the server also sees the number of clusters, the sum of their squared sizes,"
+    " and the exact pooled products of their scores.",
     extends="hansa.analytics.inference.checked_model",
 )
 
@@ -31,6 +31,10 @@ ALIGNED_CLUSTERS: Final = (
     " show. That group takes the cluster's place."
 )
 _COUNTS: Final = "cluster counts"
+_SQUARED_SIZES: Final = "squared cluster sizes"
+_SIZE_UNIT: Final = 1024
+"""The sum of the clusters' squared numbers of rows, and the unit of those, which keeps it within a secure sum's range."""
+_MIN_EFFECTIVE_CLUSTERS: Final = 30
 
 
 class _Counts(NamedTuple):
@@ -123,15 +127,16 @@ class ClusteredModel(CheckedModel):
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         shapes = super().shapes(state)
-        return {**shapes, _COUNTS: (len(_Counts._fields),)} if CLUSTERED in state else shapes
+        return {**shapes, _COUNTS: (len(_Counts._fields),), _SQUARED_SIZES: ()} if CLUSTERED in state else shapes
 
     def sums(self, table: Table, state: State) -> Sums:
         sums = super().sums(table, state)
         if CLUSTERED not in state:
             return sums
 
-        _, counts = self._recall_clusters(table, self._read_design(state))
-        return {**sums, _COUNTS: np.array(counts, np.float64)}
+        codes, counts = self._recall_clusters(table, self._read_design(state))
+        sizes = np.bincount(codes) / _SIZE_UNIT
+        return {**sums, _COUNTS: np.array(counts, np.float64), _SQUARED_SIZES: np.asarray(sizes @ sizes)}
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
@@ -164,6 +169,12 @@ class ClusteredModel(CheckedModel):
             )
 
         answer = replace(answer, notes={**answer.notes, "clusters": clusters})
+        effective_clusters = (answer.notes["rows"] / _SIZE_UNIT) ** 2 / total[_SQUARED_SIZES]  # by Kish's formula
+        if effective_clusters < min(_MIN_EFFECTIVE_CLUSTERS, clusters / 2):
+            answer = answer.with_remarks(
+                "A few clusters hold many of the rows, so the standard errors can be too small."
+            )
+
         if self.cluster is None:
             return answer.with_remarks(*cluster_robust.describe_person_clusters(clusters, parameters=len(answer.rows)))
 
