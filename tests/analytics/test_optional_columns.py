@@ -10,7 +10,9 @@ from msgspec import structs
 import hansa as hs
 from hansa.analytics import Analysis, Correlation, DataQuality, Regression, Statistics, Study, TableOne
 from hansa.config import registry
+from hansa.core.study import select_cohort
 from hansa.data.forms import Tables
+from hansa.data.raw import skip_features
 from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.errors import HansaError
 
@@ -232,3 +234,14 @@ def test_policies_of_the_covering_sites_decide(monkeypatch, covering, site, rule
     monkeypatch.setattr(Tables, "shard", get_shard_at_node)
     answer = ask(Statistics(("age", "lactate")), make_tables(3, covering), cohort={"adults": "age > 18"}, **LENIENT)
     assert np.isfinite(answer["mean"]["lactate"]) == is_answered
+
+
+def test_window_around_an_absent_date_is_missing():
+    link = {"table": "labs", "take": "count", "time": "day", "around": "seen", "window": [-7, 7]}
+    study = hs.Plan(Analysis(query=MODEL), variables={"tests": link}, optional_columns=["seen"]).study
+    people = pd.DataFrame({"id": [1, 2], "age": [50, 60]})
+    labs = pd.DataFrame({"id": [1, 2], "day": ["2020-01-01", "2020-02-01"]})
+
+    with skip_features():
+        table = hs.data.load(people, person="id", tables={"labs": labs}, study=study).raw.table
+    assert select_cohort(study, table)["tests"].to_list() == [None, None]

@@ -130,7 +130,7 @@ class Coverage:
         for index, names in enumerate(self.lines):
             # Reading the site's name would need a permission that a mere stratum does not.
             has_values = [table.read_column(name).valid for name in names if not table.is_site(name)]
-            people = count_people(table.persons, np.all([is_used, *has_values], axis=0))
+            people = count_people(table.persons, np.logical_and.reduce([is_used, *has_values]))
             are_few = people < checker.min_rows
             if people and not (are_few and judges_locally):
                 term[index, :ROLL_CALL_SIZE] = roll_call

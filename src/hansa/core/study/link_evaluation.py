@@ -99,7 +99,8 @@ def _compute(name: str, link: Link, table: Table, around: Column | None) -> Colu
     selected = _select_rows(link, linked.read(link.columns))
     value = _evaluate(link.value, selected)
     time = _evaluate(link.time, selected)
-    _check_types(name, link, value, time, around)
+    is_untyped = link.around is not None and not table.absent.isdisjoint(map(table.resolve, link.around.columns))
+    _check_types(name, link, value, time, None if is_untyped else around)
 
     persons = linked.require_single_rows() if link.take == "only" else selected.persons
     assert persons is not None

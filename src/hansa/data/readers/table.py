@@ -22,6 +22,7 @@ import numpy.typing as npt
 
 from hansa.core.examples import Examples
 from hansa.core.table import Table
+from hansa.core.table.table import OPTIONAL_HINT
 from hansa.data.dataset import Dataset, arrays
 from hansa.data.raw import RawData, allows_unlabelled, keep_float64_targets, skips_features
 from hansa.data.readers import column_types
@@ -541,6 +542,8 @@ def check_options(table: RawTable, options: TableOptions, name: str, *, keys_onl
         if is_required and column not in table.columns:
             hint = nearest(column, table.columns)
             listing = "" if hint.startswith("known") else f" (columns: {join_names(table.columns)})"
+            if option == "codebook":
+                listing += f" ({OPTIONAL_HINT})"
             raise DataError(f"{name} has no column '{column}' for {option}: {hint}{listing}")
         if column == options.person and option in ("target", "weight", "event", "exposure"):
             raise DataError(f"{name}: '{column}' identifies the persons, so it cannot also be the {option}; remove one")
