@@ -139,3 +139,12 @@ def test_wald_test_replaces_the_likelihood_ratio_test():
     assert tests["p_value"]["age"] == pytest.approx(answer["p_value"]["age"])
     assert np.isnan(tests["p_value"]["stage"])  # without it, the other factor gains a column
     assert "Wald" in tests.sentences[0]
+
+
+def test_nodes_round_a_model_in_which_only_one_person_has_several_rows():
+    first_visits = VISITS.drop_duplicates("mrn")
+    rows = first_visits.iloc[[0, *range(len(first_visits))]]
+
+    answer = ask_nodes(Regression(formula="age ~ 1"), rows, person="mrn")
+
+    assert answer.get_texts("standard_error")[0].startswith("~")

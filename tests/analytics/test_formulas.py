@@ -220,14 +220,10 @@ def test_special_terms_are_settings():
         Cox(formula="Surv(t, d) ~ x", time="u")
 
 
-@pytest.mark.parametrize(
-    ("formula", "remark"),
-    [("pressure - age ~ years", "pressure alone"), ("pressure ~ (years - 1)", "has an intercept")],
-)
-def test_the_answer_says_where_r_reads_another_model(tmp_path, formula, remark):
-    answer = ask(Regression(formula=formula), load(COHORT[:90], tmp_path))
+def test_the_answer_says_where_r_reads_another_model(tmp_path):
+    answer = ask(Regression(formula="pressure ~ (years - 1)"), load(COHORT[:90], tmp_path))
     assert_equals_fit(answer, fit_glm("pressure ~ years", "linear", COHORT[:90]))
-    assert any(remark in sentence for sentence in answer.sentences)
+    assert "has an intercept" in str(answer)
 
 
 def test_as_numeric_counts_categories_from_one(tmp_path):

@@ -26,6 +26,8 @@ GLMS = {
     "pressure ~ arm + (sex + age) %in% arm": "gaussian",
     "pressure ~ bmi * age %in% (years + ward)": "gaussian",
     "pressure ~ -1 + factor (ward) + age": "gaussian",
+    "pressure - age ~ arm": "gaussian",
+    "(`blood pressure` - log(age)) / 10 ~ arm": "gaussian",
     "pressure ~ arm * age - 1": "gaussian",
     "pressure ~ (poly(age - 60, 2, raw = TRUE) + sex)^2 + poly(years, degree = 3, raw = T)": "gaussian",
     "pressure ~ splines::ns(age, knots = c(55, 65), Boundary.knots = c(45, 75), intercept = FALSE)": "gaussian",

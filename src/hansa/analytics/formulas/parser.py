@@ -30,6 +30,8 @@ from hansa.errors import ConfigError, MissingExtra
 Term: TypeAlias = tuple[Variable, ...]
 """A product of variables. The empty one is the intercept."""
 
+_KEEPS_INTERCEPT: Final = "The model has an intercept. To remove it, end the formula with - 1, outside all parentheses."
+"""Within parentheses, ``- 1`` removes the intercept in R, but not in statsmodels."""
 MAX_CHARACTERS: Final = 10_000
 _MAX_TERMS: Final = 300
 _MAX_ORDER: Final = 6
@@ -122,7 +124,7 @@ def parse_formula(text: str) -> Formula:
         *left_side, right_side = _split_sides(_build_tree(mask_calls(text)))
         response = _read_response(_expand(left_side[0])) if left_side else None
         terms = _merge(power for term in _expand(right_side) for power in _expand_polynomials(term))
-        remarks = _compare_with_r(left_side, right_side, has_intercept=() in terms)
+        remarks = (_KEEPS_INTERCEPT,) if () in terms and _removes_intercept(right_side) else ()
     except RecursionError:
         raise ConfigError("it is nested too deeply, or has too many terms") from None
 
@@ -137,26 +139,12 @@ def parse_formula(text: str) -> Formula:
         else:
             raise ConfigError(f"the offset in {name_term(term)} cannot be part of an interaction")
 
-    return Formula(tuple(covariate_terms), () in terms, response, tuple(offsets), remarks=tuple(remarks))
+    return Formula(tuple(covariate_terms), () in terms, response, tuple(offsets), remarks=remarks)
 
 
 def name_term(term: Term) -> str:
     """Return a term as a formula writes it."""
     return ":".join(variable.name for variable in term)
-
-
-def _compare_with_r(left_side: Sequence[Any], right_side: Any, *, has_intercept: bool) -> list[str]:
-    """Return a remark for each place in which R and statsmodels disagree. The formula means what it does in statsmodels."""
-    remarks = []
-    if left_side and hasattr(left_side[0], "operator"):
-        (response,) = _expand(left_side[0])
-        remarks.append(
-            f"The response is {name_term(response)} alone, because operators on the left side are not arithmetic as they are"
-            " in R. For a difference, write I(after - before)."
-        )
-    if has_intercept and _removes_intercept(right_side):
-        remarks.append("The model has an intercept. To remove it, end the formula with - 1, outside all parentheses.")
-    return remarks
 
 
 def _removes_intercept(node: Any) -> bool:

@@ -20,6 +20,8 @@ from hansa.errors import ConfigError
 
 _LEFT_SIDE: Final = re.compile(rf"\s*({MASKED})\s*~")
 _ADDED_TERM: Final = re.compile(rf"(?:^|(?<=~)|\+)\s*({MASKED})\s*(?=[-+]|$)")
+_VERBATIM: Final = rf"{QUOTED}|\{{[^{{}}]*\}}"
+_SIDES: Final = re.compile(rf"(?P<left>(?:{_VERBATIM}|[^~])*+)~(?P<right>.*)", re.DOTALL)
 _LEADING_PLUS: Final = re.compile(r"(^|~)\s*\+")
 
 
@@ -49,8 +51,21 @@ def move_special_terms(model: Any, kinds: Collection[str]) -> None:
             raise ConfigError(f"{owner}: the formula sets {name}, so remove {name}={given!r}")
         object.__setattr__(model, name, value)
 
-    if settings:
-        object.__setattr__(model, "formula", formula)
+    object.__setattr__(model, "formula", _wrap_response(formula if settings else model.formula))
+
+
+def _wrap_response(formula: str) -> str:
+    """Put arithmetic on the left side into ``I()``, because R computes it, and the parser would read operators on terms.
+
+    A plain sum stays as it is, and is rejected, since it means several responses in statsmodels.
+
+    >>> _wrap_response("after - before ~ arm"), _wrap_response("log(a - b) ~ arm")
+    ('I(after - before) ~ arm', 'log(a - b) ~ arm')
+    """
+    sides = _SIDES.fullmatch(mask_calls(formula))
+    if sides is None or not set("-*/^") & set(re.sub(_VERBATIM, "", sides["left"])):
+        return formula
+    return unmask(f"I({sides['left'].strip()}) ~{sides['right']}")
 
 
 def _split_formula(formula: str, kinds: Collection[str]) -> tuple[str, dict[str, Any]]:

@@ -21,8 +21,8 @@ from hansa.core.tensor import Array
 from hansa.errors import RunError
 
 THREAT_MODEL: Final = ThreatModel(
-    "If standard errors are clustered, the server also sees the number of clusters, the sum of their squared sizes,"
-    " and the exact pooled products of their scores.",
+    "If standard errors are clustered, the server also sees how many clusters have one row or several, the sum of their"
+    " squared sizes, and the exact pooled products of their scores.",
     extends="hansa.analytics.inference.checked_model",
 )
 
@@ -45,12 +45,14 @@ class _Counts(NamedTuple):
         is_chosen: whether they come from a column other than the person's.
         splits_people: whether a person has rows in several.
         is_aligned: whether :func:`~.cluster_checks.align_clusters` has moved a row.
+        with_several_rows: the number of clusters that have more than one row.
     """
 
     clusters: int
     is_chosen: bool
     splits_people: bool
     is_aligned: bool
+    with_several_rows: int
 
 
 class ClusteredModel(CheckedModel):
@@ -100,8 +102,9 @@ class ClusteredModel(CheckedModel):
             _, first_rows, person_of_row = np.unique(persons, return_index=True, return_inverse=True)
             splits_people = bool((codes != codes[first_rows][person_of_row]).any())
 
-        clusters = int(codes.max(initial=-1)) + 1
-        return codes, _Counts(clusters, is_chosen, splits_people, is_aligned=not np.array_equal(codes, given))
+        sizes = np.bincount(codes)
+        is_aligned = not np.array_equal(codes, given)
+        return codes, _Counts(len(sizes), is_chosen, splits_people, is_aligned, int((sizes > 1).sum()))
 
     def _number_strata(self, table: Table, mask: Array) -> Array:
         """Return the stratum of each row in ``mask``; all are 0 in a model without strata."""
@@ -144,7 +147,11 @@ class ClusteredModel(CheckedModel):
         if not isinstance(result, Answer) or CLUSTERED not in state:
             return result
 
-        needs_rounding = CHECKS_INFERENCE in total and get_min_rows(total) > 1 and read_cluster_counts(total).is_chosen
+        # If only a few people have several rows, the difference from the unclustered variance describes them too.
+        counts = read_cluster_counts(total)
+        min_rows = get_min_rows(total)
+        may_single_out = counts.is_chosen or 0 < counts.with_several_rows < min_rows
+        needs_rounding = CHECKS_INFERENCE in total and min_rows > 1 and may_single_out
         return protect_clusters(result) if needs_rounding else result
 
     def _complete_round(self, state: State, total: Sums, result: State | Answer) -> State | Answer:
