@@ -8,7 +8,7 @@ from typing import Any, Final, final
 from markupsafe import Markup
 
 from hansa.presentation.answer_view import CURVE, INTERACTION, AnswerView, TablePath, format_path
-from hansa.presentation.effects import list_group_models, list_shown_remarks
+from hansa.presentation.effects import MODEL_KINDS, list_group_models, list_shown_remarks
 from hansa.presentation.html_blocks import EMPTY, paragraph, paragraphs, table
 from hansa.presentation.number_formats import DASH, explain_mark, format_cell
 from hansa.presentation.plots.choice import (
@@ -132,7 +132,8 @@ class _Page:
         elif answer.kind == "withheld" and not answer.rows:
             numbers = paragraph("There is no answer.")
         else:
-            plot_suffices = bool(charts) and (len(answer.rows) > _MAX_OPEN_ROWS or answer.kind == "meta_analysis")
+            is_long = len(answer.rows) > _MAX_OPEN_ROWS and answer.kind not in MODEL_KINDS
+            plot_suffices = bool(charts) and (is_long or answer.kind == "meta_analysis")
             numbers = render_table(answer, is_folded=is_folded or plot_suffices)
 
         remarks = [self._remarks.place(text, format_path(path)) for text in _list_remarks(answer)]

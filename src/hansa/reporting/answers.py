@@ -6,6 +6,7 @@ The answer is read from the run's status as plain data, so no query's code is ne
 from __future__ import annotations
 
 import csv
+import re
 from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any, Final
@@ -129,8 +130,24 @@ def render_methods(run: SavedRun) -> Markup:
     """Render the methods paragraph and the definitions of the plan's variables; empty if the run has no answer."""
     methods = write_methods(run)
     variables = facts.get_table(facts.read_settings(run), "variables") if methods else {}
-    definitions = [(name, format_setting(definition)) for name, definition in variables.items()]
-    return paragraphs(methods) + key_value_table(definitions, ("Variable", "Definition"))
+    definitions = [(name, _describe_definition(definition)) for name, definition in variables.items()]
+
+    # As one paragraph, the methods of a large study would fill a page.
+    parts = [part for text in methods for part in re.split(r" (?=The analysis “)", text)]
+    return paragraphs(parts) + key_value_table(definitions, ("Variable", "Definition"))
+
+
+def _describe_definition(definition: object) -> str:
+    """Return a variable's definition for a reader.
+
+    >>> _describe_definition({"from": "code", "recode": {"1": "dead", "9": ""}})
+    'from: code; recode: 1 → dead, 9 → missing'
+    """
+    if isinstance(definition, Mapping) and "recode" in definition:
+        codes = facts.get_table(definition, "recode")
+        pairs = [f"{old} → {format_setting(new) or 'missing'}" for old, new in codes.items()]
+        return format_setting({**definition, "recode": ", ".join(pairs)})
+    return format_setting(definition)
 
 
 def _render_accounting(run: SavedRun) -> Markup:

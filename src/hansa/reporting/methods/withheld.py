@@ -6,6 +6,7 @@ import math
 
 from hansa.core.plurals import format_count
 from hansa.presentation.answer_view import AnswerView, TablePath, format_path
+from hansa.presentation.effects import format_term
 from hansa.presentation.plots.choice import COLLECTIONS
 from hansa.reporting.facts import format_setting
 
@@ -50,4 +51,4 @@ def _list_rows_with_gaps(answer: AnswerView) -> list[str]:
     # A meta-analysis has columns that apply only to sites or only to pooled estimates.
     columns = ["coefficient"] if answer.kind == "meta_analysis" else None
     rows = zip(answer.rows, answer.get_matrix(columns), strict=True)
-    return [label for label, values in rows if any(map(math.isnan, values))]
+    return [format_term(label) for label, values in rows if any(map(math.isnan, values))]
