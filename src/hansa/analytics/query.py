@@ -123,7 +123,7 @@ class Query(ABC):
         supports_weights: whether the query applies :attr:`Table.weights`. If not, a weighted source is rejected.
         dynamic_range: if positive, secure aggregation encodes the sums from 2^-dynamic_range to 2^dynamic_range, so
             that they need not suit ``Analysis.max_abs_sum``. Messages grow in proportion.
-        has_optional_columns: whether the query is of use without some entries of its setting ``columns``.
+        can_omit_columns: whether the query is of use without some entries of its setting ``columns``.
         reveals: how the answer gives away sums of the columns that the query names, which decides what is rounded if
             another answer has nearly the same rows: as ``"estimates"`` or ``"counts"`` that are rounded together, as
             ``"lines"`` for each column, as ``"group sizes"`` that stay exact, or not at all.
@@ -135,7 +135,7 @@ class Query(ABC):
     searches: ClassVar[bool] = False
     supports_weights: ClassVar[bool] = False
     dynamic_range: ClassVar[int] = 0
-    has_optional_columns: ClassVar[bool] = False
+    can_omit_columns: ClassVar[bool] = False
     reveals: ClassVar[Reveals] = "estimates"
 
     @property
@@ -198,7 +198,7 @@ class Query(ABC):
 
     def leave_out(self, label: str) -> Query | None:
         """Return the query without a variable that singles out a few people; None if it cannot do without it."""
-        return _remove_column(self, label) if self.has_optional_columns else None
+        return _remove_column(self, label) if self.can_omit_columns else None
 
     def restart(self, state: State) -> State | None:
         """Return the state from which a result of :meth:`leave_out` takes over; None if it has nothing left to compute."""

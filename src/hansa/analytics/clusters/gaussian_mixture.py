@@ -104,7 +104,7 @@ class GaussianMixture(Groupable, Weightable):
     seed: int = 0
 
     cells: ClassVar[frozenset[str]] = frozenset({"share"})
-    has_optional_columns: ClassVar[bool] = True
+    can_omit_columns: ClassVar[bool] = True
     searches: ClassVar[bool] = True  # responsibilities depend on a row's values and change every round
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 96

@@ -86,7 +86,7 @@ class KMeans(Groupable, Weightable):
     seed: int = 0
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
-    has_optional_columns: ClassVar[bool] = True
+    can_omit_columns: ClassVar[bool] = True
     searches: ClassVar[bool] = True  # a row that changes its cluster is the difference of two rounds' sums
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 96

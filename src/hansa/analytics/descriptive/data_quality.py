@@ -68,7 +68,7 @@ class DataQuality(Groupable, Weightable):
 
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "below", "above", "possible"})
     reveals: ClassVar[Reveals] = "no sums"
-    has_optional_columns: ClassVar[bool] = True
+    can_omit_columns: ClassVar[bool] = True
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 64
 

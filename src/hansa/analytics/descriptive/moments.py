@@ -116,7 +116,7 @@ class Statistics(Groupable, Weightable):
 
     reveals: ClassVar[Reveals] = "lines"
     cells: ClassVar[frozenset[str]] = frozenset({"count", "bins"})
-    has_optional_columns: ClassVar[bool] = True
+    can_omit_columns: ClassVar[bool] = True
     divided: ClassVar[frozenset[str]] = frozenset({"bins"})
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = _DYNAMIC_RANGE
@@ -374,7 +374,7 @@ class CrossProducts(Groupable, Weightable):
     columns: tuple[str, ...]
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
-    has_optional_columns: ClassVar[bool] = True
+    can_omit_columns: ClassVar[bool] = True
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = _DYNAMIC_RANGE
 

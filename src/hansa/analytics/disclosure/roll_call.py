@@ -100,7 +100,7 @@ class Coverage:
         """For each line, the columns in which a used row needs a value. The first has none, and stands for the whole query."""
         query = self.query
         names: list[str] = []
-        if query.has_optional_columns:
+        if query.can_omit_columns:
             names = list(getattr(query, "columns", ()))
         elif self.has_optional_columns:
             names = list(dict.fromkeys(list_named_columns(query)))
@@ -161,7 +161,7 @@ class Coverage:
         raise SingledOut(
             f"too few of the {sites} sites have {subject}: a policy's min_parties does not allow a sum over so few",
             remedy="invite more sites that have them, or ask their owners for per_site_output = true",
-            choices=[columns] if failed[0] and self.query.has_optional_columns else [],
+            choices=[columns] if failed[0] and self.query.can_omit_columns else [],
         )
 
     def describe(self, total: Sums, min_rows: int) -> tuple[str, ...]:

@@ -93,7 +93,7 @@ class Balance(Groupable, Weightable, FactorQuery):
     levels: Mapping[str, tuple[Label, ...]] = field(default_factory=dict, hash=False)
 
     cells: ClassVar[frozenset[str]] = frozenset({"level rows"})
-    has_optional_columns: ClassVar[bool] = True
+    can_omit_columns: ClassVar[bool] = True
     _counts_levels: ClassVar[bool] = False
 
     def __post_init__(self) -> None:

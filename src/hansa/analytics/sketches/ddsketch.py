@@ -88,7 +88,7 @@ class QuantileSketch(Groupable, Weightable):
 
     reveals: ClassVar[Reveals] = "no sums"
     cells: ClassVar[frozenset[str]] = frozenset({"below", "above"})
-    has_optional_columns: ClassVar[bool] = True
+    can_omit_columns: ClassVar[bool] = True
     searches: ClassVar[bool] = True
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 64

@@ -155,7 +155,7 @@ class TableOne(Weightable, FactorQuery):
 
     reveals: ClassVar[Reveals] = "lines"
     cells: ClassVar[frozenset[str]] = frozenset({"level rows", "group rows"})
-    has_optional_columns: ClassVar[bool] = True
+    can_omit_columns: ClassVar[bool] = True
     searches: ClassVar[bool] = True
     _counts_levels: ClassVar[bool] = False
 
