@@ -179,7 +179,7 @@ def _resolve_linked_table(entry: Any, folder: Path) -> Any:
     match entry:
         case str():
             return resolve_source_paths(entry, folder)
-        case {"source": str(source), "options": {**options}}:
+        case {"source": str(source), "options": Mapping() as options}:
             options = resolve_option_paths(source, options, folder)
             return {**entry, "source": resolve_source_paths(source, folder), "options": options}
         case {"source": str(source)}:

@@ -35,7 +35,7 @@ class RowOrigins:
     def of(file: str, numbers: Sequence[int] | npt.NDArray[np.integer]) -> RowOrigins:
         """Build the locations of one file's rows."""
         if isinstance(numbers, range):
-            numbers = np.arange(numbers.start, numbers.stop, numbers.step, _INDEX_DTYPE)
+            numbers = np.arange(numbers.start, numbers.stop, numbers.step, dtype=_INDEX_DTYPE)
         return RowOrigins((file,), np.zeros(len(numbers), _INDEX_DTYPE), np.asarray(numbers, _INDEX_DTYPE))
 
     @staticmethod
