@@ -27,6 +27,7 @@ from hansa.data.codebook import CodebookEntry
 from hansa.data.dataset import Dataset
 from hansa.data.raw import RawData, skips_features
 from hansa.data.readers.cells.typed import take_cells
+from hansa.data.readers.column_source import Column
 from hansa.data.readers.derived import private_cohort
 from hansa.data.readers.derived.cells import restrict_format, to_cells
 from hansa.data.readers.derived.plan_options import apply_plan_options, warn_of_misspelled_drops
@@ -265,16 +266,7 @@ def _extend_recipe(
     """Return the recipe with the study's variables, and the formats of the source's columns that it reads."""
     read_columns = {*study.trace_columns(features), *study.columns}
     inputs = replace(table, columns={name: cells for name, cells in table.columns.items() if name in read_columns})
-    parsed = parse_formatted(inputs, source_options)
-
-    # New rows have the linked variables as columns, so a model must know which of them are dates or durations.
-    for name in (extended.resolve(variable.name) for variable in study.variables if variable.link):
-        parsed.pop(name, None)
-        if extended[name].kind == "date" or extended[name].is_duration:
-            parsed[name] = parse_column(
-                name, replace(table, columns={name: to_cells(extended[name])}), TableOptions("")
-            )
-    detection = record_detection(table, parsed)
+    detection = _record_formats(table, parse_formatted(inputs, source_options), study, extended)
 
     recipe = {key: value for key, value in dataset.recipe.items() if key != "detected"}
 
@@ -285,6 +277,31 @@ def _extend_recipe(
         recipe["reading"] = {**reading, "spelling": spelling} if spelling else reading
 
     return recipe | detection | record_variables(study, features, source_options)
+
+
+def _record_formats(table: RawTable, parsed: dict[str, Column], study: Study, extended: Table) -> dict[str, Any]:
+    """Record the formats of the parsed columns and of the linked variables, which a model reads as columns.
+
+    Such a variable bears the units of the columns that it reads, so that the sites compare them in the run's schema.
+    """
+    stated_units = {fold(name): unit for name, unit in table.layouts[0].units.items()}
+    units = {}
+    for variable in study.variables:
+        if variable.link is None:
+            continue
+
+        name = extended.resolve(variable.name)
+        parsed.pop(name, None)
+        if extended[name].kind == "date" or extended[name].is_duration:
+            cells = replace(table, columns={name: to_cells(extended[name])})
+            parsed[name] = parse_column(name, cells, TableOptions(""))
+
+        with_units = [column for column in map(fold, variable.link.qualified_columns) if column in stated_units]
+        if with_units:
+            units[name] = ", ".join(stated_units[column] for column in with_units)
+
+    layouts = [replace(layout, units={**layout.units, **units}) for layout in table.layouts]
+    return record_detection(replace(table, layouts=layouts), parsed)
 
 
 def _link_to_source(dataset: Dataset, source: Table, train_rows: Array, provenance: Provenance) -> RawData:
