@@ -40,3 +40,42 @@ def test_daily_grid_has_a_whole_risk_table_and_only_large_steps(seed):
         shown = curve[column].dropna().index
         steps = np.diff([(is_counted & (days <= time)).sum() for time in shown], prepend=0)
         assert len(steps) > 1 and ((steps == 0) | (steps >= MIN_ROWS)).all()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_incidences_and_the_curve_of_all_causes_together_show_only_large_steps(seed):
+    rng = np.random.default_rng(seed)
+    days = rng.exponential(100, 600).astype(int).clip(1, 180)
+    cause = rng.choice(3, 600, p=[0.2, 0.55, 0.25]) * (days < 180)
+
+    def list_exact_times(column, **settings):
+        answer = estimate(days, cause, grid=tuple(range(181)), **settings)
+        return np.flatnonzero(np.isfinite(answer.columns[column]) & (np.array(answer.get_texts(column)) == "")).tolist()
+
+    times = list_exact_times("incidence", event_value=1, competing=2)
+    assert times == list_exact_times("incidence", event_value=2, competing=1)
+    assert {0, 180} < set(times) <= set(list_exact_times("survival", event_value=(1, 2)))
+    for value in (1, 2):
+        assert np.diff([((cause == value) & (days <= time)).sum() for time in times]).min() >= MIN_ROWS
+
+
+def test_end_point_survives_a_rare_competing_event_and_does_not_count_it():
+    days = np.concatenate([np.arange(1, 75), np.full(226, 180)])
+    answers = []
+    for competing in (1, 3):
+        cause = 1 * (days < 180) + (days <= competing)
+        answers.append(estimate(days, cause, grid=(0, 180), event_value=1, competing=2))
+
+    np.testing.assert_array_equal(answers[0].values, answers[1].values)
+    assert answers[0].get_texts("incidence") == ["", "~0.24"]
+
+
+def test_recurrent_events_of_one_person_make_no_step():
+    days = np.concatenate([np.full(30, 5), np.arange(11, 41), np.full(30, 50), np.full(60, 60)])
+    patient = np.where((days > 10) & (days < 50), 999, np.arange(150))
+    rows = pd.DataFrame(
+        {"hospital": [f"h{p % 3}" for p in patient], "patient": patient, "days": days, "died": days < 60}
+    )
+
+    answer = ask(Survival("days", tuple(range(61)), "died"), rows, at_nodes=True, person="patient")
+    assert np.isfinite(answer.columns["survival"][5:50]).sum() == 1

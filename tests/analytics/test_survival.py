@@ -210,7 +210,6 @@ def test_time_of_the_plan_matches_a_column_of_float32():
         ({"strata": "arm"}, "strata"),
         ({"report_at": (2, 1)}, "report_at"),
         ({"horizon": 0}, "horizon"),
-        ({"robust": True, "entry": "enrolled"}, "robust"),
     ],
 )
 def test_settings_are_validated(settings, message):

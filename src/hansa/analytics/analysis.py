@@ -58,7 +58,7 @@ from hansa.analytics.rounds.messages import LastAnswer as LastAnswer  # noqa: PL
 from hansa.analytics.rounds.messages import Question as Question  # noqa: PLC0414
 from hansa.analytics.rounds.party import PartyRows, ReleasedVector
 from hansa.analytics.rounds.questions import PreparedQuestion, QuestionReader
-from hansa.analytics.rounds.setup import CHECKER_ROUNDS, DEFAULT_MAX_ABS_SUM, QuerySetup
+from hansa.analytics.rounds.setup import DEFAULT_MAX_ABS_SUM, QuerySetup
 from hansa.analytics.rounds.size import count_derived_terms
 from hansa.analytics.scheduling import programs
 from hansa.analytics.scheduling.parts import list_plain_queries, walk_queries
@@ -215,7 +215,7 @@ class Analysis(Protocol):
     def count_checker_exchanges(self, aggregation: Aggregation[Any, Any]) -> int:
         """Return the number of further exchanges that the output checker may need if all machines have release 0.5.0."""
         setup = self._make_setup(aggregation)
-        return self._count_exchanges_per_round(setup) * CHECKER_ROUNDS if setup.may_leave_out else 0
+        return self._count_exchanges_per_round(setup) * setup.spare_rounds
 
     def _count_exchanges_per_round(self, setup: QuerySetup) -> int:
         if self.is_compound:
@@ -685,7 +685,7 @@ class Analysis(Protocol):
 
     def _count_allowed_rounds(self, setup: QuerySetup) -> int:
         """Return the rounds of the plan's terms, plus those of the output checker."""
-        return (self.terms().rounds or 0) + (CHECKER_ROUNDS if setup.may_leave_out else 0)
+        return (self.terms().rounds or 0) + setup.spare_rounds
 
     def _require_within_agreed_rounds(self, setup: QuerySetup, round: int) -> None:
         """Check that a round is within the agreed number of rounds.

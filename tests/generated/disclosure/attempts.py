@@ -158,6 +158,8 @@ def aim_at_secrets():
         "cox tests",
         Cox(("age", "cd4"), "days", strata="site", contrasts=("age + cd4",), likelihood_ratio_tests=("age",)),
     )
+    yield "patient competes", Survival("days", DAILY, event="ward", event_value="a", competing="c", horizon=700.0)
+    yield "patient as the curve's cluster", Survival("days", DAILY, cluster="rare")
     yield "late entry", Survival("days", COARSE, entry="dose")
     yield "late cox entry", Cox(("cd4",), "days", strata="site", entry="age")
     yield "balance of levels", Balance("hiv", ("ward", "room"), factors=("room",), levels={"ward": ("a", "b", "c")})

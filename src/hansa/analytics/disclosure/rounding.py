@@ -167,8 +167,8 @@ def _find_standard_error(name: str, numbers: Numbers) -> float:
     if name in ("coefficient", "estimate", "low", "high") and "standard_error" in numbers:
         return numbers["standard_error"]
 
-    group = re.sub(r"(survival|low|high)$", "", name)
-    if {f"{group}survival", f"{group}low", f"{group}high"} <= numbers.keys():
+    group = re.sub(r"(survival|incidence|low|high)$", "", name)
+    if {f"{group}at_risk", f"{group}low", f"{group}high"} <= numbers.keys():
         return (numbers[f"{group}high"] - numbers[f"{group}low"]) / _INTERVAL_IN_ERRORS
 
     estimate = re.sub(r"_(low|high)$", "", name)

@@ -2,6 +2,9 @@
 
 The points are taken in the order in which a reader needs them: the last reported time, the times of the risk table, and then
 all others. Each is kept if it is far enough from those that were kept before it.
+
+A cumulative incidence can be subtracted from the curve of all causes, and from that of the competing cause. So its points are
+among those that the former would have, and the rule that chooses them treats both causes alike.
 """
 
 from __future__ import annotations
@@ -15,12 +18,15 @@ import numpy as np
 
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Criteria, Support
-from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.tensor import Array
 from hansa.presentation.risk_table import choose_columns
 
+TRANSITIONS: Final = ("event", "competing event", "censoring", "entry")
+"""What can happen to a row between two times."""
 _MAX_TABLE_TIMES: Final = 13
 """With at most this many times, such as each month of a year, the answer as a whole is the risk table."""
+_DECIMALS: Final = 6
+"""Counts are compared at this precision, because they may be sums of fractions of people."""
 
 
 def list_table_times(times: Sequence[float]) -> list[int]:
@@ -33,49 +39,65 @@ def list_table_times(times: Sequence[float]) -> list[int]:
 @final
 @dataclass(frozen=True)
 class CurvePoints(Support[Table]):
-    """The points of the groups' curves. The finding has two masks: where a curve is omitted, and where its counts are.
+    """The points of the groups' curves. The finding has the masks of a ``curve_checks.Thinning``.
 
     Args:
         times: the reported times.
         n_groups: the number of curves.
-        count: returns, by group and time, the rows at risk, and the people who have had an event, been censored and entered
-            since the time before.
+        count: returns, by group and time, the people at risk, and those with each of ``TRANSITIONS`` since the time before.
+        has_competing: whether the curves are cumulative incidences.
     """
 
     times: Sequence[float]
     n_groups: int
     count: Callable[[Table], Array]
+    has_competing: bool
 
     @property
     def tally_shape(self) -> tuple[int, ...]:
-        return (4, self.n_groups, len(self.times))
+        return (1 + len(TRANSITIONS), self.n_groups, len(self.times))
 
     def tally(self, source: Table) -> Array:
         return self.count(source)
 
     def assess(self, tally: Array, criteria: Criteria) -> Array:
-        min_rows = criteria.min_rows
+        finding = self.pass_all()
+        for group, counts in enumerate(tally.swapaxes(0, 1)):
+            for mask, points in zip(finding, self._choose_points(counts, criteria), strict=True):
+                mask[group, points] = True
+
+        finding[:2] = ~finding[:2]
+        return finding
+
+    def _choose_points(self, counts: Array, criteria: Criteria) -> tuple[list[int], list[int], list[int]]:
+        """Return the points at which one group has an exact estimate, those with counts, and those with a rounded estimate."""
         table_times = list_table_times(self.times)
+        at_risk, events, competing, censored, entered = counts
 
-        is_omitted = ~self.pass_all()
-        for group, counts in enumerate(np.rint(tally).swapaxes(0, 1)):
-            at_risk, events = counts[:2]
-            cumulative = counts[1:].cumsum(axis=1).T
-
+        def thin_curve(points: Sequence[int], *causes: Array) -> list[int]:
             # The end of a flat stretch would tell the time of the next event. That a curve starts at 1 tells nothing.
-            may_be_flat = (np.array(self.times) <= 0) & (cumulative[:, 0] == 0)
+            steps = np.column_stack(causes)
+            may_be_flat = (np.array(self.times) <= 0) & (steps.sum(axis=1).cumsum().round(_DECIMALS) == 0)
             if not criteria.hide_empty_cells:
-                may_be_flat[table_times if find_small_cells(events, min_rows).any() else slice(None)] = True
+                rounded = steps.round(_DECIMALS)
+                has_small_step = ((rounded > 0) & (rounded < criteria.min_rows)).any()
+                may_be_flat[table_times if has_small_step else slice(None)] = True
+            return _keep_apart(points, steps.cumsum(axis=0), may_be_flat, criteria.min_rows)
 
-            candidates = _rank_points(table_times, has_enough_at_risk=at_risk >= min_rows)
-            on_curve = _keep_apart(candidates, cumulative[:, :1], may_be_flat, min_rows)
-            with_counts = _keep_apart(on_curve, cumulative, np.ones(len(events), bool), min_rows)
-            is_omitted[0, group, on_curve] = False
-            is_omitted[1, group, with_counts] = False
-        return is_omitted
+        candidates = _rank_points(table_times, has_enough_at_risk=np.rint(at_risk) >= criteria.min_rows)
+        on_curve = thin_curve(candidates, events + competing)
+        cumulative = np.column_stack([events + competing, censored, entered]).cumsum(axis=0)
+        with_counts = _keep_apart(on_curve, cumulative, np.ones(len(events), bool), criteria.min_rows)
+        if not self.has_competing:
+            return on_curve, with_counts, []
+
+        # A few competing events should not cost the estimates that a paper reports, so those are rounded instead.
+        exact = thin_curve(on_curve, events, competing)
+        wanted = thin_curve([point for point in candidates if point in table_times], events)
+        return exact, sorted({*with_counts} & {*exact}), sorted({*wanted} - {*exact})
 
     def pass_all(self) -> Array:
-        return np.zeros((2, self.n_groups, len(self.times)), bool)
+        return np.zeros((3, self.n_groups, len(self.times)), bool)
 
 
 def _rank_points(table_times: Sequence[int], has_enough_at_risk: Array) -> list[int]:
@@ -100,7 +122,7 @@ def _keep_apart(candidates: Sequence[int], cumulative: Array, may_be_flat: Array
     for point in candidates:
         position = bisect(in_time_order, point)
         neighbours = in_time_order[max(position - 1, 0) : position + 1]
-        gaps = np.vstack([cumulative[point], np.abs(cumulative[neighbours] - cumulative[point])])
+        gaps = np.vstack([cumulative[point], np.abs(cumulative[neighbours] - cumulative[point])]).round(_DECIMALS)
 
         if ((gaps >= min_rows) | ((gaps == 0) & may_be_flat[point])).all():
             kept.append(point)

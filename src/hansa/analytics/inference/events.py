@@ -107,6 +107,28 @@ def normalize_event(owner: str, value: EventValue) -> EventValue:
     return None if value is None else normalize_label(f"{owner}: event_value", value)
 
 
+def normalize_competing(owner: str, competing: EventValue, event_value: EventValue) -> tuple[Label, ...] | None:
+    """Normalize the setting ``competing`` of the query ``owner``, given its normalized ``event_value``.
+
+    Raises:
+        ConfigError: the two do not name different values, or a label is invalid.
+    """
+    if competing is None:
+        return None
+    if competing == () or event_value is None:
+        raise ConfigError(
+            f"{owner}: competing needs at least one value, and event_value must name the event of interest, as in"
+            " event_value = 1 and competing = [2, 3]"
+        )
+
+    labels = normalize_labels(f"{owner}: competing", _to_tuple(competing))
+    event_keys = {fold_category(format_level(label)) for label in _to_tuple(event_value)}
+    for text in map(format_level, labels):
+        if fold_category(text) in event_keys:
+            raise ConfigError(f"{owner}: both event_value and competing name {text!r}; remove it from one of them")
+    return labels
+
+
 def list_event_labels(name: str, value: EventValue) -> list[tuple[str, Label]]:
     """Return the labels of the setting ``event_value``, each with its column."""
     return [] if value is None else [(name, label) for label in _to_tuple(value)]
@@ -118,10 +140,11 @@ def is_coded_as_text(table: Table, name: str) -> bool:
     return not all(re.fullmatch(r"[-+]?\d*\.?\d+(e[-+]?\d+)?", text) for text in categories)
 
 
-def read_events(table: Table, name: str, value: EventValue) -> Array:
+def read_events(table: Table, name: str, value: EventValue, *, competes: bool = False) -> Array:
     """Return 1 for the rows with the event, 0 for the others and NaN where it is missing.
 
-    Numbers are returned unchanged if ``value`` is None, and the caller checks them.
+    Numbers are returned unchanged if ``value`` is None, and the caller checks them. With ``competes``, ``value`` is
+    the setting ``competing``.
 
     Raises:
         DataError: the column's strings do not tell which is the event.
@@ -136,13 +159,15 @@ def read_events(table: Table, name: str, value: EventValue) -> Array:
     folded_labels = {fold_category(label) for label in labels if isinstance(label, str)}
     variants = [text for text in column.categories if text not in labels and fold_category(text) in folded_labels]
     if value is not None:
-        _warn_of_other_spellings(table, name, labels, variants)
+        _warn_of_other_spellings(table, name, labels, variants, competes)
 
     is_event = encode_levels(table, name, [*labels, *variants]) >= 0
     return np.where(column.valid, is_event, np.nan)
 
 
-def _warn_of_other_spellings(table: Table, name: str, labels: Sequence[Label], variants: Sequence[str]) -> None:
+def _warn_of_other_spellings(
+    table: Table, name: str, labels: Sequence[Label], variants: Sequence[str], competes: bool
+) -> None:
     """Tell the data's owner of each spelling that counts as the event although ``event_value`` does not list it.
 
     ``variants`` are categories of their own. Other spellings, such as "Yes" beside "yes", the reader has already merged.
@@ -151,11 +176,11 @@ def _warn_of_other_spellings(table: Table, name: str, labels: Sequence[Label], v
     categories = [text for text in (*labels, *variants) if isinstance(text, str)]
     in_source = [text for category in categories for text in spellings.get(category, (category,))]
 
+    meaning, setting = ("a competing event", "competing") if competes else ("the event", "event_value")
     for text in dict.fromkeys(in_source):
         if text not in labels:
             warnings.warn(
-                f"the column '{name}' holds {text!r}, which counts as the event, though event_value spells it"
-                " differently",
+                f"the column '{name}' holds {text!r}, which counts as {meaning}, though {setting} spells it differently",
                 stacklevel=3,
             )
 

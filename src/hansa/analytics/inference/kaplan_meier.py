@@ -1,11 +1,14 @@
-"""The Kaplan-Meier estimator on a life table, with confidence intervals, the median and the restricted mean.
+"""The Kaplan-Meier and Aalen-Johansen estimators on a life table, with intervals, the median and the restricted mean.
 
 With d_j events among n_j rows at risk at time t_j,
 
     S(t) = prod_{t_j <= t} (1 - d_j / n_j)        Var log S(t) = sum_{t_j <= t} d_j / (n_j (n_j - d_j))
 
-With sampling weights w, Greenwood's variance above is replaced by the infinitesimal jackknife, the sum over the rows of
-(w d log S(t) / dw)^2. The two are equal if all weights are 1.
+With c_j competing events, S has d_j + c_j in place of d_j, and the cumulative incidence of the event is
+
+    F(t) = sum_{t_j <= t} S(t_{j-1}) d_j / n_j
+
+With these, with sampling weights or with clusters, the module ``curve_jackknife`` replaces Greenwood's variance above.
 
 The rows are counted at each time of an axis and in the open intervals between. With k times there are 2k + 1 *bins*: bin
 2j is the open interval before time j, bin 2j + 1 is time j itself, and the last bin is everything after the last time.
@@ -14,7 +17,8 @@ actuarial estimator). The curve is exact if no interval has both such a row and 
 
 References: Kaplan and Meier, "Nonparametric Estimation from Incomplete Observations", Journal of the American
 Statistical Association 53, 1958; Greenwood, "The Natural Duration of Cancer", 1926 (the variance); Brookmeyer and
-Crowley, "A Confidence Interval for the Median Survival Time", Biometrics 38, 1982.
+Crowley, "A Confidence Interval for the Median Survival Time", Biometrics 38, 1982; Aalen and Johansen, "An Empirical
+Transition Matrix for Non-Homogeneous Markov Chains Based on Censored Observations", Scandinavian Journal of Statistics 5, 1978.
 """
 
 from __future__ import annotations
@@ -32,35 +36,35 @@ BEFORE_TIMES: Final = np.s_[..., :-1:2]
 AT_TIMES: Final = np.s_[..., 1::2]
 """The bins of the intervals before the times, and those of the times themselves."""
 
+_ROUNDING_ERROR: Final = 1e-10
+"""A difference of sums of fractional weights is zero if it is below this share of them."""
+
 
 class LifeTable(NamedTuple):
     """Sums of weights per bin, which is the last axis of each array. The one before it is the group.
 
     Args:
-        died, censored, entered: over the rows that have their event, are censored, and enter in each bin.
-        squares: the sums of the squared sampling weights, of the events and then of the censored rows along a new first
-            axis; None if the weights are frequencies.
+        died, censored, competed: over the rows that have their event, are censored, and have a competing event in each bin.
+        entered: over the rows that enter in it.
     """
 
     died: Array
     censored: Array
+    competed: Array
     entered: Array
-    squares: Array | None
 
     def merge_strata(self) -> LifeTable:
-        """Return the table without its axis of strata, which precedes that of the groups."""
-        squares = None if self.squares is None else self.squares.sum(axis=-3)
-        return LifeTable(self.died.sum(axis=-3), self.censored.sum(axis=-3), self.entered.sum(axis=-3), squares)
+        """Return the table with a single stratum. The axis of strata precedes that of the groups."""
+        return LifeTable(*(counts.sum(axis=0, keepdims=True) for counts in self))
 
     def get_stratum(self, index: int) -> LifeTable:
-        """Return the table of one stratum."""
-        squares = None if self.squares is None else self.squares[:, index]
-        return LifeTable(self.died[index], self.censored[index], self.entered[index], squares)
+        """Return the table of one stratum, without that axis."""
+        return LifeTable(*(counts[index] for counts in self))
 
     @property
     def remaining(self) -> Array:
         """The rows that leave in each bin or later, whether they have entered or not."""
-        return sum_from_each_bin(self.died + self.censored)
+        return sum_from_each_bin(self.died + self.censored + self.competed)
 
     @property
     def missed_share(self) -> Array:
@@ -75,13 +79,42 @@ class LifeTable(NamedTuple):
         actuarial = at_start + self.missed_share * (self.entered - self.censored)
 
         # Rows that both enter and have their event within one interval could otherwise outnumber those at risk.
-        return np.maximum(actuarial, self.died)
+        return np.maximum(actuarial, self.died + self.competed)
+
+    @property
+    def survivors(self) -> Array:
+        """The rows at risk in each bin that have no event of either kind in it."""
+        at_risk = self.at_risk
+        survivors = at_risk - self.died - self.competed
+        return np.where(survivors > _ROUNDING_ERROR * at_risk, survivors, 0.0)
+
+    @property
+    def survival(self) -> Array:
+        """The product-limit estimate of having had no event of either kind, at the end of each bin."""
+        return (1 - divide_or_zero(self.died + self.competed, self.at_risk)).cumprod(axis=-1)
+
+    @property
+    def previous_survival(self) -> Array:
+        """The same at the start of each bin."""
+        return np.insert(self.survival[..., :-1], 0, 1.0, axis=-1)
+
+    def estimate_incidence(self, events: Array) -> Array:
+        """Return the cumulative incidence of ``died`` or of ``competed``, at the end of each bin."""
+        increments = self.previous_survival * divide_or_zero(events, self.at_risk)
+        return np.minimum(increments.cumsum(axis=-1), 1.0)
+
+
+class Variances(NamedTuple):
+    """The variances of the curves, shape (groups, times), and of the areas under them as shares of the horizon."""
+
+    of_curves: Array
+    of_areas: Array
 
 
 class Curves(NamedTuple):
     """The estimates and their 95% confidence limits, each of shape (groups, times)."""
 
-    survival: Array
+    estimate: Array
     low: Array
     high: Array
 
@@ -97,18 +130,16 @@ def sum_from_each_bin(counts: Array) -> Array:
     return counts[..., ::-1].cumsum(axis=-1)[..., ::-1]
 
 
-def estimate_curves(table: LifeTable, interval: str) -> Curves:
-    """Return each group's curve at the times of the axis. ``interval`` is the scale of its confidence intervals."""
-    survival = _estimate_survival(table)[AT_TIMES]
-    variance = _accumulate_variance(table, np.ones(table.died.shape))[AT_TIMES]
-    margin = Z * np.sqrt(variance)  # the half-width of the interval of log S
+def add_intervals(estimate: Array, variance: Array, interval: str) -> Curves:
+    """Return probabilities with their confidence limits on the scale ``interval``."""
+    margin = Z * divide_or_zero(np.sqrt(variance), estimate)  # the half-width of the interval of log p
     if interval == "linear":
-        return Curves(survival, low=(survival * (1 - margin)).clip(0, 1), high=(survival * (1 + margin)).clip(0, 1))
+        return Curves(estimate, low=(estimate * (1 - margin)).clip(0, 1), high=(estimate * (1 + margin)).clip(0, 1))
 
-    # The interval is symmetric on the scale of log(-log S).
+    # The interval is symmetric on the scale of log(-log p).
     with np.errstate(divide="ignore", invalid="ignore", over="ignore"):
-        exponent = np.where(survival < 1, np.exp(-margin / np.log(survival)), 1.0)
-        return Curves(survival, low=survival**exponent, high=survival ** (1 / exponent))
+        exponent = np.where(estimate < 1 - _ROUNDING_ERROR, np.exp(-margin / np.log(estimate)), 1.0)
+        return Curves(estimate, low=estimate**exponent, high=estimate ** (1 / exponent))
 
 
 def find_medians(axis: Array, curves: Array, is_hidden: Array) -> Array:
@@ -119,40 +150,22 @@ def find_medians(axis: Array, curves: Array, is_hidden: Array) -> Array:
     return np.where(is_known, axis[first], np.nan)
 
 
-def estimate_restricted_means(table: LifeTable, axis: Array, horizon: float) -> tuple[Array, Array]:
-    """Return the area under each group's curve from 0 to ``horizon``, and its standard error."""
-    edges = np.append(axis, np.inf).clip(0, horizon)
-    areas = np.zeros(table.died.shape)
-    areas[AT_TIMES] = _estimate_survival(table)[AT_TIMES] * np.diff(edges)
+def measure_widths(axis: Array, horizon: float | None) -> Array:
+    """Return the share of the time from 0 to ``horizon`` for which a curve has its value of each bin; zeros for None."""
+    widths = np.zeros(2 * len(axis) + 1)
+    if horizon is not None:
+        widths[AT_TIMES] = np.diff(np.append(axis, np.inf).clip(0, horizon)) / horizon
+    return widths
+
+
+def estimate_greenwood_variances(table: LifeTable, widths: Array) -> Variances:
+    """Return the variances for a table without strata or competing events, given :func:`measure_widths`."""
+    survival = table.survival
+    terms = divide_or_zero(divide_or_zero(table.died, table.at_risk), table.survivors)
 
     # A bin's factor 1 - d / n scales the whole area after it.
-    later_areas = sum_from_each_bin(areas)
-    variance = _accumulate_variance(table, later_areas)[:, -1]
-    return edges[0] + later_areas[:, 0], np.sqrt(variance)
-
-
-def _estimate_survival(table: LifeTable) -> Array:
-    """Return the product-limit estimate at the end of each bin."""
-    return (1 - divide_or_zero(table.died, table.at_risk)).cumprod(axis=-1)
-
-
-def _accumulate_variance(table: LifeTable, factors: Array) -> Array:
-    """Return the variance of the sum of ``factors`` times log(1 - d / n), over the bins up to each."""
-    at_risk = table.at_risk
-    per_event = divide_or_zero(factors, at_risk - table.died)
-    per_row_at_risk = per_event * divide_or_zero(table.died, at_risk)
-    if table.squares is None:
-        return np.asarray((factors * per_row_at_risk).cumsum(axis=-1))
-
-    # The derivative by a row's weight depends only on the bin in which it leaves, and on whether that is an event.
-    died_squares, censored_squares = table.squares
-    derivative = per_row_at_risk.cumsum(axis=-1)
-    from_events = died_squares * (derivative - per_event) ** 2
-    from_censored = censored_squares * (derivative - table.missed_share * per_row_at_risk) ** 2
-
-    later_squares = np.zeros(died_squares.shape)
-    later_squares[..., :-1] = sum_from_each_bin(died_squares + censored_squares)[..., 1:]
-    return np.asarray((from_events + from_censored).cumsum(axis=-1) + later_squares * derivative**2)
+    later_areas = sum_from_each_bin(survival * widths)
+    return Variances((survival**2 * terms.cumsum(axis=-1))[AT_TIMES], (later_areas**2 * terms).sum(axis=-1))
 
 
 def divide_or_zero(numerator: Array, denominator: Array) -> Array:

@@ -7,7 +7,8 @@ With d events at a time, of whose n rows at risk the groups hold the shares p, a
 
 U^T V^- U is chi-squared under equal hazards. This V takes the weights for numbers of rows. With sampling weights it is
 replaced by the sum of the outer products of the rows' weighted contributions to U, which gives the robust score test of
-a Cox model with the groups as covariates and Breslow's method for ties.
+a Cox model with the groups as covariates and Breslow's method for ties. With clusters, the contributions are first added
+up by cluster. A competing event ends a row's time at risk, so the test compares the cause-specific hazards.
 
 References: Mantel, "Evaluation of survival data and two new rank order statistics", Cancer Chemotherapy Reports 50,
 1966; Lin and Wei, "The Robust Inference for the Cox Proportional Hazards Model", Journal of the American Statistical
@@ -20,6 +21,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from hansa.analytics.cluster_robust import sum_by_cluster
 from hansa.analytics.inference import partial_likelihood, risk_sets
 from hansa.analytics.inference.follow_up import FollowUp
 from hansa.analytics.inference.kaplan_meier import LifeTable, divide_or_zero
@@ -38,44 +40,21 @@ class Scores(NamedTuple):
 
 
 def score_life_table(table: LifeTable) -> Scores:
-    """Return the scores of a table of one stratum. The events after the end of its axis count as censored."""
-    died = table.died.copy()
-    died[:, -1] = 0
-    at_risk = table.at_risk
-
-    scores = _score(died.sum(axis=1), died.sum(axis=0), at_risk)
-    if table.squares is None:
-        return scores
-
-    # A row's contribution depends only on its group, the bin in which it leaves, and whether that is an event.
-    shares = divide_or_zero(at_risk, at_risk.sum(axis=0))
-    hazard = divide_or_zero(died.sum(axis=0), at_risk.sum(axis=0))
-    covariance = np.zeros(scores.covariance.shape)
-    for indicator, died_squares, censored_squares in zip(np.eye(len(died)), *table.squares, strict=True):
-        deviation = indicator[:, None] - shares
-        expected = (hazard * deviation).cumsum(axis=1)
-
-        of_event = deviation - expected
-        of_event[:, -1] = -expected[:, -1]
-        of_censored = table.missed_share * hazard * deviation - expected
-        covariance += (of_event * died_squares) @ of_event.T + (of_censored * censored_squares) @ of_censored.T
-
-    return Scores(scores.excess, covariance)
-
-
-def score_strata(table: LifeTable) -> Scores:
-    """Return the scores of a table whose first axis is the stratum."""
-    by_stratum = [score_life_table(table.get_stratum(index)) for index in range(len(table.died))]
+    """Return the scores of a table whose first axis is the stratum. The events after its last time count as censored."""
+    by_stratum = [
+        _score(died.sum(axis=1), died.sum(axis=0), at_risk)
+        for died, at_risk in zip(table.died[..., :-1], table.at_risk[..., :-1], strict=True)
+    ]
     return Scores(*(np.sum(terms, axis=0) for terms in zip(*by_stratum, strict=True)))
 
 
-def score_local_strata(rows: FollowUp, indicators: Array, *, robust: bool) -> Scores:
+def score_local_strata(rows: FollowUp, indicators: Array, clusters: Array | None) -> Scores:
     """Return the scores of the strata within one party, at its exact times.
 
     Args:
         rows: the party's rows.
         indicators: 1 for each row's group and 0 for the others, shape (rows, groups).
-        robust: whether the weights are sampling weights.
+        clusters: each row's cluster for the robust covariance; None for the hypergeometric one.
     """
     n_groups = indicators.shape[1]
     if not rows.died.any():
@@ -88,11 +67,13 @@ def score_local_strata(rows: FollowUp, indicators: Array, *, robust: bool) -> Sc
     sets = partial_likelihood.sum_local_risk_sets(rows_at_risk, no_effect, axis, event_counts=None)
 
     scores = _score(sets.tied[:, 1:].sum(axis=0), sets.weight, sets.at_risk[:, 1:].T)
-    if not robust:
+    if clusters is None:
         return scores
 
     hazards = partial_likelihood.tabulate_hazards(sets, n_groups)
-    return Scores(scores.excess, partial_likelihood.sum_score_products(rows_at_risk, no_effect, hazards))
+    residuals = partial_likelihood.compute_scores(rows_at_risk, no_effect, hazards)
+    by_cluster = sum_by_cluster(residuals, clusters[risk_sets.find_spans(axis, rows).is_at_risk])
+    return Scores(scores.excess, by_cluster.T @ by_cluster)
 
 
 def _score(observed: Array, died: Array, at_risk: Array) -> Scores:

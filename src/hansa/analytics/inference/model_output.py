@@ -59,15 +59,22 @@ def protect(exact: Answer, finding: Finding) -> Answer:
 
 def protect_clusters(answer: Answer) -> Answer:
     """Round the answer of a model whose clusters the plan chooses, since merging i and j adds s_i s_j^T + s_j s_i^T."""
-    rounded = _round_small_p_values(round_answer(drop_exact(answer), CHOSEN_CLUSTERS))
+    rounded = round_for_clusters(drop_exact(answer))
     totals = {name: value for name, value in answer.notes.items() if name in _TOTALS}
     return replace(rounded, notes=rounded.notes | totals, tables={**rounded.tables, _EXACT: get_exact(answer)})
+
+
+def round_for_clusters(answer: Answer) -> Answer:
+    """Round any answer whose variances rest on clusters that the plan chooses."""
+    rounded = _round_small_p_values(round_answer(answer, CHOSEN_CLUSTERS))
+    small = [name for name, value in rounded.notes.items() if name.endswith("p_value") and value < _SMALLEST_P_VALUE]
+    return replace(rounded, notes=rounded.notes | dict.fromkeys(small, 0.0))
 
 
 def round_like(table: Answer, models: Collection[Answer]) -> Answer:
     """Return a table that was computed from the exact fits of some models, rounded if one of their answers is."""
     if any(CHOSEN_CLUSTERS in remark for model in models for remark in model.sentences):
-        return _round_small_p_values(round_answer(table, CHOSEN_CLUSTERS))
+        return round_for_clusters(table)
     return round_answer(table, LAST_DIGITS) if any(map(is_rounded, models)) else table
 
 

@@ -177,12 +177,6 @@ def compute_scores(rows: RowsAtRisk, beta: Array, hazards: Array) -> Array:
     return np.asarray(weights[:, None] * (x * excess[:, :1] - excess[:, 1:]))
 
 
-def sum_score_products(rows: RowsAtRisk, beta: Array, hazards: Array) -> Array:
-    """Return the sum of the outer products of the weighted score residuals, the "meat" of the sandwich estimator."""
-    scores = compute_scores(rows, beta, hazards)
-    return np.asarray(scores.T @ scores)
-
-
 def sum_local_risk_sets(rows: RowsAtRisk, beta: Array, axis: Axis, event_counts: Array | None) -> RiskSets:
     """Return the sums of r z over risk sets whose rows are all at this party; NaN if they have lost their digits.
 

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import final
+from typing import Any, final
 
 import numpy as np
 
 from hansa.analytics.inference import kaplan_meier
-from hansa.analytics.inference.kaplan_meier import AT_TIMES, BEFORE_TIMES, LifeTable
+from hansa.analytics.inference.curve_checks import Thinning
+from hansa.analytics.inference.curve_thinning import list_table_times
+from hansa.analytics.inference.kaplan_meier import AT_TIMES, BEFORE_TIMES, LifeTable, Variances
 from hansa.analytics.query import Answer
 from hansa.core.tensor import Array
 from hansa.presentation.rounded_numbers import MARK
@@ -24,37 +27,43 @@ class CurveReport:
     Args:
         table: the life table, without strata.
         axis: its times.
+        variances: those of the estimates.
+        has_competing: whether the curves are cumulative incidences, and not survival curves.
         interval: the scale of the confidence intervals.
         is_suppressed: where too few rows are at risk, shape (groups, times).
     """
 
     table: LifeTable
     axis: Array
+    variances: Variances
+    has_competing: bool
     interval: str
     is_suppressed: Array
 
     @cached_property
+    def _estimate(self) -> Array:
+        return self.table.estimate_incidence(self.table.died) if self.has_competing else self.table.survival
+
+    @cached_property
     def _curves(self) -> kaplan_meier.Curves:
-        return kaplan_meier.estimate_curves(self.table, self.interval)
+        return kaplan_meier.add_intervals(self._estimate[AT_TIMES], self.variances.of_curves, self.interval)
 
     @cached_property
     def _has_ended(self) -> Array:
-        return np.asarray((self.table.remaining[AT_TIMES] == 0) & (self._curves.survival > 0))
+        return np.asarray((self.table.remaining[AT_TIMES] == 0) & (self.table.survival[AT_TIMES] > 0))
 
     @cached_property
     def _is_hidden(self) -> Array:
         return np.asarray(self.is_suppressed | self._has_ended)
 
-    def list_series(
-        self, listed: Array, is_thinned: Array, has_small_step: Array
-    ) -> tuple[dict[str, Array], list[str]]:
+    def list_series(self, listed: Array, thinning: Thinning) -> tuple[dict[str, Array], list[str]]:
         """Return the answer's columns for all groups, each of shape (groups, listed times), and remarks on their gaps.
 
         Args:
             listed: the indices of the times that get a row.
-            is_thinned: where a curve is omitted, so that its steps have enough events.
-            has_small_step: where the counts of events and censored rows are omitted, so that their steps are large enough.
+            thinning: the output checker's findings on them.
         """
+        is_thinned, has_small_step, _ = thinning
         is_suppressed = self.is_suppressed[:, listed]
         has_ended = self._has_ended[:, listed]
         lacks_at_risk = is_suppressed | is_thinned
@@ -66,12 +75,16 @@ class CurveReport:
 
         series = {
             "at_risk": select(self.table.at_risk[AT_TIMES], lacks_at_risk),
-            "survival": select(self._curves.survival, lacks_curve),
+            "incidence" if self.has_competing else "survival": select(self._curves.estimate, lacks_curve),
             "low": select(self._curves.low, lacks_curve),
             "high": select(self._curves.high, lacks_curve),
             "events": select(self.table.died.cumsum(axis=1)[AT_TIMES], lacks_counts),
             "censored": select(self.table.censored.cumsum(axis=1)[AT_TIMES], lacks_counts),
         }
+        if self.has_competing:
+            series["competing_events"] = select(self.table.competed.cumsum(axis=1)[AT_TIMES], lacks_counts)
+            errors = np.sqrt(self.variances.of_curves) * (self._curves.estimate > 0)
+            series["standard_error"] = select(errors, lacks_curve)
 
         remarks = []
         if is_suppressed.any():
@@ -79,21 +92,38 @@ class CurveReport:
         if has_ended.any():
             remarks.append("A curve ends at its group's last follow-up.")
         if (is_thinned & ~is_suppressed & ~has_ended).any():
-            remarks.append("A curve is shown only at times that are at least min_rows events apart.")
+            events = "events, and as many competing events," if self.has_competing else "events"
+            remarks.append(f"A curve is shown only at times that are at least min_rows {events} apart.")
         if (has_small_step & ~lacks_at_risk).any():
             remarks.append("The counts of events and censored rows are shown only in steps of at least min_rows.")
         return series, remarks
 
-    def fill_risk_table(self, at_risk: Array, listed: Array, table_times: Sequence[int], step: float) -> Array:
+    def fill_gaps(
+        self, series: Mapping[str, Array], listed: Array, thinning: Thinning, step: float
+    ) -> tuple[dict[str, Array], list[str]]:
+        """Put rounded numbers where thinning has removed a time of the risk table. Return their texts by series, and remarks.
+
+        Args:
+            series: the result of :meth:`list_series`, which this method updates.
+            listed, thinning: its arguments.
+            step: the unit of rounding, which is about the weight of ``min_rows`` rows.
+        """
+        remarks = []
+        texts = self._fill_incidence(series, listed, thinning, step)
+        if texts:
+            remarks.append("At other times, an incidence is rounded to about the effect of min_rows events (~).")
+
+        at_risk = series["at_risk"]
+        is_rounded = self._fill_risk_table(at_risk, listed, list_table_times(self.axis[listed].tolist()), step)
+        if is_rounded.any():
+            texts["at_risk"] = np.where(is_rounded, np.char.mod(f"{MARK}%.0f", at_risk), "")
+            remarks.append(f"Where the curve is omitted, a number at risk is rounded to a multiple of {step:g} (~).")
+        return texts, remarks
+
+    def _fill_risk_table(self, at_risk: Array, listed: Array, table_times: Sequence[int], step: float) -> Array:
         """Fill the gaps that thinning has left in the risk table, and return the mask of the numbers that are rounded.
 
         Without censoring, exact numbers at risk would count the events that the curve omits.
-
-        Args:
-            at_risk: the series of :meth:`list_series`, which this method updates.
-            listed: the indices of its times.
-            table_times: the positions of the risk table's times among those.
-            step: the unit of rounding, which is about the weight of ``min_rows`` rows.
         """
         exact = self.table.at_risk[AT_TIMES][:, listed]
         is_gap = np.isnan(at_risk) & ~self.is_suppressed[:, listed] & np.isin(range(len(listed)), table_times)
@@ -103,8 +133,41 @@ class CurveReport:
         at_risk[is_gap] = np.where(is_rounded, np.rint(exact / step) * step, exact)[is_gap]
         return is_rounded
 
+    def _fill_incidence(
+        self, series: Mapping[str, Array], listed: Array, thinning: Thinning, step: float
+    ) -> dict[str, Array]:
+        """Put rounded estimates into the gaps that few competing events have left, and return their texts by series.
+
+        Subtracted from the curve of all causes, an exact estimate would count those events.
+        """
+        events = self.table.died.cumsum(axis=1)[AT_TIMES][:, listed]
+        is_rounded = thinning.may_be_rounded & ~self._is_hidden[:, listed] & (events > 0)
+        if not is_rounded.any():
+            return {}
+
+        texts = {name: np.full(events.shape, "", object) for name in ("incidence", "low", "high")}
+        for group, point in np.argwhere(is_rounded):
+            estimate, low, high = (values[group, listed[point]] for values in self._curves)
+            least_unit = min(step * estimate / events[group, point], 0.5)
+            decimals = -math.floor(math.log10(least_unit))
+            unit = math.ceil(least_unit * 10**decimals) / 10**decimals
+
+            # The curve must not fall.
+            shown = series["incidence"][group]
+            bounds = np.nanmax(shown[:point], initial=0), np.nanmin(shown[point:], initial=1)
+            middle = np.clip(round(estimate / unit) * unit, *bounds)
+
+            # Limits that were rounded on their own would narrow the estimate down, so their distances from it are rounded.
+            below, above = np.ceil(np.array([estimate - low, high - estimate]) / unit) * unit
+            for name, value in zip(texts, np.clip([middle, middle - below, middle + above], 0, 1), strict=True):
+                series[name][group, point] = value = round(value, decimals)
+                texts[name][group, point] = "" if np.isnan(value) else f"{MARK}{value:.{decimals}f}"
+        return texts
+
     def summarize(self, labels: Sequence[str], horizon: float | None, has_few_events: Array) -> Answer:
         """Return each group's size and median and, up to a ``horizon``, its restricted mean.
+
+        An event that not everyone can have has no median time, and the area under its incidence is the time lost to it.
 
         Args:
             labels: the groups.
@@ -113,8 +176,9 @@ class CurveReport:
         """
         # The median's interval holds the times at which the curve's interval includes one half.
         columns = {"rows": self.table.remaining[:, 0]}
-        for name, curves in zip(("median", "median_low", "median_high"), self._curves, strict=True):
-            columns[name] = kaplan_meier.find_medians(self.axis, curves, self._is_hidden)
+        if not self.has_competing:
+            for name, curves in zip(("median", "median_low", "median_high"), self._curves, strict=True):
+                columns[name] = kaplan_meier.find_medians(self.axis, curves, self._is_hidden)
 
         remarks = []
         if np.isnan(list(columns.values())).any():
@@ -122,15 +186,17 @@ class CurveReport:
 
         if horizon is not None:
             is_omitted = self._is_hidden[:, np.searchsorted(self.axis, horizon)] | has_few_events
-            mean, error = np.where(
-                is_omitted, np.nan, kaplan_meier.estimate_restricted_means(self.table, self.axis, horizon)
-            )
-            columns["restricted_mean"] = mean
-            columns["restricted_mean_standard_error"] = error
-            columns["restricted_mean_low"] = mean - kaplan_meier.Z * error
-            columns["restricted_mean_high"] = mean + kaplan_meier.Z * error
+            widths = kaplan_meier.measure_widths(self.axis, horizon)
+            share = self._estimate @ widths if self.has_competing else 1 - (1 - self._estimate) @ widths
+            mean, error = np.where(is_omitted, np.nan, horizon * np.array([share, np.sqrt(self.variances.of_areas)]))
 
-            remarks.append(f"The restricted mean is the area under the curve from 0 to {horizon:g}.")
+            name = "mean_time_lost" if self.has_competing else "restricted_mean"
+            columns[name] = mean
+            columns[f"{name}_standard_error"] = error
+            columns[f"{name}_low"] = mean - kaplan_meier.Z * error
+            columns[f"{name}_high"] = mean + kaplan_meier.Z * error
+
+            remarks.append(f"The {name.replace('_', ' ')} is the area under the curve from 0 to {horizon:g}.")
             if is_omitted.any():
                 remarks.append("It is missing if the curve does not reach that time, or has too few events before it.")
 
@@ -138,39 +204,36 @@ class CurveReport:
 
     def describe_grid(self, *, has_test: bool, has_horizon: bool) -> list[str]:
         """Return the remarks on what a grid has changed."""
-        died, censored, entered, _ = self.table
-        has_events_between = died[BEFORE_TIMES] > 0
+        died, censored, competed, entered = self.table
+        has_events_between = (died + competed)[BEFORE_TIMES] > 0
         has_others_between = (censored + entered)[BEFORE_TIMES] > 0
 
         remarks = []
         if has_events_between.any():
-            effects = ["medians are rounded up to grid times"]
+            effects = [f"{'event times' if self.has_competing else 'medians'} are rounded up to grid times"]
             if has_horizon:
-                effects.append("the restricted means are too large")
+                effects.append(
+                    "the times lost are too small" if self.has_competing else "the restricted means are too large"
+                )
             if has_test:
                 effects.append("the log-rank test ties the events between them")
             remarks.append(f"The grid is coarser than the times: {', '.join(effects)}.")
         if (has_events_between & has_others_between).any():
             rows = "Rows that are censored or enter" if entered.any() else "Rows censored"
+            estimator = "Aalen-Johansen" if self.has_competing else "Kaplan-Meier"
             remarks.append(
                 f"{rows} between grid times count as half at risk (actuarial estimate), so the curve only approximates"
-                " Kaplan-Meier; use a finer grid, or none for the exact times."
+                f" {estimator}; use a finer grid, or none for the exact times."
             )
         if has_test and died[:, -1].any():
             remarks.append("The log-rank test counts events after the end of the grid as censored.")
         return remarks
 
 
-def arrange_columns(prefixes: Sequence[str], series: Mapping[str, Array]) -> dict[str, list[float]]:
+def arrange_columns(prefixes: Sequence[str], series: Mapping[str, Array]) -> dict[str, list[Any]]:
     """Return a column for each group and series, whose name begins with the group's prefix."""
     columns = {}
     for index, prefix in enumerate(prefixes):
         for name, values in series.items():
             columns[f"{prefix}{name}"] = values[index].tolist()
     return columns
-
-
-def mark_rounded(prefixes: Sequence[str], at_risk: Array, is_rounded: Array) -> dict[str, list[str]]:
-    """Return the texts of each group's column of numbers at risk."""
-    texts = np.where(is_rounded, np.char.mod(f"{MARK}%.0f", at_risk), "")
-    return {f"{prefix}at_risk": column.tolist() for prefix, column in zip(prefixes, texts, strict=True)}

@@ -28,7 +28,7 @@ from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
 from hansa.analytics.formulas.special_terms import move_special_terms
 from hansa.analytics.formulas.variables import RANDOM_EFFECT
 from hansa.analytics.inference import events, families, newton
-from hansa.analytics.inference.clustered_model import ALIGNED_CLUSTERS, read_cluster_counts
+from hansa.analytics.inference.cluster_counts import ALIGNED_CLUSTERS, read_cluster_counts
 from hansa.analytics.inference.coefficients import Estimates, estimate_residual_rounding
 from hansa.analytics.inference.design_matrix import flag_weights
 from hansa.analytics.inference.events import EventValue

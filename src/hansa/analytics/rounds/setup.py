@@ -89,6 +89,12 @@ class QuerySetup:
         return self.pools_tallies or (self.checks_outputs and self.study.has_optional_columns)
 
     @property
+    def spare_rounds(self) -> int:
+        """The rounds beyond the plan's terms, for the output checker and for variances that are clustered by default."""
+        may_cluster = hasattr(self.query, "cluster") and not self.has_noise
+        return CHECKER_ROUNDS if self.may_leave_out or may_cluster else 0
+
+    @property
     def compares_sums(self) -> bool:
         """Whether the query's sums may nearly equal those of another query, or those of another of its own columns."""
         has_several_lines = self.query.reveals == "lines" and len(list_named_columns(self.query)) > 1

@@ -14,6 +14,7 @@ _STANDARD_NAMES: Final = (
     (("coefficient", "standard_error"), {"low": "ci_lower", "high": "ci_upper"}),
     (("estimate", "standard_error"), {"low": "ci_lower", "high": "ci_upper"}),
     (("count", "standard_error"), {"low": "ci_lower", "high": "ci_upper"}),
+    (("at_risk", "incidence"), {"low": "ci_lower", "high": "ci_upper"}),
     (("at_risk", "survival"), {"low": "ci_lower", "high": "ci_upper"}),
 )
 """The columns by which a kind of answer is recognized, each with the standard names of its renamed columns.

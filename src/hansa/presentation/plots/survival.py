@@ -1,11 +1,11 @@
-"""Kaplan-Meier curves with confidence bands, above a table of the numbers at risk."""
+"""Kaplan-Meier curves or cumulative incidences with confidence bands, above a table of the numbers at risk."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.number_formats import format_cell, state_p_value
@@ -24,7 +24,6 @@ from hansa.presentation.svg_charts import STYLES, estimate_width, is_plottable, 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-_TITLE: Final = "Kaplan-Meier estimate with 95% confidence band"
 _MAX_REPORTED_TIMES: Final = 12
 """So few times were chosen by the plan, so the table shows all of them that fit."""
 _PLOT_WIDTH: Final = 400
@@ -34,6 +33,20 @@ _MAX_NAME_LENGTH: Final = 28
 _MAX_MARKERS: Final = 25
 
 
+class _Curve(NamedTuple):
+    """A kind of curve: the name of its column, its value at time 0, and its wording."""
+
+    column: str
+    start: float
+    estimator: str
+    y_label: str
+    test: str
+
+
+_SURVIVAL: Final = _Curve("survival", 1.0, "Kaplan-Meier", "Survival probability", "Log-rank")
+_INCIDENCE: Final = _Curve("incidence", 0.0, "Aalen-Johansen", "Cumulative incidence", "Cause-specific log-rank")
+
+
 def plot_survival(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart]:
     """Plot a curve for each group, whose name is the prefix of its columns. The rows are the times."""
     try:
@@ -41,23 +54,29 @@ def plot_survival(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart
     except ValueError:
         return []
 
-    prefixes = [name.removesuffix("survival") for name in answer.names if name.endswith("survival")]
+    kind = _INCIDENCE if any(name.endswith(_INCIDENCE.column) for name in answer.names) else _SURVIVAL
+    title = f"{kind.estimator} estimate with 95% confidence band"
+    prefixes = [name.removesuffix(kind.column) for name in answer.names if name.endswith(kind.column)]
     if not prefixes or not times or not all(map(is_plottable, times)):
-        return [make_empty_chart(_TITLE)]
+        return [make_empty_chart(title)]
 
-    title = _TITLE if len(prefixes) <= STYLES else f"{_TITLE}, first {STYLES} groups"
+    if len(prefixes) > STYLES:
+        title += f", first {STYLES} groups"
     groups = {prefix: make_label(prefix.strip() or "all rows", _MAX_NAME_LENGTH) for prefix in prefixes[:STYLES]}
-    draw = partial(_draw, answer, times, groups, str(settings.get("time", "time")))
+    draw = partial(_draw, answer, kind, times, groups, str(settings.get("time", "time")))
     return [Chart(title, "; ".join(groups.values()), (_PLOT_WIDTH, _PLOT_HEIGHT), draw)]
 
 
-def _draw(answer: AnswerView, times: Sequence[float], groups: Mapping[str, str], x_label: str, axes: Axes) -> None:
+def _draw(
+    answer: AnswerView, kind: _Curve, times: Sequence[float], groups: Mapping[str, str], x_label: str, axes: Axes
+) -> None:
     """Draw the curves and the table. ``groups`` has each group's name by the prefix of its columns."""
-    is_stepped = all(_has_events_only_at_its_times(answer, prefix) for prefix in groups)
+    is_stepped = all(_has_events_only_at_its_times(answer, kind, prefix) for prefix in groups)
     for index, prefix in enumerate(groups):
         style = get_line_style(index)
         curve, low, high = (
-            _trace(times, answer.get_column(prefix + name), is_stepped) for name in ("survival", "low", "high")
+            _trace(times, answer.get_column(prefix + name), is_stepped, kind.start)
+            for name in (kind.column, "low", "high")
         )
         has_markers = not is_stepped and len(curve) <= _MAX_MARKERS
         axes.plot(*zip(*curve, strict=True), marker="o" if has_markers else "", markersize=6, **style)
@@ -65,12 +84,16 @@ def _draw(answer: AnswerView, times: Sequence[float], groups: Mapping[str, str],
 
     if len(groups) > 1:
         draw_legend(axes, list(axes.lines), list(groups.values()))
-    axes.set(ylim=(0, 1), xlabel=make_label(x_label), ylabel="Survival probability")
+
+    # An incidence is often small, so its axis ends a little above the bands, with room for the test.
+    top = min(1.0, 1.15 * axes.dataLim.y1) if kind is _INCIDENCE and axes.dataLim.y1 > 0 else 1.0
+    axes.set(ylim=(0, top), xlabel=make_label(x_label), ylabel=kind.y_label)
     axes.grid(axis="y")
 
     p_value = answer.marked_notes.get("p_value", math.nan)
     if not math.isnan(p_value):
-        axes.annotate(f"Log-rank {state_p_value(p_value)}", (8, 8), xycoords="axes points")
+        height = 8 if kind is _SURVIVAL else _PLOT_HEIGHT - _ROW_HEIGHT
+        axes.annotate(f"{kind.test} {state_p_value(p_value)}", (8, height), xycoords="axes points")
 
     table = [(name, answer.get_column(f"{prefix}at_risk")) for prefix, name in groups.items()]
     note = "" if is_stepped else "Straight lines join the estimates at the reported times."
@@ -109,35 +132,42 @@ def _draw_numbers_at_risk(
         write_below(axes, left, depth + _ROW_HEIGHT + 4, note, color=FAINT)
 
 
-def _has_events_only_at_its_times(answer: AnswerView, prefix: str) -> bool:
+def _has_events_only_at_its_times(answer: AnswerView, kind: _Curve, prefix: str) -> bool:
     """Return whether a curve is constant between the answer's times. Otherwise steps would overstate survival there.
 
-    It is if each fall is that of the new events among the rows at risk at that time: S_j = S_(j-1) (1 - d_j / n_j).
+    It is if each change is that of the new events among the rows at risk at that time, S_(j-1) d_j / n_j.
     """
     if f"{prefix}events" not in answer.names:  # Answers of releases before 0.4.0 do not tell.
         return True
 
-    previous_survival = 1.0
-    previous_events = 0.0
-    for survival, events, at_risk in answer.get_matrix([f"{prefix}survival", f"{prefix}events", f"{prefix}at_risk"]):
-        if math.isnan(survival):
+    lines = answer.get_matrix([prefix + name for name in (kind.column, "events", "at_risk")])
+    all_competing = answer.get_column(f"{prefix}competing_events") if kind is _INCIDENCE else [0.0] * len(lines)
+
+    survival = 1.0
+    previous_estimate, previous_events, previous_competing = kind.start, 0.0, 0.0
+    for (estimate, events, at_risk), competing in zip(lines, all_competing, strict=True):
+        if math.isnan(estimate):
             continue
 
-        hazard = (events - previous_events) / at_risk if at_risk > 0 else 0.0
-        if not math.isclose(survival, previous_survival * (1 - hazard), abs_tol=1e-9):
+        per_event = survival / at_risk if at_risk > 0 else 0.0
+        change = per_event * (events - previous_events)
+        if not math.isclose(abs(estimate - previous_estimate), change, abs_tol=1e-9):
             return False
-        previous_survival = survival
-        previous_events = events
+
+        survival -= change + per_event * (competing - previous_competing)
+        previous_estimate, previous_events, previous_competing = estimate, events, competing
     return True
 
 
-def _trace(times: Sequence[float], values: Sequence[float], is_stepped: bool) -> list[tuple[float, float]]:
-    """Return the corners of a curve that starts at 1 and ends at its last known value. Steps are right-continuous.
+def _trace(
+    times: Sequence[float], values: Sequence[float], is_stepped: bool, start: float
+) -> list[tuple[float, float]]:
+    """Return the corners of a curve from ``start`` to its last known value. Steps are right-continuous.
 
-    >>> _trace([2.0, 3.0], [0.5, math.nan], is_stepped=True)
+    >>> _trace([2.0, 3.0], [0.5, math.nan], is_stepped=True, start=1.0)
     [(0.0, 1.0), (2.0, 1.0), (2.0, 0.5)]
     """
-    points = [(min(0.0, times[0]), 1.0)]
+    points = [(min(0.0, times[0]), start)]
     for time, value in zip(times, values, strict=True):
         if not 0 <= value <= 1:
             continue

@@ -83,6 +83,9 @@ def describe_estimator(query: Settings, variables: Settings) -> str:
 def describe_clusters(query: Settings, answer: AnswerView) -> list[str]:
     """Return the sentence on a model's clusters. Only its answer shows whether people had several rows."""
     is_clustered = any("clusters" in table.notes for _, table in answer.walk())
+    if get_name(query) == "survival" and is_clustered:
+        unit = query.get("cluster") or "person"
+        return [f"The infinitesimal jackknife by {unit} took the place of the variance for independent rows."]
     if get_name(query) not in ("regression", "cox") or not is_clustered:
         return []
 
@@ -159,18 +162,27 @@ def _describe_cox(query: Settings, _: Settings) -> str:
 
 
 def _describe_survival(query: Settings, _: Settings) -> str:
-    variance = "robust variances" if query.get("robust") else "Greenwood's variance"
+    has_competing = query.get("competing") is not None
+    is_robust = query.get("robust") or query.get("cluster") or has_competing
+    variance = "robust variances" if is_robust else "Greenwood's variance"
     features = [f"{query.get('interval', 'linear')} confidence intervals from {variance}"]
     if query.get("entry"):
         features.append(f"delayed entry at {query['entry']}")
     if query.get("horizon"):
-        features.append(f"the restricted mean survival up to {format_setting(query['horizon'])}")
+        area = "mean time lost" if has_competing else "restricted mean survival"
+        features.append(f"the {area} up to {format_setting(query['horizon'])}")
     if query.get("by"):
-        features.append("the log-rank test")
+        features.append("the log-rank test of the cause-specific hazard" if has_competing else "the log-rank test")
     if query.get("by") and query.get("strata"):
         features.append(f"a log-rank test stratified by {format_setting(query['strata'])}")
 
-    phrase = f"Kaplan-Meier estimates for {query.get('event')} over {query.get('time')}"
+    if has_competing:
+        features.insert(
+            0, f"{format_setting(query['competing'])} as competing with {format_setting(query['event_value'])}"
+        )
+
+    estimates = "Aalen-Johansen estimates of cumulative incidence" if has_competing else "Kaplan-Meier estimates"
+    phrase = f"{estimates} for {query.get('event')} over {query.get('time')}"
     if query.get("by"):
         phrase += f" by {query['by']}"
     if query.get("grid"):
