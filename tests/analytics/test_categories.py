@@ -19,6 +19,7 @@ from hansa.analytics import (
     Statistics,
     Survival,
 )
+from hansa.data.raw import skip_features
 from hansa.errors import DataError
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import SITES
@@ -192,3 +193,18 @@ def test_frames_with_different_columns_can_be_queried_but_not_trained_on(options
         ask(Statistics(("bmi",)), data)
     with pytest.raises(DataError, match="differ in columns: bmi"):
         hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), hs.learners.Softmax()), data)
+
+
+@pytest.mark.parametrize("word", ["none", "None", "unknown"])
+def test_a_site_that_has_only_a_placeholder_word_is_told_how_to_keep_it(tmp_path, word):
+    path = tmp_path / "site.csv"
+    path.write_text(f"age,complication\n50,{word}\n60,{word}\n")
+
+    def read(**options):
+        with skip_features():
+            return hs.data.load(path, **options).raw.get_table()["complication"].to_list()
+
+    with pytest.warns(UserWarning, match="encode=complication"):
+        assert read() == [None, None]
+    assert read(encode="complication") == [word, word]
+    assert read(na_values=word) == [None, None]

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from hansa.analytics.inference.cox_people import has_dependent_rows
 from hansa.analytics.inference.follow_up import FollowUp
 from hansa.analytics.inference.kaplan_meier import BEFORE_TIMES, find_bins
 from hansa.core.tensor import Array
@@ -44,15 +45,9 @@ class CurveRows(NamedTuple):
         )
 
     def are_dependent(self, persons: Array | None) -> bool:
-        """Return whether a person is at risk in two rows at once, or again after an event."""
-        if persons is None:
-            return False
-
-        order = np.lexsort((self.follow_up.time, persons[self.mask]))
-        earlier, later = order[:-1], order[1:]
-        is_same_person = np.diff(persons[self.mask][order]) == 0
-        overlaps = self.follow_up.entry[later] < self.follow_up.time[earlier]
-        return bool((is_same_person & (overlaps | (self.outcome[earlier] != CENSORED))).any())
+        """Return whether a person is at risk in two rows at once, or has several events of either kind."""
+        with_any_event = self.follow_up._replace(died=self.outcome != CENSORED)
+        return persons is not None and has_dependent_rows(with_any_event, persons[self.mask])
 
 
 class BinnedRows(NamedTuple):

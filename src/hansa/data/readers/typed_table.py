@@ -25,7 +25,7 @@ from hansa.data.readers.persons import number_persons
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
-from hansa.data.readers.value_format import NUMERIC_MISSING, ValueFormat
+from hansa.data.readers.value_format import BLANKS, NUMERIC_MISSING, ValueFormat
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError
 
@@ -127,6 +127,9 @@ def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableO
         as_categorical = replace(options, encode=(name,))
         return _convert(_read(name, cells, origins, as_categorical), cells)
 
+    if not isinstance(cells, NumberCells) and not column.valid.any():
+        _warn_of_placeholder_words(name, cells, options)
+
     collision = None if options.is_categorical(name) or are_labels(cells) else find_case_collision(column.categories)
     if collision:
         first, second = collision
@@ -137,6 +140,17 @@ def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableO
         )
 
     return _record_spellings(column, cells)
+
+
+def _warn_of_placeholder_words(name: str, cells: Sequence[str], options: TableOptions) -> None:
+    """Warn if a column without values holds a word such as "none", which may be a category at the other sites."""
+    words = NUMERIC_MISSING.intersection(cells) - BLANKS - options.spelling.missing_markers(name)
+    if words:
+        warnings.warn(
+            f"column '{name}' holds only '{min(words)}', which is read as a missing value; if it is a category, set"
+            f" encode={name}, and otherwise add it to na_values",
+            stacklevel=2,
+        )
 
 
 def _record_spellings(column: Column, cells: Sequence[str]) -> Column:
