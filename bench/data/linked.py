@@ -116,5 +116,6 @@ def _run_duckdb(folder: str, scheme: str) -> Any:
     import duckdb
 
     with duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False}) as connection:
+        connection.execute("SET enable_progress_bar = false")
         columns = connection.sql(QUERY.format(folder=folder, scheme=scheme)).fetchnumpy()
     return [np.ma.filled(column.astype(float), np.nan) for column in columns.values()]
