@@ -25,7 +25,8 @@ class Default(NamedTuple):
     Args:
         part: the plan's ``"protocol"``, ``"learner"`` or ``"privacy"``.
         names: the components that get them; empty for any that has the setting.
-        values: the values as TOML would give them. A dotted key, such as ``evaluation.every``, is a nested setting.
+        values: the values as TOML would give them. A dotted key, such as ``evaluation.every``, is a nested setting, in
+            which ``*`` stands for each entry of a table.
         is_private: whether they are only for plans with ``[privacy]``, or only for those without; None for both.
         when: a further condition on the plan's fields, as the earlier rows have left them.
     """
@@ -98,6 +99,9 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             # Boosting, queries and drivers already wait for every site.
             Default("protocol", ("fedavg", "fedsgd", "fedprox", "qfedavg", "scaffold", "fednova"), {"quorum": 0.66}),
             Default("protocol", ("fedavgm", "fedadagrad", "fedadam", "fedyogi"), {"quorum": 0.66}),
+            # Queries, alone or in a study. Statisticians compare a median survival time with R's.
+            Default("protocol", ("analysis",), {"query.median_method": "midpoint"}),
+            Default("protocol", ("analysis",), {"query.analyses.*.median_method": "midpoint"}),
             # Evaluation
             Default("protocol", (), {"evaluation.compare.early_stopping": True}),
             Default("learner", ("boosted_trees", "xgboost", "lightgbm"), {"metrics": [AUTO]}, when=_is_evaluated),
@@ -167,6 +171,9 @@ def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, A
 def _fill(component: Any, path: str, value: Any, given: Any) -> Any:
     """Return a component with a value at a dotted path, unless ``given``, its table or original object, sets that."""
     setting, _, inner_path = path.partition(".")
+    if setting == "*" and isinstance(component, Mapping):
+        return {key: _fill(entry, inner_path, value, (given or {}).get(key)) for key, entry in component.items()}
+
     name = renames_of(type(component)).former(setting)
     field = getattr(component, "__dataclass_fields__", {}).get(name)
     if field is None:
@@ -183,7 +190,9 @@ def _fill(component: Any, path: str, value: Any, given: Any) -> Any:
         is_given = False
 
     if inner_path:
-        return replace(component, **{name: _fill(getattr(component, name), inner_path, value, given_value)})
+        inner = getattr(component, name)
+        filled = _fill(inner, inner_path, value, given_value)
+        return component if filled is inner else replace(component, **{name: filled})
     if is_given:
         return component
 

@@ -37,16 +37,14 @@ analyse <- function(name, estimate, test, times, horizon) {
   at <- summary(curves, times = times, rmean = horizon, extend = TRUE)
   if (is.null(at$pstate)) {
     series <- list(at_risk = at$n.risk, survival = at$surv, low = at$lower, high = at$upper)
-    first <- sapply(seq_along(curves$strata), function(k) with(curves[k], time[surv <= 0.5 + 1e-12][1]))
-    summary <- list(restricted_mean = at$table[, "rmean"], median = first)
+    summary <- list(restricted_mean = at$table[, "rmean"], median = at$table[, "median"])
     if (curves$logse) summary$restricted_mean_standard_error <- at$table[, "se(rmean)"]
     if (name != "plateau") summary[c("median_low", "median_high")] <- list(at$table[, "0.95LCL"], at$table[, "0.95UCL"])
   } else {
     series <- list(incidence = at$pstate[, 2], standard_error = at$std.err[, 2], low = at$lower[, 2], high = at$upper[, 2])
     summary <- list(mean_time_lost = at$table[3:4, "rmean"])
   }
-  list(rows = rows, series = series, summary = summary, tests = eval(test, rows),
-       midpoints = if (name == "plateau") c(quantile(curves, 0.5)$quantile))
+  list(rows = rows, series = series, summary = summary, tests = eval(test, rows))
 }
 """
 LOG_RANK = "c(survdiff(Surv(time, event) ~ arm)$chisq, survdiff(Surv(time, event) ~ arm + strata(site))$chisq)"
@@ -118,7 +116,7 @@ CASES = {
 
 def make_query(case):
     query = Survival("time", event="status", by="arm", event_value=1, strata="site", interval="log-log")
-    return replace(query, report_at=case.times, horizon=case.times[-1], **case.settings)
+    return replace(query, report_at=case.times, horizon=case.times[-1], median_method="midpoint", **case.settings)
 
 
 @pytest.fixture(scope="module")
@@ -150,8 +148,3 @@ def test_curves_and_tests_equal_r(name, from_r):
     if expected["tests"]:
         assert [answer.notes["chi_squared"], answer.notes["stratified chi_squared"]] == pytest.approx(expected["tests"])
     assert "independent" not in str(answer)
-
-
-def test_quantile_of_r_is_the_midpoint_of_a_plateau(from_r):
-    assert from_r["plateau"]["summary"]["median"] == [4, 8]
-    assert from_r["plateau"]["midpoints"] == [4.5, 9]

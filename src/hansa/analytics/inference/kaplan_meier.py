@@ -142,12 +142,18 @@ def add_intervals(estimate: Array, variance: Array, interval: str) -> Curves:
         return Curves(estimate, low=estimate**exponent, high=estimate ** (1 / exponent))
 
 
-def find_medians(axis: Array, curves: Array, is_hidden: Array) -> Array:
-    """Return the first time at which each group's curve is at most one half; NaN if there is none, or it is hidden."""
+def find_medians(axis: Array, curves: Array, is_hidden: Array, method: str) -> Array:
+    """Return the first time at which each group's curve is at most one half; NaN if there is none, or it is hidden.
+
+    With the method ``"midpoint"``, return the mean of that time and the first below one half, if there is one.
+    """
     has_reached = curves <= 0.5 + 1e-12
     first = has_reached.argmax(axis=1)
-    is_known = has_reached.any(axis=1) & ~is_hidden[np.arange(len(curves)), first]
-    return np.where(is_known, axis[first], np.nan)
+    last = np.maximum(first, (curves < 0.5 - 1e-12).argmax(axis=1)) if method == "midpoint" else first
+
+    groups = np.arange(len(curves))
+    is_known = has_reached.any(axis=1) & ~is_hidden[groups, first] & ~is_hidden[groups, last]
+    return np.where(is_known, axis[first] + (axis[last] - axis[first]) / 2, np.nan)
 
 
 def measure_widths(axis: Array, horizon: float | None) -> Array:

@@ -130,6 +130,8 @@ class Survival(Weightable, FactorQuery):
             ``event_value``, and only the remaining values are censored.
         cluster: a column whose rows with one value at one site are dependent, for cluster-robust intervals and tests. By
             default the clusters are the source's persons, unless their rows only split one follow-up into intervals.
+        median_method: for a curve that stays at exactly one half, whether the median is the ``"first"`` time of that
+            plateau, or its ``"midpoint"`` as in R. The defaults of 0.5 take the midpoint.
     """
 
     time: str
@@ -147,6 +149,7 @@ class Survival(Weightable, FactorQuery):
     robust: bool = False
     competing: EventValue = None
     cluster: str | None = None
+    median_method: Literal["first", "midpoint"] = "first"
 
     reveals: ClassVar[Reveals] = "counts"
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "at risk", "level rows"})
@@ -164,6 +167,7 @@ class Survival(Weightable, FactorQuery):
 
         object.__setattr__(self, "groups", normalize_labels("Survival: groups", self.groups))
         object.__setattr__(self, "event_value", events.normalize_event("Survival", self.event_value))
+        validation.choice("Survival.median_method", self.median_method, ("first", "midpoint"))
         object.__setattr__(self, "competing", events.normalize_competing("Survival", self.competing, self.event_value))
         object.__setattr__(self, "strata", normalize_strata("Survival", self.strata))
 
@@ -513,6 +517,7 @@ class Survival(Weightable, FactorQuery):
             variances=_read_variances(total, table, kaplan_meier.measure_widths(axis, self.horizon)),
             has_competing=self._has_competing,
             interval=self.interval,
+            median_method=self.median_method,
             is_suppressed=is_suppressed,
         )
 

@@ -28,6 +28,7 @@ class CurveReport:
         table: the life table, without strata.
         axis: its times.
         variances: those of the estimates.
+        median_method: the query's setting.
         has_competing: whether the curves are cumulative incidences, and not survival curves.
         interval: the scale of the confidence intervals.
         is_suppressed: where too few rows are at risk, shape (groups, times).
@@ -38,6 +39,7 @@ class CurveReport:
     variances: Variances
     has_competing: bool
     interval: str
+    median_method: str
     is_suppressed: Array
 
     @cached_property
@@ -178,7 +180,7 @@ class CurveReport:
         columns = {"rows": self.table.remaining[:, 0]}
         if not self.has_competing:
             for name, curves in zip(("median", "median_low", "median_high"), self._curves, strict=True):
-                columns[name] = kaplan_meier.find_medians(self.axis, curves, self._is_hidden)
+                columns[name] = kaplan_meier.find_medians(self.axis, curves, self._is_hidden, self.median_method)
 
         remarks = []
         if np.isnan(list(columns.values())).any():
