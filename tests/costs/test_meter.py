@@ -22,7 +22,8 @@ def test_allocations_are_counted_even_if_freed():
         for _ in range(count):
             identity(bytearray(5000) if allocate else None)
 
-    with_buffer, without = (measure_per_unit(lambda n, a=a: run(n, a), 1000, 1100).allocations for a in (True, False))
+    # Allocations of other threads count too, so there are enough units to outweigh them.
+    with_buffer, without = (measure_per_unit(lambda n, a=a: run(n, a), 1000, 21000).allocations for a in (True, False))
     assert with_buffer - without == pytest.approx(2, abs=0.1)  # the object and its buffer
 
 
