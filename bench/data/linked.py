@@ -1,7 +1,8 @@
 """data/linked: four variables of 100,000 people from 10 million measurements, against one query in DuckDB.
 
 Hansa's time covers reading both files, the data version and the variables. DuckDB's query scans the measurements once. Each
-side runs with one thread in a process of its own, which gives its peak memory.
+side runs with one thread in a process of its own, which gives its peak memory. The measurements have either the four
+columns that the variables read, or the twenty of OMOP.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
@@ -58,20 +60,20 @@ def measure(size: Size) -> Figures:
         tempfile.TemporaryDirectory() as folder,
         ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as pool,
     ):
-        _write_tables(folder, size.of(PEOPLE, 100))
-        for scheme in ("parquet", "csv"):
+        for shape, scheme in product(("narrow", "wide"), ("parquet", "csv")):
+            pool.submit(_write_tables, folder, scheme, size.of(PEOPLE, 100), shape == "wide").result()
             arguments = (folder, scheme, size.of(3, 1))
             values, seconds, memory = pool.submit(_observe, _run_hansa, *arguments).result()
             expected, duckdb_seconds, duckdb_memory = pool.submit(_observe, _run_duckdb, *arguments).result()
             if not np.allclose(values, expected, rtol=1e-12, equal_nan=True):
                 raise Disagreement("the linked variables differ from DuckDB's")
 
-            figures.append(Figure(f"data/linked/{scheme}", seconds, "s", "DuckDB", duckdb_seconds))
-            figures.append(Figure(f"data/linked/{scheme}/memory", memory, "MB", "DuckDB", duckdb_memory))
+            figures.append(Figure(f"data/linked/{shape}/{scheme}", seconds, "s", "DuckDB", duckdb_seconds))
+            figures.append(Figure(f"data/linked/{shape}/{scheme}/memory", memory, "MB", "DuckDB", duckdb_memory))
     return figures
 
 
-def _write_tables(folder: str, people: int) -> None:
+def _write_tables(folder: str, scheme: str, people: int, is_wide: bool) -> None:
     import pyarrow as pa
     from pyarrow import csv, parquet
 
@@ -88,9 +90,37 @@ def _write_tables(folder: str, people: int) -> None:
         "day": draw_dates(rows),
         "value": random.normal(100, 20, rows).round(1),
     }
+    if is_wide:
+        measurement |= _make_other_columns(measurement, random)
+
+    write = parquet.write_table if scheme == "parquet" else csv.write_csv
     for name, columns in (("person", person), ("measurement", measurement)):
-        parquet.write_table(pa.table(columns), f"{folder}/{name}.parquet")
-        csv.write_csv(pa.table(columns), f"{folder}/{name}.csv")
+        write(pa.table(columns), f"{folder}/{name}.{scheme}")
+
+
+def _make_other_columns(measurement: dict[str, Any], random: np.random.Generator) -> dict[str, Any]:
+    """Return the sixteen further columns of OMOP's measurement table, which no variable reads."""
+    import pyarrow as pa
+
+    kinds = measurement["concept"] % CONCEPTS
+    rows = len(kinds)
+    seconds = random.integers(86_400, size=rows).astype("timedelta64[s]")
+    unused = ("measurement_time", "operator_concept_id", "value_as_concept_id", "visit_detail_id")
+    return {
+        "measurement_id": np.arange(rows),
+        "measurement_datetime": np.asarray(measurement["day"]) + seconds,
+        "measurement_type_concept_id": np.full(rows, 32_856),
+        **dict.fromkeys(unused, pa.nulls(rows, pa.int64())),
+        "unit_concept_id": 8_500 + kinds,
+        "range_low": 60.5 + kinds,
+        "range_high": 120.5 + kinds,
+        "provider_id": random.integers(2_000, size=rows),
+        "visit_occurrence_id": 10 * measurement["person_id"] + random.integers(10, size=rows),
+        "measurement_source_value": pa.array([f"Analyte {kind}, serum" for kind in range(CONCEPTS)]).take(kinds),
+        "measurement_source_concept_id": 40_000_000 + kinds,
+        "unit_source_value": pa.array(["mg/dL", "mmol/L", "%", "U/L"]).take(kinds % 4),
+        "value_source_value": pa.array(measurement["value"]).cast(pa.string()),
+    }
 
 
 def _observe(run: Callable[[str, str], Any], folder: str, scheme: str, repeats: int) -> tuple[Any, float, float]:

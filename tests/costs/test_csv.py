@@ -47,8 +47,8 @@ def test_row_needs_no_python_call_or_object(write_file):
     cost = measure_per_unit(lambda rows: load(sources[rows]), *sources)
 
     # What remains is the work for each block, divided by its rows. One object for each cell of one column would add 1.
-    check_budget(cost.calls, 0.07)
-    check_budget(cost.allocations, 0.42)
+    check_budget(cost.calls, 0.05)
+    check_budget(cost.allocations, 0.3)
 
 
 @pytest.mark.slow

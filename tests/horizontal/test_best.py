@@ -129,6 +129,15 @@ def test_unscaled_feature_triggers_warning() -> None:
         assert note.startswith(warning) and bool(note) == bool(warning)
 
 
+def test_feature_that_the_model_scales_triggers_no_warning(tmp_path) -> None:
+    for site in "abc":
+        (tmp_path / f"{site}.csv").write_text("chol,ill\n" + "".join(f"{200 + row},{row % 2}\n" for row in range(50)))
+    data = hs.plan.DataSpec(f"csv:{tmp_path}/*.csv")
+    plan = hs.Plan(hs.FedAvg(rounds=1), hs.learners.Softmax(), data=data, target="ill", defaults="0.5")
+
+    assert "large values" not in hs.simulate(plan).raise_if_failed().history[0].note
+
+
 def test_run_without_test_rows_reports_it() -> None:
     with pytest.raises(ConfigError, match="no test rows"):
         hs.simulate(hs.Plan(PROTOCOLS["fedavg"](stop=hs.EarlyStopping(patience=2)), STABLE), NO_TEST_DATA)

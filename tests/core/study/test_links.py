@@ -92,6 +92,19 @@ def test_an_index_date_anchors_later_variables():
     ) == {"seen": [10, None, None], "later": ["hb", None, None], "has_hb": [1, None, None], "total": [4, 1, 0]}
 
 
+def test_variables_of_a_table_without_rows_fit_any_type():
+    with pytest.warns(UserWarning, match="has no rows"):
+        derived = derive(
+            {"id": [1], "seen": ["1970-01-11"]},
+            {"id": [], "taken": [], "test": []},
+            day={**WINDOW, "take": "first", "where": "test = 'hb'"},
+            test={**WINDOW, "take": "last", "value": "test", "around": "day"},
+            until="DAY(COALESCE(day, seen))",
+            label="COALESCE(test, 'untested')",
+        )
+    assert derived == {"day": [None], "test": [None], "until": [11], "label": ["untested"]}
+
+
 def test_bounds_include_a_decimal_age():
     near_one = {**WINDOW, "take": "count", "around": 1, "window": [-0.1, 0.1]}
     assert derive({"id": [1]}, {"id": [1] * 3, "taken": [0.9, 1.1, 1.11]}, n=near_one) == {"n": [2]}

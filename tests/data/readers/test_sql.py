@@ -108,6 +108,14 @@ FRAME = pd.DataFrame(
 
 
 @pytest.mark.slow
+def test_linked_table_without_rows_has_its_columns(create):
+    main = hs.data.load(FRAME, person="id", tables={"visits": f"{create(VISITS[0])}&table=visits"})
+
+    with pytest.warns(UserWarning, match="has no rows"):
+        assert main.raw.get_table().linked["visits"].read(None).names == tuple(FRAME)[1:]
+
+
+@pytest.mark.slow
 def test_table_equals_the_data_frame(create, small_batches, monkeypatch):
     url = create(*VISITS)
     expected = hs.data.load(FRAME, target="ill", missing="mean")

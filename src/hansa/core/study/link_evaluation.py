@@ -96,11 +96,14 @@ def find_link_problems(link: Link, table: Table) -> list[str]:
 
 def _compute(name: str, link: Link, table: Table, around: Column | None) -> Column:
     linked = table.linked[link.table]
-    selected = _select_rows(link, linked.read(link.columns))
+    rows = linked.read(link.columns)
+    selected = _select_rows(link, rows)
     value = _evaluate(link.value, selected)
     time = _evaluate(link.time, selected)
-    is_untyped = link.around is not None and not table.absent.isdisjoint(map(table.resolve, link.around.columns))
-    _check_types(name, link, value, time, None if is_untyped else around)
+
+    untyped = table.absent | table.untyped
+    is_untyped = link.around is not None and not untyped.isdisjoint(map(table.resolve, link.around.columns))
+    _check_types(name, link, value, time, None if is_untyped or not len(rows) else around)
 
     persons = linked.require_single_rows() if link.take == "only" else selected.persons
     assert persons is not None
@@ -108,7 +111,9 @@ def _compute(name: str, link: Link, table: Table, around: Column | None) -> Colu
     for column in (value, time):
         if column is not None:
             is_usable &= column.valid
-    events = _Events(np.arange(len(selected)), persons, None if time is None else time.to_float64()).select(is_usable)
+    events = _Events(
+        np.arange(len(selected)), persons, None if time is None else np.asarray(time.values, float)
+    ).select(is_usable)
 
     main_persons = linked.main_persons
     is_defined = main_persons != UNIDENTIFIED
@@ -173,8 +178,8 @@ def _pair_with_main_rows(events: _Events, main_persons: Array, is_defined: Array
 
     for rank in range(counts.max()):
         remains = counts > rank
-        events = events.select(remains[events.persons])
-        events = events._replace(persons=(np.cumsum(remains) - 1)[events.persons])
+        positions = np.where(remains, np.cumsum(remains) - 1, -1).take(events.persons)
+        events = events._replace(persons=positions).select(positions >= 0)
         counts = counts[remains]
         starts = starts[remains]
         yield rows[starts + rank], events
@@ -186,7 +191,7 @@ def _apply_window(link: Link, events: _Events, origins: Array, *, are_dates: boo
     def subtract(events: _Events, *, in_days: bool) -> Array:
         assert events.times is not None
         if in_days:
-            return np.asarray(np.floor(events.times) - np.floor(origins)[events.persons])
+            return np.asarray(np.floor(events.times) - np.floor(origins).take(events.persons))
         return np.asarray(np.round(events.times - origins[events.persons], _DECIMALS))
 
     if link.window is not None:

@@ -53,17 +53,32 @@ def add_variables(variables: Sequence[Definition], table: Table) -> Table:
 
     source = table.take_all()
     readers: dict[str, Callable[[], Column]] = {}
+    untyped = table.untyped
     for variable in variables:
         _require_free_name(variable.name, table)
 
         # A variable sees the table as it is before its own definition.
         earlier = source.with_variables(readers)
+        earlier.untyped = untyped
 
         # A variable that replaces a column takes that column's spelling, so that the table does not have both.
         name = earlier.resolve(variable.name)
         readers[name] = _make_variable_reader(variable, earlier)
+        if _is_untyped(variable, earlier):
+            untyped |= {name}
 
-    return table.with_variables(readers)
+    extended = table.with_variables(readers)
+    extended.untyped = untyped
+    return extended
+
+
+def _is_untyped(variable: Definition, table: Table) -> bool:
+    """Return whether a variable reads only linked tables without rows, which cannot tell dates from numbers or text."""
+    if variable.link:
+        return variable.link.take not in ("count", "exists") and not len(table.linked[variable.link.table].read(()))
+
+    inputs = set(map(table.resolve, variable.expression.columns))
+    return bool(inputs) and inputs <= table.untyped
 
 
 def _make_variable_reader(variable: Definition, table: Table) -> Callable[[], Column]:
@@ -99,8 +114,9 @@ def find_exclusions(criteria: Sequence[Definition], table: Table) -> Array:
 
 
 def _list_derived(definition: Definition, table: Table) -> list[str]:
-    """Return the names by which a definition reads variables, as opposed to the source's columns."""
-    return [name for name in definition.expression.columns if table.resolve(name) in table.variables]
+    """Return the names by which a definition reads typed variables, as opposed to the source's columns."""
+    typed = table.variables - table.untyped
+    return [name for name in definition.expression.columns if table.resolve(name) in typed]
 
 
 def make_column_reader(definition: Definition, kind: str, table: Table) -> Callable[[str], Column]:

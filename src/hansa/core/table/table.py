@@ -135,6 +135,7 @@ class Table:
         "source_key",
         "target",
         "threshold",
+        "untyped",
         "variables",
         "weight",
     )
@@ -182,6 +183,7 @@ class Table:
         self.peers: tuple[Table, ...] = ()
         self.attrition: Attrition | None = None
         self.variables: frozenset[str] = frozenset()
+        self.untyped: frozenset[str] = frozenset()  # the variables that take their values from a table without rows
 
     def __len__(self) -> int:
         return self._size

@@ -18,7 +18,7 @@ from hansa.data.readers.cells.from_pandas import convert_pandas_column, is_panda
 from hansa.data.readers.cells.typed import DictionaryCells, TypedCells
 from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.flattening import flatten_column, flatten_objects
-from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
+from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable, make_empty_table
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError
 
@@ -139,7 +139,7 @@ def _to_table(
 ) -> RawTable:
     """Convert each flat Arrow or pandas column that is not dropped."""
     if not rows:
-        raise DataError(f"{where} has no rows")
+        return make_empty_table(dict(columns), where)
 
     dropped = set(drop)
     max_columns = limits.get_max_columns()

@@ -20,7 +20,7 @@ from hansa.data.readers.cells.arrow_strings import (
     encode_dictionary,
 )
 from hansa.data.readers.cells.byte_strings import to_arrow, view_characters
-from hansa.data.readers.cells.typed import ByteCells, NumberCells, match_cells, to_byte_strings
+from hansa.data.readers.cells.typed import ByteCells, DictionaryCells, NumberCells, match_cells, to_byte_strings
 from hansa.data.readers.column_source import ColumnSource, Floats
 from hansa.data.readers.detection.dates import DAY_FIRST, MONTH_FIRST
 from hansa.data.readers.detection.evidence import ColumnFormat, split_by_file
@@ -36,7 +36,6 @@ _SPELLING: Final = re.compile(
     re.ASCII,
 )
 _MAX_SHAPES: Final = 128
-_MIN_REPEATING_ROWS: Final = 100_000
 _SECONDS_PER_DAY: Final = 86400
 _LAST_SECOND: Final = 253402300799
 """The end of the year 9999, after which the general parser has no dates."""
@@ -61,36 +60,28 @@ def read_dates(source: ColumnSource) -> tuple[Floats, tuple[ColumnFormat, ...]] 
     if value_format.date_format or was_numeric_in_training or isinstance(source.values, NumberCells):
         return None
 
-    strings = to_byte_strings(source.values) if source.may_match(_SPELLING) else None
+    # Dates repeat, so each is parsed once. But several files may each have their own order of day and month.
+    cells = source.values
+    files = split_by_file(source.origins)
+    codes: Array | slice = slice(None)
+    if isinstance(cells, DictionaryCells) and len(files) == 1:
+        cells, codes = cells.distinct, cells.codes
+
+    strings = to_byte_strings(cells) if source.may_match(_SPELLING) else None
     if strings is None:
         return None
 
     days = np.empty(len(strings))
     formats = []
-    for rows in split_by_file(source.origins):
-        distinct, codes = _find_distinct(strings[rows])
-        reading = parse_dates(distinct, source.numeric_markers)
+    for rows in files:
+        reading = parse_dates(strings[rows], source.numeric_markers)
         if reading is None:
             return None
 
-        distinct_days, order = reading
-        days[rows] = distinct_days[codes]
+        days[rows], order = reading
         formats.append(ColumnFormat(dates=order))
 
-    return days, tuple(formats)
-
-
-def _find_distinct(strings: Array) -> tuple[Array, Array | slice]:
-    """Return the byte strings to parse, and each row's index into them. Dates without a time repeat in a long table."""
-    if len(strings) < _MIN_REPEATING_ROWS or np.char.str_len(strings[:100]).max() > len("2024-12-31"):
-        return strings, slice(None)
-
-    import pyarrow as pa
-
-    buffers = [None, pa.py_buffer(np.ascontiguousarray(strings))]
-    encoded = pa.Array.from_buffers(pa.binary(strings.itemsize), len(strings), buffers).dictionary_encode()
-    distinct = np.frombuffer(encoded.dictionary.buffers()[1], strings.dtype, len(encoded.dictionary))
-    return distinct, np.frombuffer(encoded.indices.buffers()[1], np.int32, len(strings))
+    return days[codes], tuple(formats)
 
 
 def parse_dates(strings: Array, missing: frozenset[str]) -> tuple[Floats, str] | None:
@@ -100,10 +91,14 @@ def parse_dates(strings: Array, missing: frozenset[str]) -> tuple[Floats, str] |
     >>> days.tolist(), order
     ([1.5, nan, -1.0], 'day-first')
     """
-    digits = view_characters(strings) - ord("0")  # smaller bytes wrap around
+    characters = view_characters(strings)
+    digits = characters - ord("0")  # smaller bytes wrap around
     digits *= digits < 10
-    shapes = (view_characters(strings) - digits).view(strings.dtype).reshape(-1)
-    distinct_shapes, shape_codes = encode_dictionary(to_arrow(shapes))
+
+    # The shapes borrow the memory of the digits, which is large for a long column of timestamps.
+    shapes = np.subtract(characters, digits, out=digits)
+    distinct_shapes, shape_codes = encode_dictionary(to_arrow(shapes.view(strings.dtype).reshape(-1)))
+    np.subtract(characters, shapes, out=digits)
     if len(distinct_shapes) > _MAX_SHAPES:
         return None
 

@@ -21,12 +21,14 @@ from unicodedata import normalize
 
 import numpy as np
 
+from hansa.core.csv_output import unescape_cell
+from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.readers import limits
 from hansa.data.readers.detection.encoding import Guess, detect_utf16, guess_code_page, is_utf8
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.layout import detect_layout, iter_rows
-from hansa.data.readers.raw_table import FileLayout, RawTable
+from hansa.data.readers.raw_table import FileLayout, RawTable, make_empty_table
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.string_column import StringColumn
 from hansa.data.readers.tokenizing.blocks import IrregularCsv
@@ -73,19 +75,25 @@ class CsvDialect:
 
 
 def read_csv(
-    path: Path, layout: CsvDialect, *, wanted: Collection[str] = (), known_words: Mapping[str, int] | None = None
+    path: Path,
+    layout: CsvDialect,
+    *,
+    wanted: Collection[str] = (),
+    known_words: Mapping[str, int] | None = None,
+    only: Collection[str] = (),
 ) -> RawTable:
     """Read one CSV file, detecting gzip, bzip2, xz or zip compression from its magic bytes.
 
     ``wanted`` lists columns that the header is known to have, which tells it from notes above it. ``known_words`` help to
-    guess a code page; the caller passes the table to :func:`~hansa.data.readers.detection.encoding.warn_of_guess`.
+    guess a code page; the caller passes the table to :func:`~hansa.data.readers.detection.encoding.warn_of_guess`. If ``only`` lists
+    folded names, a large file's other columns are :class:`~hansa.data.readers.cells.typed.SampledCells`.
 
     Raises:
         DataError: the file is empty or not text, exceeds a limit, or has a line with the wrong number of fields.
     """
     limits.apply_field_limit()
     with suppress(IrregularCsv):
-        return _read_large(path, layout, wanted, known_words)
+        return _read_large(path, layout, wanted, known_words, only)
 
     raw = b"".join(iter_line_chunks(path))
     guess = _infer_encoding(raw, path, layout, known_words)
@@ -133,7 +141,11 @@ def _parse_text(
 
 
 def _read_large(
-    path: Path, dialect: CsvDialect, wanted: Collection[str] = (), known_words: Mapping[str, int] | None = None
+    path: Path,
+    dialect: CsvDialect,
+    wanted: Collection[str],
+    known_words: Mapping[str, int] | None,
+    only: Collection[str],
 ) -> RawTable:
     """Read a file's first lines with the reference parser, and then stream all its rows in the same layout.
 
@@ -146,6 +158,8 @@ def _read_large(
     try:
         text = _decode(raw, path, dialect.encoding)
         head, delimiter = _parse_text(text, path, dialect, guess, wanted, _SAMPLE_ROWS)
+        if head.layouts[0].is_empty:
+            raise IrregularCsv
 
         # The streaming reader starts at the first row of data, and takes its width from that row.
         skipped = int(head.origins.number[0]) - 1
@@ -163,7 +177,9 @@ def _read_large(
 
     codec = _choose_codec(raw, dialect.encoding)
     body = CsvBody(path=path, encoding=codec, delimiter=delimiter, skipped=skipped, width=len(first_row))
-    columns, lines = read_body(body, sample)
+    spellings = [{fold(name), fold(unescape_cell(name))} for name in head.columns]
+    unneeded = {column for column, names in enumerate(spellings) if only and names.isdisjoint(only)}
+    columns, lines = read_body(body, sample, unneeded)
     _require_same_rows(head, columns, lines)
 
     origins = RowOrigins.of(head.origins.files[0], lines)
@@ -236,7 +252,7 @@ def _transpose_rows(
 
     first_row = next(rows, None)
     if first_row is None:
-        raise DataError(f"{path} has no rows")
+        return make_empty_table(names, str(path))
 
     # R writes row names as a first column without a header.
     _, first_fields = first_row

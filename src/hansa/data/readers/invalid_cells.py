@@ -21,7 +21,7 @@ from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.raw import skips_features
 from hansa.data.readers import categorical_columns, column_types
-from hansa.data.readers.cells.typed import DateCells, DurationCells, NumberCells, are_labels
+from hansa.data.readers.cells.typed import DateCells, DurationCells, NumberCells, are_labels, count_cells, match_cells
 from hansa.data.readers.detection.durations import may_be_ratio, parse_hours
 from hansa.data.readers.detection.majority import read_by_majority
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
@@ -96,7 +96,7 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
 
     # The checks work on the distinct texts. Markers always mean a missing value, and placeholders only among numbers.
     markers = value_format.missing_markers(name, cells)
-    counts = Counter(cells)
+    counts = count_cells(cells)
     texts = counts.keys() - markers
     candidates = {text: counts[text] for text in texts - value_format.placeholders}
     numbers = {} if is_categorical else _read_numbers(name, candidates, options, has_classes)
@@ -123,7 +123,8 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
         if accepts_missing:
             valid |= markers | value_format.placeholders
 
-    return np.fromiter((text not in valid for text in cells), bool, len(cells))
+    invalid = frozenset(counts.keys() - valid)
+    return match_cells(cells, invalid) if invalid else np.zeros(len(cells), bool)
 
 
 def _select_valid_categories(

@@ -8,17 +8,18 @@ identifier are one person, and so are all rows without an identifier.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.tensor import Array
-from hansa.data.readers.cells.typed import DictionaryCells
+from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
 from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
-from hansa.data.readers.value_format import NUMERIC_MISSING
+from hansa.data.readers.value_format import MISSING, NUMERIC_MISSING
 from hansa.data.row_hash import hash_names
 from hansa.errors import DataError
 
@@ -32,9 +33,12 @@ def number_persons(table: RawTable, options: TableOptions) -> Array:
     Raises:
         DataError: no row has an identifier.
     """
-    cells = DictionaryCells.encode(table.columns[options.person])
+    column = table.columns[options.person]
     markers = list_markers(options)
+    if _are_distinct_integers(column, markers):
+        return UNIDENTIFIED + 1 + np.arange(len(column), dtype=np.int64)
 
+    cells = DictionaryCells.encode(column)
     number_by_identifier: dict[str, int] = {}
     numbers = []
     for text in cells.distinct:
@@ -47,6 +51,15 @@ def number_persons(table: RawTable, options: TableOptions) -> Array:
     if numbers and not number_by_identifier:
         raise DataError(f"column '{options.person}' for person is empty in every row; name the column of identifiers")
     return np.array(numbers, np.int64)[cells.codes]
+
+
+def _are_distinct_integers(cells: Sequence[str], markers: frozenset[str]) -> bool:
+    """Return whether each row has a whole number of its own, so that no identifier needs to be spelled out."""
+    if not isinstance(cells, NumberCells) or any(map(str.isdigit, "".join(markers - MISSING))):
+        return False
+
+    numbers = np.sort(cells.to_float64())
+    return bool(np.isfinite(numbers).all() and (numbers == np.floor(numbers)).all() and np.diff(numbers).all())
 
 
 def hash_persons(table: RawTable, options: TableOptions) -> Array:

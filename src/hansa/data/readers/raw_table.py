@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import final
+from typing import Final, final
 
 from hansa.core.table.spelling import fold
 from hansa.data.raw import skips_features
@@ -15,6 +17,7 @@ from hansa.errors import DataError
 
 INDEX_COLUMN = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
 """The column names under which pandas and R export a table's index."""
+_LINKED_COLUMNS: Final[ContextVar[tuple[str, ...] | None]] = ContextVar("linked columns", default=None)
 
 
 @final
@@ -32,6 +35,7 @@ class FileLayout:
         encoding_doubt: the warning that a guessed code page calls for, without the file's name; otherwise empty.
         is_screened: whether the rows were screened for DP, so that one row must not change how others are read.
         absent_columns: the folded names of the plan's optional columns that the file lacks, and that were added empty.
+        is_empty: whether the file has only a header; see :func:`make_empty_table`.
     """
 
     delimiter: str = ""
@@ -43,6 +47,7 @@ class FileLayout:
     is_screened: bool = False
     encoding_doubt: str = field(default="", kw_only=True)
     absent_columns: frozenset[str] = field(default=frozenset(), kw_only=True)
+    is_empty: bool = field(default=False, kw_only=True)
 
 
 @final
@@ -76,6 +81,36 @@ class RawTable:
 
         keys = frozenset.intersection(*by_file)
         return frozenset(name for name in self.columns if fold(name) in keys)
+
+
+@contextmanager
+def read_as_linked(columns: Iterable[str]) -> Iterator[None]:
+    """Tell the readers that a table may lack rows, and that only these columns need their cells; all if none is named.
+
+    The names may come from a plan. So they are not among the options, by which a reader chooses a header or a pandas index.
+    """
+    token = _LINKED_COLUMNS.set(tuple(sorted(set(map(fold, columns)))))
+    try:
+        yield
+    finally:
+        _LINKED_COLUMNS.reset(token)
+
+
+def get_linked_columns() -> tuple[str, ...] | None:
+    """Return the folded names that were passed to :func:`read_as_linked`; None outside that context."""
+    return _LINKED_COLUMNS.get()
+
+
+def make_empty_table(names: Iterable[str], where: str) -> RawTable:
+    """Return a linked table that has only a header. The parsers need a row, so it gets a blank one, which is nobody's.
+
+    Raises:
+        DataError: the table is not a linked one, or has no header either.
+    """
+    columns = {} if get_linked_columns() is None else {name: [""] for name in names}
+    if not columns:
+        raise DataError(f"{where} has no rows")
+    return RawTable(columns, RowOrigins.of(f"{where}, row", [0]), (where,), (FileLayout(is_empty=True),))
 
 
 def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:

@@ -25,7 +25,7 @@ import numpy.typing as npt
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.raw import skips_features
-from hansa.data.readers.cells.typed import DateCells, NumberCells, are_labels, blank_cells, take_cells
+from hansa.data.readers.cells.typed import DateCells, NumberCells, are_labels, blank_cells, count_cells, take_cells
 from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.invalid_cells import (
     Mask,
@@ -212,8 +212,9 @@ def _are_ordinary_values(name: str, cells: Sequence[str], options: TableOptions)
 
 def _holds_mostly_long_integers(cells: Sequence[str]) -> bool:
     """Return whether most cells that are not empty are integers that float64 may round."""
-    long_integers = sum(len(text) > 15 and text.lstrip("-").isdecimal() for text in cells)
-    nonempty = sum(map(bool, cells))
+    counts = count_cells(cells)
+    long_integers = sum(count for text, count in counts.items() if len(text) > 15 and text.lstrip("-").isdecimal())
+    nonempty = len(cells) - counts.get("", 0)
     return 2 * long_integers > nonempty
 
 

@@ -219,8 +219,14 @@ def _convert(column: column_source.Column, cells: Sequence[str]) -> Column:
         distinct = Column.from_strings(encoded.distinct, valid[encoded.first_rows])
         return Column("string", distinct.values[encoded.codes], valid, distinct.categories, order=encoded.order)
 
+    if column.is_date:
+        return Column("date", column.numbers, valid)
     if column.is_duration:
         return replace(Column.from_numbers(column.numbers, "real"), is_duration=True)
+
+    head = column.numbers[:_SAMPLE_ROWS]
+    if (np.floor(head) < head).any():
+        return Column("real", column.numbers, valid)
 
     if _exceeds_float64(column):
         if isinstance(cells, NumberCells) and cells.values.dtype == np.int64:
@@ -231,4 +237,4 @@ def _convert(column: column_source.Column, cells: Sequence[str]) -> Column:
         except (ValueError, OverflowError):
             return Column.from_numbers(column.numbers, "real")
 
-    return Column.from_numbers(column.numbers, "date" if column.is_date else None)
+    return Column.from_numbers(column.numbers)

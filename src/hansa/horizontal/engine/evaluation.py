@@ -20,6 +20,7 @@ from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.held_out import HeldOut
 from hansa.core.learner import BatchLearner, Learner, get_full_model, get_learner_note, has_local_statistics
 from hansa.core.learner.script_reports import PREFIX, RECEIVED, UNCOUNTED, RunsScripts, do_frozen_weights_differ
+from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.patterns.progress import SPREAD_SUFFIXES, attach_codes, drop_hidden_spread, pack_sums
@@ -474,7 +475,7 @@ def _update_best(
 def _collect_warnings(learner: Learner, data: Shard, params: Params) -> dict[str, str]:
     """Return warnings for the run's owner before training starts, by topic."""
     warnings = {"training": get_learner_note(learner, params, data.test)}
-    column = _find_unscaled_column(learner, data)
+    column = _find_unscaled_column(learner, data, params)
     if column:
         warnings["data"] = (
             f"{column} has large values, with which training by gradients may learn nothing;"
@@ -484,7 +485,7 @@ def _collect_warnings(learner: Learner, data: Shard, params: Params) -> dict[str
     return {topic: text for topic, text in warnings.items() if text}
 
 
-def _find_unscaled_column(learner: Learner, data: Shard) -> str:
+def _find_unscaled_column(learner: Learner, data: Shard, params: Params) -> str:
     """Return the name of the largest tabular feature if it is too large for gradient descent, else ``""``."""
     if isinstance(data.test, LocalData):
         return ""
@@ -492,6 +493,9 @@ def _find_unscaled_column(learner: Learner, data: Shard) -> str:
     x = data.test.subset(np.arange(min(len(data.test), 1000))).x
     if not len(x) or x.ndim != 2 or x.dtype.kind != "f" or not isinstance(learner, BatchLearner):  # trees need no scale
         return ""
+
+    if params.layout.scaling:  # the model standardizes its own inputs
+        x = Scaling.of(params).apply(x, x.dtype)
 
     sizes = np.abs(x).mean(axis=0)
     column = int(sizes.argmax())

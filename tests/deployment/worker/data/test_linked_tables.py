@@ -40,6 +40,8 @@ def bind(folder, labs=LABS, suffix="csv", people=(1, 2), **entry):
             frame.to_sql("labs", database, index=False, if_exists="replace")
     elif suffix == "csv":
         frame.to_csv(file, index=False)
+    elif suffix == "xlsx":
+        frame.to_excel(file, index=False)
     else:
         frame.to_parquet(file)
 
@@ -121,6 +123,24 @@ def test_hidden_columns_are_neither_read_nor_published(tmp_path, suffix, entry):
     for name in ("secret", "ID"):
         with pytest.raises(DataError, match="does not offer"):
             derive(binding, {**MEAN, "value": name})
+
+
+@pytest.mark.parametrize("suffix", ["csv", "parquet", "sqlite", "xlsx"])
+@pytest.mark.parametrize("entry", [{"options": {"drop": "secret"}}, {"columns": {"crp": "crp * 10"}}])
+@pytest.mark.filterwarnings("ignore:.*has no rows")
+def test_a_table_may_have_only_a_header(tmp_path, suffix, entry):
+    binding = bind(tmp_path, pd.DataFrame(LABS)[:0], suffix, **entry)
+
+    with pytest.warns(UserWarning, match="'labs' has no rows"):
+        assert derive(binding, COUNT) == derive(binding, COUNT, "example") == [0, 0]
+    assert derive(binding, MEAN) == derive(binding, {"table": "labs", "value": "crp"}) == [None, None]
+    with pytest.raises(DataError, match="does not offer"):
+        derive(binding, {**MEAN, "value": "secret"})
+
+
+def test_one_of_several_files_may_have_only_a_header(tmp_path):
+    (tmp_path / "labs-2019.csv").write_text("id,crp,secret\n")
+    assert derive(bind(tmp_path, source="labs*.csv"), MEAN) == [1.5, 5]
 
 
 def test_a_plan_cannot_name_a_pandas_index(tmp_path):

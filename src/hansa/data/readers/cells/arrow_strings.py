@@ -34,7 +34,7 @@ def concatenate_strings(parts: list[ArrowStrings]) -> ArrowStrings:
     """Return the strings of one or more arrays as a single array."""
     import pyarrow as pa
 
-    return pa.concat_arrays(parts)
+    return parts[0] if len(parts) == 1 else pa.concat_arrays(parts)
 
 
 def view_buffers(texts: ArrowStrings) -> tuple[Array, Array]:
@@ -81,5 +81,11 @@ def parse_floats(texts: ArrowStrings, mask: Array) -> Array:
     _, offsets, octets = texts.buffers()
     validity = pa.py_buffer(np.packbits(mask, bitorder="little"))
     masked = pa.LargeStringArray.from_buffers(len(texts), offsets[8 * texts.offset :], octets, validity)
-    parsed = compute("cast", masked, "float64")
-    return np.where(mask, np.frombuffer(parsed.buffers()[1], np.float64, len(texts)), np.nan)
+
+    # Integers are parsed in half the time, and float64 holds those of 15 digits exactly.
+    characters, _ = view_buffers(texts)
+    are_digits = characters.min(initial=255) >= ord("0") and characters.max(initial=0) <= ord("9")
+    dtype = "int64" if are_digits and measure_longest(texts) <= 15 else "float64"
+
+    parsed = compute("cast", masked, dtype)
+    return np.where(mask, np.frombuffer(parsed.buffers()[1], dtype, len(texts)), np.nan)

@@ -71,6 +71,12 @@ def to_arrow(strings: Array) -> ArrowStrings:
 
 def from_arrow(texts: ArrowStrings) -> Array:
     """Invert :func:`to_arrow`."""
-    size = round_up_to_words(measure_longest(texts))
+    longest = measure_longest(texts)
+    size = round_up_to_words(longest)
+
+    octets, offsets = view_buffers(texts)
+    if longest and offsets[-1] - offsets[0] == longest * len(texts):  # all have one length, as dates do
+        return octets[offsets[0] : offsets[-1]].view(f"S{longest}").astype(f"S{size}")
+
     octets, _ = view_buffers(compute("ascii_rpad", texts, size, "\0"))  # this kernel counts bytes, not characters
     return np.frombuffer(octets, f"S{size}", len(texts))

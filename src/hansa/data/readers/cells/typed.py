@@ -10,6 +10,7 @@ That text can differ from the printed value, as ``007`` does from 7. A column ma
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -152,19 +153,27 @@ class DateCells(TypedCells):
     ([1.5, nan], ['1970-01-02 12:00:00', ''])
 
     Args:
-        values: ``datetime64`` of any unit, in UTC if the source has a time zone, shape (n,).
+        values: ``datetime64`` of any unit, in UTC if the source has a time zone, shape (n,). Whole days may instead
+            be given as :meth:`to_days` returns them, which spares a long column its conversion.
         read_text: returns the cells' text, if it differs from that of ``values``, as it does with a time zone.
     """
 
-    __slots__ = ("_read_text", "_text", "values")
+    __slots__ = ("_read_text", "_stored", "_text")
 
     def __init__(self, values: Array, read_text: Callable[[], Sequence[str]] | None = None) -> None:
-        self.values = values
+        self._stored = values
         self._read_text = read_text
         self._text: Sequence[str] | None = None
 
     def __len__(self) -> int:
-        return len(self.values)
+        return len(self._stored)
+
+    @property
+    def values(self) -> Array:
+        """The cells as ``datetime64``."""
+        if self._stored.dtype.kind == "f":
+            self._stored = self._stored.astype("datetime64[D]")
+        return self._stored
 
     @property
     def has_source_text(self) -> bool:
@@ -172,11 +181,9 @@ class DateCells(TypedCells):
         return self._read_text is not None or self._text is not None
 
     def to_days(self) -> Array:
-        """Return float64 days since 1970-01-01, with NaN for missing values."""
-        if self.values.dtype == "datetime64[D]":
-            days = self.values.view(np.int64).astype(np.float64)
-            days[np.isnat(self.values)] = np.nan
-            return days
+        """Return float64 days since 1970-01-01, with NaN for missing values. Do not modify the result."""
+        if self._stored.dtype.kind == "f":
+            return self._stored
 
         # The same operations as for a date in text, so that both give the same bits.
         microseconds = self.values.astype("datetime64[us]").view(np.int64)
@@ -190,8 +197,10 @@ class DateCells(TypedCells):
         if self._text is not None:
             return self._text[rows]
 
-        values = self.values[rows]
-        if values.dtype != "datetime64[D]":
+        values = self._stored[rows]
+        if values.dtype.kind == "f":
+            values = values.astype("datetime64[D]")
+        elif values.dtype != "datetime64[D]":
             values = values.astype("datetime64[us]")
 
         # Formatting is slow, and dates repeat.
@@ -299,7 +308,7 @@ class DictionaryCells(TypedCells):
         # Find the entries that occur, in the order of their first rows. An unused entry sorts last.
         num_rows = len(codes)
         first_rows = np.full(len(dictionary), num_rows)
-        head = codes[:_HEAD_ROWS]
+        head = codes[: max(_HEAD_ROWS, len(codes) // 64)]
         np.minimum.at(first_rows, head, np.arange(len(head)))
         is_unseen = first_rows == num_rows
         if is_unseen.any():
@@ -317,7 +326,7 @@ class DictionaryCells(TypedCells):
         # A string's first row is that of the first of its entries.
         _, first_entries = np.unique(recode[used], return_index=True)
         return DictionaryCells(
-            list(code_by_text), recode.take(codes), first_rows[used[first_entries]], order, is_typed=is_typed
+            list(code_by_text), recode[codes], first_rows[used[first_entries]], order, is_typed=is_typed
         )
 
     @staticmethod
@@ -341,6 +350,39 @@ class DictionaryCells(TypedCells):
 
     def _to_text(self, rows: slice) -> Sequence[str]:
         return list(map(self.distinct.__getitem__, self.codes[rows].tolist()))
+
+
+class SkippedCellNeeded(Exception):
+    """The file must be read again with all its columns, for example to tell whether its last row holds totals."""
+
+
+@final
+class SampledCells(TypedCells):
+    """The first cells and the last ones of a CSV column that nobody reads. They suffice to see that a file is tidy."""
+
+    def __init__(self, head: Sequence[str], tail: Sequence[str], size: int) -> None:
+        self._head = head
+        self._tail = tail
+        self._size = size
+
+    def __len__(self) -> int:
+        return self._size
+
+    def _to_text(self, rows: slice) -> Sequence[str]:
+        start, stop, _ = rows.indices(self._size)
+        tail_start = self._size - len(self._tail)
+        if stop <= len(self._head):
+            return self._head[start:stop]
+        if start >= tail_start:
+            return self._tail[start - tail_start : stop - tail_start]
+        raise SkippedCellNeeded
+
+    def pad(self) -> DictionaryCells:
+        """Return the column with blanks after its first cells, which may settle the format of another column."""
+        head = DictionaryCells.encode([*self._head, ""][: self._size])
+        codes = np.full(self._size, head.codes[-1])
+        codes[: len(head)] = head.codes
+        return DictionaryCells(head.distinct, codes, head.first_rows)
 
 
 def are_labels(cells: Sequence[str]) -> TypeGuard[DictionaryCells]:
@@ -421,6 +463,14 @@ def _to_utc(moment: object) -> object:
     if offset is None:
         return moment
     return moment.replace(tzinfo=None) - offset
+
+
+def count_cells(cells: Sequence[str]) -> dict[str, int]:
+    """Return the number of rows of each distinct cell, in the order of their first rows."""
+    if isinstance(cells, DictionaryCells | ByteCells):
+        encoded = DictionaryCells.encode(cells)
+        return dict(zip(encoded.distinct, np.bincount(encoded.codes).tolist(), strict=True))
+    return Counter(cells)
 
 
 def match_cells(cells: Sequence[str], texts: frozenset[str]) -> Mask:

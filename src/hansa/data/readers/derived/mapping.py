@@ -164,14 +164,14 @@ def map_file(table: RawTable, options: TableOptions) -> MappedFile:
             prefix = f"{table.files[0]}: the mapping of '{column.name}'"
             if column.recoded:
                 unmapped[column.name] = count_unlisted(column, read_input)
-            else:
+            elif not table.layouts[0].is_empty:
                 problems += [f"{prefix}: {problem}" for problem in find_problems(column.expression, read_input)]
         elif column.name in identifiers:
             columns[column.name] = _keep_as_text(table, source, file_options)
         else:
             columns[column.name] = to_cells(typed_table[source])
 
-    layout = FileLayout(units=_find_units(screened, file_options, options.columns))
+    layout = FileLayout(units=_find_units(screened, file_options, options.columns), is_empty=table.layouts[0].is_empty)
     mapped = replace(table, columns=columns, layouts=(layout,) * len(table.files))
     return MappedFile(mapped, {name: counts for name, counts in unmapped.items() if counts}, problems, unused)
 

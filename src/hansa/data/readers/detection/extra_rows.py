@@ -14,7 +14,7 @@ from typing import Final
 
 import numpy as np
 
-from hansa.data.readers.cells.typed import NumberCells, match_cells, take_cells
+from hansa.data.readers.cells.typed import NumberCells, SampledCells, match_cells, take_cells
 from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.detection.footers import (
     TOTAL_LABEL,
@@ -124,7 +124,8 @@ def _find_repeated_headers(names: Sequence[str], cells: Sequence[Sequence[str]],
         return set()
 
     # Search one column for its own name, and then compare the other columns only in those rows.
-    probe = numeric[-1] if numeric else len(names) - 1
+    complete = [index for index in (*range(len(names)), *numeric) if not isinstance(cells[index], SampledCells)]
+    probe = complete[-1] if complete else 0
     spellings = frozenset((names[probe], names[probe].upper(), names[probe].lower()))
     candidates: list[int] = np.flatnonzero(match_cells(cells[probe], spellings)).tolist()
     for name, column in zip(names, cells, strict=True):

@@ -20,7 +20,7 @@ from hansa.data.readers import limits
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.cells.typed import TypedCells, format_duration, to_duration
 from hansa.data.readers.earlier_recipes import is_unitless, warn_of_seconds
-from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.raw_table import RawTable, make_empty_table
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, MissingExtra
@@ -75,7 +75,7 @@ def build_table(
     if duplicates:
         raise DataError(f"{where} has two columns named '{duplicates[0]}'; rename one")
     if not len(origins) or not names:
-        raise DataError(f"{where} has no rows")
+        return make_empty_table(names, where)
 
     arrays = []
     typed_columns = {}

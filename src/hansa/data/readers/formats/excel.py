@@ -20,7 +20,7 @@ from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.layout import find_header
 from hansa.data.readers.formats.columns import build_table, format_cell, import_library
 from hansa.data.readers.formats.workbook_limits import check_workbook_size
-from hansa.data.readers.raw_table import FileLayout, RawTable
+from hansa.data.readers.raw_table import FileLayout, RawTable, make_empty_table
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
@@ -48,7 +48,7 @@ def read_excel(
     start = 0 if header or skipped else _find_header(rows, options)
     body = rows[start:] if header else rows[start + 1 :]
     if not body:
-        raise DataError(f"{where} has no rows")
+        return make_empty_table((str(cell).strip() for row in rows[start:] for cell in row.cells if cell), where)
 
     columns = list(zip(*(row.cells for row in body), strict=True))
     if header:

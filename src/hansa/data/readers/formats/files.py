@@ -14,6 +14,7 @@ from typing import Any, Final
 from hansa.config.file_patterns import get_root, match_tables
 from hansa.config.source_strings import find_scheme
 from hansa.core.csv_output import unescape_cell
+from hansa.data.readers.cells.typed import SampledCells, SkippedCellNeeded
 from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.detection.encoding import warn_of_guess
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
@@ -27,7 +28,7 @@ from hansa.data.readers.formats.readstat import read_statistics_file
 from hansa.data.readers.formats.sniffing import sniff_scheme
 from hansa.data.readers.formats.sql import read_sqlite
 from hansa.data.readers.known_words import list_known_words
-from hansa.data.readers.raw_table import RawTable
+from hansa.data.readers.raw_table import RawTable, get_linked_columns
 from hansa.data.readers.reuse import parse_or_reuse
 from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_evidence import list_named_columns
@@ -44,8 +45,15 @@ def _read_csv(
     ``other_tables`` help to guess a code page.
     """
     known_words = list_known_words(options, other_tables)
-    table = read_csv(path, layout or CsvDialect(), wanted=list_named_columns(options), known_words=known_words)
-    table = drop_extra_rows(table)
+    read = partial(read_csv, path, layout or CsvDialect(), wanted=list_named_columns(options), known_words=known_words)
+    try:
+        table = drop_extra_rows(read(only=get_linked_columns() or ()))
+    except SkippedCellNeeded:
+        table = drop_extra_rows(read())
+
+    padded = {name: cells.pad() for name, cells in table.columns.items() if isinstance(cells, SampledCells)}
+    table = replace(table, columns={**table.columns, **padded})
+
     columns = {unescape_cell(name): cells for name, cells in table.columns.items()}
     categorical = [name for name, entry in options.codebook.items() if entry.categories]
     for name in {*options.ids, *categorical} & columns.keys():
@@ -167,7 +175,7 @@ def _read_format(
         return parse()
 
     catalogs = [Path(reader_options["catalog"])] if reader_options.get("catalog") else []
-    settings = repr((scheme, options, reader_options, is_screening()))
+    settings = repr((scheme, options, reader_options, is_screening(), get_linked_columns()))
     return parse_or_reuse([*paths, *catalogs], settings, parse)
 
 

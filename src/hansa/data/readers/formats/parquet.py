@@ -22,7 +22,7 @@ from hansa.data.readers import limits
 from hansa.data.readers.arrow import list_unwanted_index, read_arrow, restore_range_index
 from hansa.data.readers.cells.typed import DateCells, NumberCells
 from hansa.data.readers.flattening import drop_unmapped
-from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
+from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable, get_linked_columns, make_empty_table
 from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
@@ -33,8 +33,8 @@ _BYTES_PER_VALUE: Final = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "BYTE_ARRAY": 4
 _ROWS_PER_BATCH: Final = 1 << 20
 _ROWS_PER_CHECKED_BATCH: Final = 1 << 12
 """The batch size for delta-encoded strings, whose size in memory is only known once they are decoded."""
-_ROWS_PER_STREAMED_BATCH: Final = 1 << 17
-_STREAMED_TYPES: Final = {"int32": "i4", "int64": "i8", "float": "f4", "double": "f8", "date32[day]": "datetime64[D]"}
+_ROWS_PER_STREAMED_BATCH: Final = 1 << 16
+_STREAMED_TYPES: Final = {"int32": "i4", "int64": "i8", "float": "f4", "double": "f8", "date32[day]": "f8"}
 _MISSING_KEY: Final = "__HIVE_DEFAULT_PARTITION__"
 _RESERVED_NAMES: Final = frozenset({"__filename", "__fragment_index", "__batch_index", "__last_in_fragment"})
 """A dataset adds these columns to each scan, and so cannot scan a file that has one itself."""
@@ -56,6 +56,7 @@ def read_parquet(path: Path, options: TableOptions, *, root: Path | None = None,
     """
     index_levels = None if whole_index else list_named_columns(options)
     table = ParquetTable(path, root, index_levels)
+    options = replace(options, inputs=get_linked_columns() or options.inputs)
     return table.read(drop_unmapped(options, table.names).unread)
 
 
@@ -132,7 +133,7 @@ class ParquetTable:
             only: the only columns to read, for a table that may not fit in memory; empty reads all.
         """
         if not self.rows:
-            raise DataError(f"{self.path} has no rows")
+            return make_empty_table(self.names, str(self.path))
 
         names = list(only) or self.names
         dropped = set(drop)
@@ -161,7 +162,9 @@ class ParquetTable:
 
     def _scan(self, fragment: Any, names: Sequence[str], rows: int) -> Any:
         """Return an iterator over the record batches of some columns of one part."""
-        if _RESERVED_NAMES.isdisjoint(fragment.physical_schema.names):
+        # A dataset's scan takes a millisecond per batch, which is more than it takes to decode one column of numbers.
+        is_plain = len(names) == 1 and "." not in names[0] and self._is_streamable(names[0])
+        if not is_plain and _RESERVED_NAMES.isdisjoint(fragment.physical_schema.names):
             # A projection keeps a name such as lab.sodium from being taken for the path of a nested field.
             projection = {name: self._ds.field(name) for name in names}
             return fragment.to_batches(columns=projection, batch_size=rows, batch_readahead=0, use_threads=False)
@@ -169,7 +172,13 @@ class ParquetTable:
         from pyarrow.parquet import ParquetFile
 
         dictionaries = list(fragment.format.read_options.dictionary_columns)
-        file = ParquetFile(fragment.path, read_dictionary=dictionaries, coerce_int96_timestamp_unit="us")
+        file = ParquetFile(
+            fragment.path,
+            read_dictionary=dictionaries,
+            coerce_int96_timestamp_unit="us",
+            pre_buffer=False,
+            page_checksum_verification=True,
+        )
         return file.iter_batches(rows, columns=names, use_threads=False)
 
     def _conform(self, name: str, column: Any, rows: int, keys: Mapping[str, str]) -> Any:
@@ -223,22 +232,24 @@ class ParquetTable:
 
     def _stream_cells(self, name: str) -> NumberCells | DateCells:
         """Convert a column batch by batch. Holding it in Arrow's memory first would double the time and the memory."""
-        values = np.empty(self.rows, _STREAMED_TYPES[str(self._schema.field(name).type)])
+        kind = str(self._schema.field(name).type)
+        are_dates = kind.startswith("date")
+        values = np.empty(self.rows, _STREAMED_TYPES[kind])
         absent = np.zeros(self.rows, bool)
 
         start = 0
         for batch in self.iter_batches([name], _ROWS_PER_STREAMED_BATCH):
             rows = slice(start, start + len(batch))
-            column = batch[name]
+            column = batch[name].chunk(0).view("int32") if are_dates else batch[name].chunk(0)
             if column.null_count and values.dtype.kind == "i":
-                absent[rows] = column.is_null().to_numpy()
+                absent[rows] = column.is_null().to_numpy(zero_copy_only=False)
                 column = column.fill_null(0)
-            values[rows] = column.to_numpy()
+            values[rows] = column.to_numpy(zero_copy_only=False)
             start = rows.stop
 
         if start != self.rows:
             raise ValueError(f"column '{name}' has {start} values for {self.rows} rows")
-        return DateCells(values) if values.dtype.kind == "M" else NumberCells(values, absent if absent.any() else None)
+        return DateCells(values) if are_dates else NumberCells(values, absent if absent.any() else None)
 
     def _check_int96(self, columns: dict[str, Any]) -> None:
         """Reject Spark's timestamps outside the years 1 to 9999. Spark and PyArrow overflow there, in different ways."""

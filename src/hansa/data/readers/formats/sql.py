@@ -86,8 +86,10 @@ def read_sqlite(path: Path, options: TableOptions, *, query: str = "", for_predi
                 query = _select_all(tables[0])
 
             cursor = connection.execute(query)
+            names = [column[0] for column in cursor.description or ()]
+            result.set_names(names)
             while batch := cursor.fetchmany(ROWS_PER_BATCH):
-                result.add([column[0] for column in cursor.description], zip(*batch, strict=True))
+                result.add(names, zip(*batch, strict=True))
     except sqlite3.Error as error:
         reason = "only a SELECT statement is allowed" if "authoriz" in str(error) else error
         raise DataError(f"{path}: the SQLite query failed: {reason}") from None

@@ -113,6 +113,7 @@ def _stream(connection: Any, query: str, result: QueryResult) -> None:
         # SQLAlchemy closes the cursor after its last row, so the description is read first.
         description = rows.cursor.description
         names = list(rows.keys())
+        result.set_names(names)
         is_mysql = dialect in ("mysql", "mariadb")
         converters = [_get_mysql_converter(column[1]) if is_mysql else None for column in description]
 

@@ -75,11 +75,17 @@ def _stream(psycopg: Any, connection: Any, query: str, result: QueryResult) -> N
     # one statement, so the query cannot commit and continue outside the transaction.
     cursor = connection.cursor()
     chunk_rows = ROWS_PER_BATCH if psycopg.capabilities.has_stream_chunked() else 1
+
+    def list_names(fields: Any) -> list[str]:
+        return [fields.fname(index).decode(encoding, "replace") for index in range(fields.nfields)]
+
     with closing(cursor.stream(query.encode(encoding), size=chunk_rows)) as rows:
         while batch := list(islice(rows, ROWS_PER_BATCH)):
-            fields = cursor.pgresult
-            names = [fields.fname(index).decode(encoding, "replace") for index in range(fields.nfields)]
-            result.add(names, zip(*batch, strict=True))
+            result.add(list_names(cursor.pgresult), zip(*batch, strict=True))
+
+    # A stream without rows has no description, but the server still has its unnamed statement.
+    if cursor.pgresult is None:
+        result.set_names(list_names(connection.pgconn.describe_prepared(b"")))
 
 
 def _tolerate_unreadable_times(psycopg: Any, adapters: Any) -> None:

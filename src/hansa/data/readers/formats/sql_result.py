@@ -69,12 +69,15 @@ class QueryResult:
         self._chunks: list[list[Any]] = []
         self._rows = 0
 
-    def add(self, names: Sequence[str], columns: Iterable[Sequence[Any]]) -> None:
-        """Append a batch of rows, given as the names and the values of its columns."""
+    def set_names(self, names: Sequence[str]) -> None:
+        """Name the columns, unless they have names. A linked table needs them even if it has no rows."""
         if not self._names:
             self._names = list(names)
             self._chunks = [[] for _ in names]
 
+    def add(self, names: Sequence[str], columns: Iterable[Sequence[Any]]) -> None:
+        """Append a batch of rows, given as the names and the values of its columns."""
+        self.set_names(names)
         for chunks, values in zip(self._chunks, columns, strict=True):
             chunks.append(self._compact(values))
         self._rows += len(self._chunks[0][-1]) if self._chunks else 0

@@ -16,6 +16,7 @@ import numpy as np
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.tensor import Array
+from hansa.data.readers.cells.arrow_strings import ArrowStrings, compute
 from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
 from hansa.data.readers.persons import normalize_identifier
 from hansa.data.readers.row_screening import is_screening
@@ -27,11 +28,15 @@ _MAX_SCIENTIFIC: Final = 1e11
 
 
 class Keys(NamedTuple):
-    """A person column: what errors call it, its distinct identifiers (empty if missing), and each row's index into them."""
+    """A person column: what errors call it, identifiers (empty if missing), and each row's index into them."""
 
     place: str
-    identifiers: list[str]
+    identifiers: ArrowStrings
     codes: Array
+
+    def list_used(self) -> list[str]:
+        """Return the identifiers that some row has."""
+        return list(self.identifiers.take(np.unique(self.codes)).to_pylist())
 
 
 def report_defect(problem: str, consequence: str) -> None:
@@ -43,12 +48,15 @@ def report_defect(problem: str, consequence: str) -> None:
 
 def read_keys(cells: Sequence[str], markers: Collection[str], place: str) -> Keys:
     """Return the identifiers in a column, in which ``markers`` mean a missing one."""
+    import pyarrow as pa
+
     limit = 2**53
     if isinstance(cells, NumberCells):
         integers = _read_integers(cells)
         if integers is not None:
             texts, codes = _encode_integers(integers, cells.absent)
-            return Keys(place, ["" if text in markers else text for text in texts], codes)
+            is_missing = compute("is_in", texts, pa.array(markers, pa.large_string()))
+            return Keys(place, compute("if_else", is_missing, "", texts), codes)
         if cells.values.dtype == np.float32:
             limit = 2**24
             cells = [str(number) for number in cells.values.tolist()]
@@ -71,7 +79,7 @@ def read_keys(cells: Sequence[str], markers: Collection[str], place: str) -> Key
             report_defect(problem, "they are one person")
             break
 
-    return Keys(place, identifiers, encoded.codes)
+    return Keys(place, pa.array(identifiers, pa.large_string()), encoded.codes)
 
 
 def _read_integers(cells: NumberCells) -> Array | None:
@@ -89,18 +97,17 @@ def _read_integers(cells: NumberCells) -> Array | None:
     return integers if (integers == numbers).all() else None
 
 
-def _encode_integers(integers: Array, absent: Array) -> tuple[list[str], Array]:
-    """Return the text of each distinct integer, or an empty one for none, and each row's index into those texts."""
+def _encode_integers(integers: Array, absent: Array) -> tuple[ArrowStrings, Array]:
+    """Return the texts of at least these integers, with an empty one for none, and each row's index into those texts."""
     import pyarrow as pa
 
     # Serial numbers can be their own indices, which is several times faster than hashing them.
-    if not absent.any() and integers.min() >= 0 and integers.max() < len(integers) // 10:
-        occurs = np.zeros(int(integers.max()) + 1, bool)
-        occurs[integers] = True
-        return [str(number) if found else "" for number, found in enumerate(occurs.tolist())], integers
+    bound = int(np.bitwise_or.reduce(integers))  # negative if any of them is, and else less than twice the largest
+    if not absent.any() and 0 <= bound < len(integers) // 10:
+        return pa.array(np.arange(bound + 1)).cast(pa.large_string()), integers
 
     encoded = pa.array(integers, mask=absent if absent.any() else None).dictionary_encode(null_encoding="encode")
-    return encoded.dictionary.cast(pa.string()).fill_null("").to_pylist(), encoded.indices.to_numpy()
+    return encoded.dictionary.cast(pa.large_string()).fill_null(""), encoded.indices.to_numpy()
 
 
 def _restore_integer(text: str, limit: float) -> str | None:
@@ -121,17 +128,19 @@ def _restore_integer(text: str, limit: float) -> str | None:
 
 def match_keys(main: Keys, linked: Keys) -> tuple[Array, Array]:
     """Return the number of each row's person, in the main and in the linked table; ``UNIDENTIFIED`` for nobody."""
-    people = dict.fromkeys(["", *main.identifiers])
-    numbers = {identifier: number for number, identifier in enumerate(people, start=UNIDENTIFIED)}
-    main_numbers = np.array([numbers[identifier] for identifier in main.identifiers], np.int32)
-    linked_numbers = np.array([numbers.get(identifier, UNIDENTIFIED) for identifier in linked.identifiers], np.int32)
-    linked_persons = linked_numbers[linked.codes]
+    import pyarrow as pa
 
-    unmatched = np.count_nonzero(linked_persons == UNIDENTIFIED)
-    if unmatched == len(linked_persons):
+    # The empty identifier comes first, and so gets the number of nobody.
+    nobody = pa.array([""], pa.large_string())
+    people = pa.concat_arrays([nobody, main.identifiers.take(main.codes)]).dictionary_encode()
+    linked_numbers = compute("index_in", linked.identifiers, people.dictionary).fill_null(UNIDENTIFIED)
+    linked_persons = linked_numbers.to_numpy().take(linked.codes)
+
+    unmatched = len(linked_persons) - np.count_nonzero(linked_persons)
+    if 0 < unmatched == len(linked_persons):
         problem = (
-            f"{linked.place} matches no person: it holds {_name_type(linked)} such as '{max(linked.identifiers)}', and"
-            f" {main.place} holds {_name_type(main)} such as '{max(main.identifiers)}'; name the right column with"
+            f"{linked.place} matches no person: it holds {_name_type(linked)} such as '{max(linked.list_used())}', and"
+            f" {main.place} holds {_name_type(main)} such as '{max(main.list_used())}'; name the right column with"
             " person, or convert it under columns"
         )
         if _name_type(linked) != _name_type(main):
@@ -144,9 +153,10 @@ def match_keys(main: Keys, linked: Keys) -> tuple[Array, Array]:
             stacklevel=2,
         )
 
-    return main_numbers[main.codes], linked_persons
+    return people.indices.to_numpy()[1:], linked_persons
 
 
 def _name_type(keys: Keys) -> str:
-    integers = sum(identifier.lstrip("-").isdecimal() for identifier in keys.identifiers)
-    return "integers" if 2 * integers > sum(map(bool, keys.identifiers)) else "text"
+    identifiers = keys.list_used()
+    integers = sum(identifier.lstrip("-").isdecimal() for identifier in identifiers)
+    return "integers" if 2 * integers > sum(map(bool, identifiers)) else "text"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import warnings
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import cached_property
@@ -22,17 +23,16 @@ from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Column, Table
 from hansa.core.tensor import Array
-from hansa.data.option_values import parse_list, parse_mapping
+from hansa.data.option_values import parse_mapping
 from hansa.data.raw import Address
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.derived.mapping import apply_mapping, get_mapped_options
 from hansa.data.readers.detection.names import align_columns, match_columns
 from hansa.data.readers.formats.files import detect_scheme, expand_glob
-from hansa.data.readers.formats.parquet import ParquetTable
 from hansa.data.readers.formats.table_sources import collect_raw_tables
 from hansa.data.readers.linked.keys import Keys, match_keys, read_keys, report_defect
 from hansa.data.readers.persons import list_markers
-from hansa.data.readers.raw_table import RawTable, concatenate_tables
+from hansa.data.readers.raw_table import RawTable, concatenate_tables, read_as_linked
 from hansa.data.readers.row_screening import is_screening, screen_cells, screen_rows
 from hansa.data.readers.table import check_options
 from hansa.data.readers.table_digest import digest_table
@@ -79,7 +79,7 @@ class LinkedSource(Linkable):
 
     def read(self, columns: Collection[str] | None) -> tuple[Table, Keys, bool]:
         """Return the typed table, its keys, and whether it has the values of all columns, and not only of ``columns``."""
-        is_whole = columns is None or not self._can_read_only(columns)
+        is_whole = columns is None or bool(self._mapping) or not self._can_skip_columns()
         table, options = self._whole if is_whole else self._read_cells(columns)
 
         place = f"column '{options.person}' of the linked table '{self.name}'"
@@ -87,16 +87,19 @@ class LinkedSource(Linkable):
 
         # The person column stays in `drop`, which hides it.
         table, options = attach_evidence(screen_cells(table, options), replace(options, person=""))
-        return build_typed_table(table, options, {}), keys, is_whole
+        typed = build_typed_table(table, options, {})
+        if not table.layouts[0].is_empty:
+            return typed, keys, is_whole
 
-    def _can_read_only(self, columns: Collection[str]) -> bool:
-        """Return whether the reader may be given these names. A plan's could otherwise choose a header, or a pandas index."""
-        if self._mapping or not self._paths or any(detect_scheme(path, "csv") != "parquet" for path in self._paths):
-            return False
+        warnings.warn(
+            f"the linked table '{self.name}' has no rows, so its counts are 0 and its other variables are missing",
+            stacklevel=2,
+        )
+        no_values = Column.from_numbers(np.zeros(0))
+        return Table(dict.fromkeys(typed.names, no_values), 0), keys._replace(codes=keys.codes[:0]), True
 
-        hidden = set(map(fold_name, parse_list(self._address.all_options.get("drop", ()))))
-        stored = [set(map(fold_name, ParquetTable(path, index_levels=()).names)) for path in self._paths]
-        return set(columns) <= set.intersection(*stored) - hidden
+    def _can_skip_columns(self) -> bool:
+        return any(detect_scheme(path, "csv") in ("csv", "parquet") for path in self._paths)
 
     @cached_property
     def _whole(self) -> tuple[RawTable, TableOptions]:
@@ -107,10 +110,17 @@ class LinkedSource(Linkable):
         if "person" not in self._address.all_options:
             settings = {**settings, "person": self._person}
 
+        mapping = {column.name: column.written for column in self._mapping}
+        if mapping:
+            columns = [name for column in self._mapping for name in column.expression.columns]
+            if fold_name(self._person) not in map(fold_name, mapping):
+                mapping[self._person] = {"from": self._person}
+
         try:
-            with collect_raw_tables() as collected:
-                self._load(source, **{**settings, "columns": self._select_mapping(columns)})
+            with collect_raw_tables() as collected, read_as_linked(() if columns is None else [self._person, *columns]):
+                self._load(source, **{**settings, "columns": mapping})
             tables, options = collected.pop()
+            tables = [table for table in tables if not table.layouts[0].is_empty] or tables[:1]
 
             if self._mapping:
                 tables = [_map_columns(table, options) for table in tables]
@@ -123,16 +133,6 @@ class LinkedSource(Linkable):
         if self._hashed_files not in (None, self._stat_files()):
             raise DataError(f"the linked table '{self.name}' changed while it was read; try again")
         return table, options
-
-    def _select_mapping(self, columns: Collection[str] | None) -> dict[str, Any]:
-        """Return the option ``columns``. Without the owner's mapping, it only tells the Parquet reader what to skip."""
-        mapping = {column.name: column.written for column in self._mapping}
-        if not mapping and columns is not None:
-            return {f"input {index}": {"from": name} for index, name in enumerate([self._person, *sorted(columns)])}
-
-        if mapping and fold_name(self._person) not in map(fold_name, mapping):
-            mapping[self._person] = {"from": self._person}
-        return mapping
 
     @property
     def _paths(self) -> list[Path]:

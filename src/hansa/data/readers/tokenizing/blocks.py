@@ -10,7 +10,7 @@ import codecs
 import csv
 import io
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, NamedTuple, final
@@ -75,12 +75,12 @@ class Tokenizer:
         line_ends = np.flatnonzero(np.frombuffer(data, np.uint8) == ord("\n"))
         n_lines = len(line_ends)
         row_lines = np.arange(1, n_lines + 1)
-        columns = self._split_with_arrow(data, line_ends)
+        columns = self._split_with_arrow(data, line_ends, sorted({*numeric, *textual}))
         if columns is None:
             columns, row_lines = self._split_with_csv(data)
 
         texts = {column: columns[column] for column in textual}
-        return Block(_read_numbers(columns, list(numeric)), texts, row_lines, n_lines)
+        return Block(_read_numbers(columns, list(numeric), len(row_lines)), texts, row_lines, n_lines)
 
     @cached_property
     def _arrow_options(self) -> tuple[Any, Any, Any]:
@@ -95,8 +95,8 @@ class Tokenizer:
             ConvertOptions(column_types=dict.fromkeys(names, pa.large_string()), null_values=[], check_utf8=False),
         )
 
-    def _split_with_arrow(self, data: bytes, line_ends: Array) -> list[ArrowStrings] | None:
-        """Return the fields of each column, or None unless each line is a row that :mod:`csv` would split alike."""
+    def _split_with_arrow(self, data: bytes, line_ends: Array, wanted: Sequence[int]) -> dict[int, ArrowStrings] | None:
+        """Return at least the wanted columns, or None unless each line is a row that :mod:`csv` would split alike."""
         import pyarrow as pa
         from pyarrow.csv import open_csv
 
@@ -109,28 +109,28 @@ class Tokenizer:
         buffer = pa.allocate_buffer(len(data))
         pa.FixedSizeBufferWriter(buffer).write(data)
 
+        # Only a long line can have a long field, and lines are faster to measure.
+        limit = csv.field_size_limit()
+        has_long_line = np.diff(line_ends).max(initial=line_ends[0]) > limit
+        if has_long_line or not wanted:
+            wanted = range(self.width)
+
         # Unlike read_csv, open_csv leaves the process's signal handlers alone. It briefly reserves the block's size for
         # each column, which PyArrow's default allocator handles well, but which would fragment glibc's heap.
         read_options, parse_options, convert_options = self._arrow_options
         read_options.block_size = len(data)
+        convert_options.include_columns = list(map(str, wanted))
         try:
             reader = open_csv(pa.BufferReader(buffer), read_options, parse_options, convert_options)
             columns: list[ArrowStrings] = reader.read_next_batch().columns
         except (pa.ArrowInvalid, StopIteration):
             return None
 
-        if len(columns[0]) != len(line_ends):
+        if len(columns[0]) != len(line_ends) or (has_long_line and max(map(measure_longest, columns)) > limit):
             return None
+        return dict(zip(wanted, columns, strict=True))
 
-        # Only a long line can have a long field, and lines are faster to measure.
-        limit = csv.field_size_limit()
-        longest_line = np.diff(line_ends).max(initial=line_ends[0])
-        if longest_line > limit and max(map(measure_longest, columns)) > limit:
-            return None
-
-        return columns
-
-    def _split_with_csv(self, data: bytes) -> tuple[list[ArrowStrings], Array]:
+    def _split_with_csv(self, data: bytes) -> tuple[dict[int, ArrowStrings], Array]:
         """Return the fields of each column, and the line on which each row ends."""
         reader = csv.reader(io.StringIO(data.decode(), newline=""), delimiter=self.delimiter, strict=True)
         fields: list[str] = []
@@ -145,13 +145,13 @@ class Tokenizer:
         except csv.Error:
             raise IrregularCsv from None
 
-        columns = [_convert_fields(fields[column :: self.width]) for column in range(self.width)]
+        columns = {column: _convert_fields(fields[column :: self.width]) for column in range(self.width)}
         return columns, np.array(row_lines, np.int64)
 
 
-def _read_numbers(columns: Sequence[ArrowStrings], numeric: Sequence[int]) -> dict[int, Array]:
+def _read_numbers(columns: Mapping[int, ArrowStrings], numeric: Sequence[int], rows: int) -> dict[int, Array]:
     """Return the values of those of the ``numeric`` columns that are plain."""
-    columns_per_tile = max(1, round(_FIELDS_PER_TILE / max(len(columns[0]), 1)))
+    columns_per_tile = max(1, round(_FIELDS_PER_TILE / max(rows, 1)))
 
     numbers: dict[int, Array] = {}
     for start in range(0, len(numeric), columns_per_tile):

@@ -24,14 +24,14 @@ from unicodedata import normalize
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.data.readers.cells.typed import NumberCells, match_cells
+from hansa.data.readers.cells.typed import NumberCells, SampledCells, match_cells
 from hansa.data.readers.tokenizing.blocks import IrregularCsv, Tokenizer
 from hansa.data.readers.tokenizing.decompression import iter_line_chunks
 from hansa.data.readers.tokenizing.plain_numbers import parse_plain_texts
 from hansa.data.readers.tokenizing.text_columns import TextColumnBuilder, copy_cells
 from hansa.errors import DataError
 
-_BYTES_PER_COLUMN: Final = 1 << 16
+_BYTES_PER_COLUMN: Final = 1 << 18
 """Blocks grow with the width, so that the calls per column and block take time linear in the file's size."""
 _CACHED_BLOCK_BYTES: Final = 1 << 20
 _MAX_BLOCK_BYTES: Final = 1 << 25
@@ -61,8 +61,12 @@ class CsvBody:
     width: int
 
 
-def read_body(body: CsvBody, sample: Sequence[Sequence[str]]) -> tuple[list[Sequence[str]], Array]:
+def read_body(
+    body: CsvBody, sample: Sequence[Sequence[str]], unneeded: Collection[int]
+) -> tuple[list[Sequence[str]], Array]:
     """Return the columns, and the line on which each row ends. ``sample`` has the first cells of the named columns.
+
+    The ``unneeded`` columns are split and checked like the others, but only their first and last cells are kept.
 
     Raises:
         IrregularCsv: the file needs the reference parser.
@@ -74,12 +78,14 @@ def read_body(body: CsvBody, sample: Sequence[Sequence[str]]) -> tuple[list[Sequ
 
     _keep_freed_memory()
     source = _TextSource(body)
-    numeric = [column for column, cells in enumerate(sample) if parse_plain_texts(cells) is not None]
-    numbers, heads, texts, line_numbers = _read_first_pass(body, numeric)
+    numeric = [
+        column for column, cells in enumerate(sample) if column not in unneeded and parse_plain_texts(cells) is not None
+    ]
+    numbers, heads, texts, sampled, line_numbers = _read_first_pass(body, numeric, unneeded)
 
     # A column that turned out to be text after the first block has lost its earlier cells, and takes a second pass.
-    columns = {column: builder.finish() for column, builder in texts.items()}
-    late_text_columns = set(range(body.width)) - numbers.keys() - texts.keys()
+    columns = {column: builder.finish() for column, builder in texts.items()} | sampled
+    late_text_columns = set(range(body.width)) - numbers.keys() - columns.keys()
     columns |= _read_texts(body, late_text_columns)
 
     source.unread = set(numbers)
@@ -88,7 +94,7 @@ def read_body(body: CsvBody, sample: Sequence[Sequence[str]]) -> tuple[list[Sequ
         cells.head = heads[column]
         columns[column] = cells
 
-    return [columns[column] for column in range(body.width)], line_numbers.finish()
+    return [columns[column] for column in range(body.width)], line_numbers
 
 
 def _keep_freed_memory() -> None:
@@ -131,16 +137,18 @@ class _FirstPass(NamedTuple):
         numbers: the float64 values of each plain column.
         heads: the text of their first rows.
         texts: the cells of each column that was text from the first block on.
+        sampled: the columns that are not needed.
         line_numbers: the line on which each row ends, as uint32.
     """
 
     numbers: dict[int, _GrowingArray]
     heads: dict[int, Sequence[str]]
     texts: dict[int, TextColumnBuilder]
-    line_numbers: _GrowingArray
+    sampled: dict[int, Sequence[str]]
+    line_numbers: Array
 
 
-def _read_first_pass(body: CsvBody, numeric: Sequence[int]) -> _FirstPass:
+def _read_first_pass(body: CsvBody, numeric: Sequence[int], unneeded: Collection[int]) -> _FirstPass:
     """Read each of the ``numeric`` columns as numbers until a block shows that it is not plain, and the others as text."""
     blocks = _iter_utf8_blocks(body)
     first_data = next(blocks, None)
@@ -155,17 +163,21 @@ def _read_first_pass(body: CsvBody, numeric: Sequence[int]) -> _FirstPass:
     for column, fields in first.texts.items():
         if column in first.numbers:
             heads[column] = copy_cells(fields[:_HEAD_ROWS])
-        else:
+        elif column not in unneeded:
             texts[column] = TextColumnBuilder()
 
     expected_rows = len(first.row_lines) * body.path.stat().st_size // len(first_data)
     numbers = {column: _GrowingArray(np.float64, expected_rows) for column in first.numbers}
     line_numbers = _GrowingArray(np.uint32, expected_rows)
     lines_before = body.skipped
+    samples: dict[int, list[str]] = {column: [] for column in unneeded}
 
-    # Each later block is tokenized only when the loop reaches it, for the columns that are still numeric by then.
-    later_blocks = (tokenizer.tokenize(data, list(numbers), texts) for data in blocks)
-    for block in chain([first], later_blocks):
+    for data in chain([first_data], blocks):
+        sampling = [column for column, cells in samples.items() if len(cells) < _HEAD_ROWS]
+        block = first if data is first_data else tokenizer.tokenize(data, list(numbers), [*texts, *sampling])
+
+        for column in sampling:
+            samples[column] += copy_cells(block.texts[column][:_HEAD_ROWS])
         for column in numbers.keys() - block.numbers.keys():
             del numbers[column]
         for column, values in block.numbers.items():
@@ -176,7 +188,13 @@ def _read_first_pass(body: CsvBody, numeric: Sequence[int]) -> _FirstPass:
         line_numbers.extend(block.row_lines + lines_before)
         lines_before += block.n_lines
 
-    return _FirstPass(numbers, heads, texts, line_numbers)
+    lines = line_numbers.finish()
+    tails = tokenizer.tokenize(data, (), unneeded).texts if unneeded else {}
+    sampled: dict[int, Sequence[str]] = {
+        column: SampledCells(samples[column][:_HEAD_ROWS], copy_cells(fields), len(lines))
+        for column, fields in tails.items()
+    }
+    return _FirstPass(numbers, heads, texts, sampled, lines)
 
 
 def find_blank_rows(columns: Sequence[Sequence[str]]) -> Array:
@@ -187,7 +205,7 @@ def find_blank_rows(columns: Sequence[Sequence[str]]) -> Array:
         if isinstance(cells, NumberCells) and blank.any():
             blank &= cells.absent
 
-    for cells in sorted(columns, key=lambda cells: isinstance(cells, NumberCells)):
+    for cells in sorted(columns, key=lambda cells: (isinstance(cells, SampledCells), isinstance(cells, NumberCells))):
         if blank.any():
             blank &= match_cells(cells, frozenset([""]))
 
@@ -228,7 +246,7 @@ def _choose_block_size(width: int) -> int:
     """Return the bytes per block. It grows more slowly once a block and its field positions would leave the CPU cache."""
     size = width * _BYTES_PER_COLUMN
     if size > _CACHED_BLOCK_BYTES:
-        size = max(_CACHED_BLOCK_BYTES, size // 4)
+        size = max(_CACHED_BLOCK_BYTES, size // 16)
     return min(size, _MAX_BLOCK_BYTES)
 
 

@@ -2,15 +2,17 @@
 
 A column is stored in the most compact form that needs no Python object for each cell:
 
-- Categories, which repeat, are dictionary-encoded.
-- Other short text, such as ids, dates and formatted numbers, stays in an array of byte strings.
+- Categories, and dates that repeat, are dictionary-encoded.
+- Other short text, such as ids, timestamps and formatted numbers, stays in an array of byte strings.
 - Other long text is joined into large strings.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, final
+from typing import Any, Final, final
+
+import numpy as np
 
 from hansa.data.readers.cells.arrow_strings import (
     ArrowStrings,
@@ -18,6 +20,7 @@ from hansa.data.readers.cells.arrow_strings import (
     concatenate_strings,
     encode_dictionary,
     measure_longest,
+    view_buffers,
 )
 from hansa.data.readers.cells.byte_strings import MAX_BYTES, from_arrow
 from hansa.data.readers.cells.typed import ByteCells, DictionaryCells, concatenate_cells
@@ -34,13 +37,19 @@ _WHITE_SPACE: Final = "".join(filter(str.isspace, map(chr, range(0x3001))))
 
 def copy_cells(fields: ArrowStrings) -> Sequence[str]:
     """Return fields as a column of stripped text, which does not keep their block in memory."""
-    stripped = compute("utf8_trim", fields, _WHITE_SPACE)
+    octets, _ = view_buffers(fields)
+    may_have_spaces = octets.view(np.int8).min(initial=127) <= ord(" ")  # the bytes beyond ASCII are negative
+    stripped = compute("utf8_trim", fields, _WHITE_SPACE) if may_have_spaces else fields
     if measure_longest(stripped) <= MAX_BYTES:
         return ByteCells(from_arrow(stripped))
 
     column = StringColumn()
     column.extend(stripped.to_pylist())
     return column
+
+
+def _may_be_repeating_dates(fields: ArrowStrings) -> bool:
+    return measure_longest(fields) == len("2024-12-31") and 2 * len(compute("unique", fields)) < len(fields)
 
 
 @final
@@ -52,6 +61,7 @@ class TextColumnBuilder:
         self._pending: list[ArrowStrings] = []  # the fields of the blocks after the last part
         self._pending_rows = 0
         self._has_long_text = False
+        self._date_parts: list[Any] = []  # Arrow's dictionary arrays, which a column of dates has instead of parts
 
     def extend(self, fields: ArrowStrings) -> None:
         """Append a block's fields."""
@@ -66,15 +76,24 @@ class TextColumnBuilder:
         self._pending_rows = 0
 
         self._has_long_text |= measure_longest(fields) > MAX_BYTES
-        if len(compute("unique", fields[:_SAMPLE_ROWS])) <= _MAX_SAMPLED_CATEGORIES:
-            distinct, codes = encode_dictionary(fields)
-            self._parts.append(DictionaryCells.of(list(map(str.strip, distinct)), codes))
+        if self._date_parts or (not self._parts and _may_be_repeating_dates(fields)):
+            self._date_parts.append(compute("dictionary_encode", fields))
+        elif len(compute("unique", fields[:_SAMPLE_ROWS])) <= _MAX_SAMPLED_CATEGORIES:
+            self._store_dictionary(fields)
         else:
             self._parts.append(copy_cells(fields))
+
+    def _store_dictionary(self, fields: Any) -> None:
+        distinct, codes = encode_dictionary(fields)
+        self._parts.append(DictionaryCells.of(list(map(str.strip, distinct)), codes))
 
     def finish(self) -> Sequence[str]:
         """Return the column. Call this once."""
         self._store_pending()
+        if self._date_parts:  # they have too many distinct cells to be decoded part by part
+            self._store_dictionary(concatenate_strings(self._date_parts))
+            self._date_parts.clear()
+
         if not self._has_long_text:
             return concatenate_cells(self._parts)
 
