@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, final
 
 import numpy as np
+from blake3 import blake3
 
 from hansa.config.file_patterns import iter_folder
 from hansa.config.source_strings import split_source
@@ -74,7 +75,7 @@ class LinkedSource(Linkable):
         for path in self._list_files():
             partition_keys = [folder for folder in path.parent.parts if "=" in folder]
             with path.open("rb") as file:
-                digests.append([partition_keys, hashlib.file_digest(file, "blake2b").hexdigest()])
+                digests.append([partition_keys, hashlib.file_digest(file, blake3).hexdigest()])
         return hashlib.sha256(json.dumps(digests).encode()).hexdigest()
 
     def read(self, columns: Collection[str] | None) -> tuple[Table, Keys, bool]:
