@@ -65,7 +65,8 @@ def read_dates(source: ColumnSource) -> tuple[Floats, tuple[ColumnFormat, ...]] 
     files = split_by_file(source.origins)
     codes: Array | slice = slice(None)
     if isinstance(cells, DictionaryCells) and len(files) == 1:
-        cells, codes = cells.distinct, cells.codes
+        codes = cells.codes
+        cells = cells.distinct
 
     strings = to_byte_strings(cells) if source.may_match(_SPELLING) else None
     if strings is None:

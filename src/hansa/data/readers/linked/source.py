@@ -75,7 +75,8 @@ class LinkedSource(Linkable):
         for path in self._list_files():
             partition_keys = [folder for folder in path.parent.parts if "=" in folder]
             with path.open("rb") as file:
-                digests.append([partition_keys, hashlib.file_digest(file, blake3).hexdigest()])
+                file_hash = hashlib.file_digest(file, blake3)  # type: ignore[arg-type]
+            digests.append([partition_keys, file_hash.hexdigest()])
         return hashlib.sha256(json.dumps(digests).encode()).hexdigest()
 
     def read(self, columns: Collection[str] | None) -> tuple[Table, Keys, bool]:
