@@ -31,7 +31,7 @@ class AbsentLabel(msgspec.Struct, frozen=True):
     sites: int
 
 
-class Accounting(msgspec.Struct, frozen=True, kw_only=True):
+class Accounting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The rows and sites behind an answer. The rows read are the sum of those excluded, left out and used.
 
     A count is None if it is withheld: it would reveal a small cell, such as fewer than ``min_rows`` used rows. Rows are counted
@@ -54,13 +54,14 @@ class Accounting(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     rows_read: int | None
-    excluded: list[Exclusion] = []
-    left_out: list[Exclusion] = []
+    # A lambda keeps a released field in the encoding despite omit_defaults.
+    excluded: list[Exclusion] = msgspec.field(default_factory=lambda: [])  # noqa: PIE807
+    left_out: list[Exclusion] = msgspec.field(default_factory=lambda: [])  # noqa: PIE807
     rows_used: int | None
     people_used: int | msgspec.UnsetType = msgspec.UNSET
     sites: int
     contributing_sites: int | None
-    absent_labels: list[AbsentLabel] = []
+    absent_labels: list[AbsentLabel] = msgspec.field(default_factory=lambda: [])  # noqa: PIE807
 
     def list_counts(self) -> list[tuple[str, int | None]]:
         """Return every count with its description, in the order of a flow diagram."""
