@@ -113,14 +113,14 @@ def _thin_curve(curve: Answer) -> Answer:
     if len(curve.rows) <= _CURVE_POINTS:
         return curve
 
-    kept = [round(step * (len(curve.rows) - 1) / (_CURVE_POINTS - 1)) for step in range(_CURVE_POINTS)]
+    points = [round(step * (len(curve.rows) - 1) / (_CURVE_POINTS - 1)) for step in range(_CURVE_POINTS)]
     errors = curve.columns["standard_error"]
     reference = errors.index(min(errors))
-    nearest = min(kept, key=lambda row: abs(row - reference))
-    kept[kept.index(nearest)] = reference
+    nearest = min(points, key=lambda row: abs(row - reference))
+    points[points.index(nearest)] = reference
 
-    values = [[column[row] for row in kept] for column in curve.values]
-    return replace(curve, rows=[curve.rows[row] for row in kept], values=values)
+    values = [[column[row] for row in points] for column in curve.values]
+    return replace(curve, rows=[curve.rows[row] for row in points], values=values)
 
 
 def _round_fit(fit: Fit, rounded: Answer) -> Fit:

@@ -46,9 +46,9 @@ def move_special_terms(model: Any, kinds: Collection[str]) -> None:
 
     defaults = {field.name: field.default for field in dataclasses.fields(model)}
     for name, value in settings.items():
-        given = getattr(model, name)
-        if given not in (defaults[name], value) and (given,) != value:
-            raise ConfigError(f"{owner}: the formula sets {name}, so remove {name}={given!r}")
+        setting = getattr(model, name)
+        if setting not in (defaults[name], value) and (setting,) != value:
+            raise ConfigError(f"{owner}: the formula sets {name}, so remove {name}={setting!r}")
         object.__setattr__(model, name, value)
 
     object.__setattr__(model, "formula", _wrap_response(formula if settings else model.formula))

@@ -61,14 +61,14 @@ def find_clusters(
     """
     persons = None if table.persons is None else table.persons[mask]
     values = cluster_robust.read_clusters(table, cluster)
-    given = renumber(np.flatnonzero(mask) if values is None else values[mask])
+    original_codes = renumber(np.flatnonzero(mask) if values is None else values[mask])
 
-    codes = given
+    codes = original_codes
     min_rows = get_protected_size(table)
     is_chosen = cluster is not None and not table.is_person(cluster)
     if is_chosen and min_rows > 1 and mask.any():
         x, strata = read_design()
-        codes = renumber(align_clusters(given, x, renumber(strata), persons, min_rows))
+        codes = renumber(align_clusters(original_codes, x, renumber(strata), persons, min_rows))
 
     splits_people = False
     if is_chosen and persons is not None:
@@ -80,7 +80,7 @@ def find_clusters(
         clusters=len(sizes),
         is_chosen=is_chosen,
         splits_people=splits_people,
-        is_aligned=not np.array_equal(codes, given),
+        is_aligned=not np.array_equal(codes, original_codes),
         with_several_rows=int((sizes > 1).sum()),
         sizes=len(codes) / _SIZE_UNIT,
         squared_sizes=float(sizes @ sizes) / _SIZE_UNIT**2,

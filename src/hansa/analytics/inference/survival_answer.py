@@ -27,7 +27,7 @@ class CurveReport:
     Args:
         table: the life table, without strata.
         axis: its times.
-        variances: those of the estimates.
+        variances: the variances of the estimates.
         median_method: the query's setting.
         has_competing: whether the curves are cumulative incidences, and not survival curves.
         interval: the scale of the confidence intervals.

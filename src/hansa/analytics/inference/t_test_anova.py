@@ -197,7 +197,7 @@ class GroupComparison(Weightable, FactorQuery):
 
 
 def _choose_unit(moments: Moments) -> float:
-    """Return the unit in which the means' covariance is summed: a power of two near the deviation within the groups."""
+    """Return the unit in which the means' covariance is summed: a power of two near the standard deviation within the groups."""
     return float(2 ** np.rint(np.log2(moments.squares.sum() / moments.weight.sum()) / 2))
 
 

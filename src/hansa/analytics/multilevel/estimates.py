@@ -81,7 +81,7 @@ class MixedFit(NamedTuple):
 
     @property
     def icc(self) -> float:
-        """The intraclass correlation: the share of the variance that lies between the clusters."""
+        """The intraclass correlation: the fraction of the variance that lies between the clusters."""
         return self.cluster_variance / (self.cluster_variance + self.residual_variance)
 
     def tabulate_variances(self, noun: str) -> Answer:

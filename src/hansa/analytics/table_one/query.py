@@ -91,7 +91,7 @@ class _Progress(msgspec.Struct, frozen=True):
         dates: the continuous variables that hold dates.
         summaries: those of all variables.
         peers_have_0_5: whether all machines know the layout and the supports of that release.
-        people: those of each column, with NaN if they are suppressed; empty if each has one row.
+        people: the number of people in each column, with NaN if they are suppressed; empty if each has one row.
     """
 
     stage: Literal["sizes", "cells", "ranks", "spacing"] = "sizes"

@@ -35,8 +35,8 @@ class _Events(NamedTuple):
     def select(self, mask: Array) -> _Events:
         if mask.all():
             return self
-        kept = np.flatnonzero(mask)
-        return _Events(self.rows[kept], self.persons[kept], None if self.times is None else self.times[kept])
+        indices = np.flatnonzero(mask)
+        return _Events(self.rows[indices], self.persons[indices], None if self.times is None else self.times[indices])
 
 
 def read_linked_tables(variables: Sequence[Definition], table: Table) -> None:
@@ -141,8 +141,8 @@ def _evaluate(expression: Expression | None, selected: Table) -> Column | None:
         return None
 
     # A column keeps its type even if none of the selected rows has a value.
-    whole = selected.take_all()
-    typed = [name for name in expression.columns if whole[whole.resolve(name)].valid.any()]
+    all_rows = selected.take_all()
+    typed = [name for name in expression.columns if all_rows[all_rows.resolve(name)].valid.any()]
     return evaluate(expression, lambda name: selected[selected.resolve(name)], len(selected), variables=typed)
 
 

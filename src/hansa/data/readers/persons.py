@@ -54,7 +54,7 @@ def number_persons(table: RawTable, options: TableOptions) -> Array:
 
 
 def _are_distinct_integers(cells: Sequence[str], markers: frozenset[str]) -> bool:
-    """Return whether each row has a whole number of its own, so that no identifier needs to be spelled out."""
+    """Return whether each row has an integer of its own, so that no identifier needs to be spelled out."""
     if not isinstance(cells, NumberCells) or any(map(str.isdigit, "".join(markers - MISSING))):
         return False
 

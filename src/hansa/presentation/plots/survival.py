@@ -144,7 +144,9 @@ def _has_events_only_at_its_times(answer: AnswerView, kind: _Curve, prefix: str)
     all_competing = answer.get_column(f"{prefix}competing_events") if kind is _INCIDENCE else [0.0] * len(lines)
 
     survival = 1.0
-    previous_estimate, previous_events, previous_competing = kind.start, 0.0, 0.0
+    previous_estimate = kind.start
+    previous_events = 0.0
+    previous_competing = 0.0
     for (estimate, events, at_risk), competing in zip(lines, all_competing, strict=True):
         if math.isnan(estimate):
             continue
@@ -155,7 +157,9 @@ def _has_events_only_at_its_times(answer: AnswerView, kind: _Curve, prefix: str)
             return False
 
         survival -= change + per_event * (competing - previous_competing)
-        previous_estimate, previous_events, previous_competing = estimate, events, competing
+        previous_estimate = estimate
+        previous_events = events
+        previous_competing = competing
     return True
 
 

@@ -249,7 +249,9 @@ class ParquetTable:
 
         if start != self.rows:
             raise ValueError(f"column '{name}' has {start} values for {self.rows} rows")
-        return DateCells(values) if are_dates else NumberCells(values, absent if absent.any() else None)
+        if are_dates:
+            return DateCells(values)
+        return NumberCells(values, absent if absent.any() else None)
 
     def _check_int96(self, columns: dict[str, Any]) -> None:
         """Reject Spark's timestamps outside the years 1 to 9999. Spark and PyArrow overflow there, in different ways."""
