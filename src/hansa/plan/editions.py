@@ -7,13 +7,14 @@ into the plan as it is read, so its text and digest show them, and no other code
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from hansa.config import schema
 from hansa.config.spellings import renames_of
 from hansa.core.pipeline import stages
+from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.events import is_mechanism
 from hansa.errors import PlanError
 from hansa.plan.preparation import AUTO, may_read_table
@@ -23,7 +24,7 @@ class Default(NamedTuple):
     """Values for the settings of some components.
 
     Args:
-        part: the plan's ``"protocol"``, ``"learner"`` or ``"privacy"``.
+        part: the plan's ``"protocol"``, ``"learner"`` or ``"privacy"``, or ``"aggregation"`` for each of its stages.
         names: the components that get them; empty for any that has the setting.
         values: the values as TOML would give them. A dotted key, such as ``evaluation.every``, is a nested setting, in
             which ``*`` stands for each entry of a table.
@@ -155,17 +156,45 @@ def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, A
 
     for default in edition.components:
         original = fields.get(default.part)
-        is_named = not default.names or schema.display_name(type(original)) in default.names
-        if original is None or not is_named or default.is_private not in (None, is_private):
+        if original is None or default.is_private not in (None, is_private):
+            continue
+        if not any(_is_named(default, component) for component in stages(original)):
             continue
         if not default.when({**fields, **changes}):
             continue
 
-        for path, value in default.values.items():
+        current = changes.get(default.part, original)
+        if default.part == "aggregation":
+            tables = stages(original) if document is None else document.get("aggregation", [])
+            changes[default.part] = _fill_stages(current, default, tables)
+        else:
             given = original if document is None else document[default.part]
-            changes[default.part] = _fill(changes.get(default.part, original), path, value, given)
+            changes[default.part] = _fill_values(current, default, given)
 
     return changes
+
+
+def _is_named(default: Default, component: Any) -> bool:
+    return not default.names or schema.display_name(type(component)) in default.names
+
+
+def _fill_stages(aggregation: Any, default: Default, tables: Sequence[Any]) -> Any:
+    """Return an aggregation with a row's values in the stages that it names; ``tables`` are the stages as given."""
+    parts = stages(aggregation)
+    # A file has no table for a stage that is implied, and such stages come first.
+    tables = [None] * (len(parts) - len(tables)) + list(tables)
+
+    filled = [
+        _fill_values(part, default, table) if _is_named(default, part) else part
+        for part, table in zip(parts, tables, strict=True)
+    ]
+    return compose(filled) if len(filled) > 1 else filled[0]
+
+
+def _fill_values(component: Any, default: Default, given: Any) -> Any:
+    for path, value in default.values.items():
+        component = _fill(component, path, value, given)
+    return component
 
 
 def _fill(component: Any, path: str, value: Any, given: Any) -> Any:
