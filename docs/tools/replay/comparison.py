@@ -19,7 +19,7 @@ _VOLATILE: Final = {
     "DATE": r"\d{4}-\d\d-\d\d(?:[ T]\d\d:\d\d(?::\d\d(?:\.\d+)?)?)?",
     "FINGERPRINT": r"\b(?:[0-9a-f]{4} ){7}[0-9a-f]{4}\b",
     "ID": r"(?<![\w.])(?:[0-9a-f]{64}|[0-9a-f]{32}|[0-9a-f]{16}|[0-9a-f]{12}|[0-9a-f]{6})\b(?!\.\d)",
-    "DURATION": r"\b(?:\d+ (?:h|min) )*\d[\d.]* ?(?:ms|s|min)\b",
+    "DURATION": r"\b(?:\d+ (?:h|min) )*\d[\d.]* ?(?:ms|s|min|h)\b",
 }
 """The patterns of what differs between any two runs."""
 _NUMBER: Final = re.compile(r"-?\d+(?:,\d{3})*(?:\.\d*)?(?:e[-+]?\d+)?")

@@ -55,6 +55,11 @@ def list_constructions(
     return tuple(dict.fromkeys(used))
 
 
+def list_component_constructions(component: Any) -> list[Construction]:
+    """Return the constructions of one protocol or stage."""
+    return list(_list_for_protocol(component, ()) if isinstance(component, Protocol) else _list_for_stage(component))
+
+
 def find_key_level(protocol: Protocol) -> tuple[str, KeyLevel] | None:
     """Return the name and value of the setting for the protocol's HE key size, or None if it generates no such keys."""
     if getattr(protocol, "scheme", None) == "oblivious_transfer":

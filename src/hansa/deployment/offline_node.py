@@ -6,16 +6,19 @@ left out: other machines' keys, attestation, the budget that is already spent, a
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
-from typing import final
+from typing import Any, final
 
 from msgspec import structs
 
 from hansa.config import schema
+from hansa.config.maturity import select_published
 from hansa.config.toml import read_toml_text
+from hansa.core.pipeline import stages
 from hansa.data import FederatedData
 from hansa.deployment.blocking import run_blocking
 from hansa.deployment.guard.data_floors import require_floors
@@ -65,6 +68,7 @@ class OfflineNode:
         self._policy = policy.select(self._data, self._submitter, protocol)
         self.checker = self._policy.output_checker
         self.asks_owner = self._policy.approval == "manual"
+        self.published_only = self._policy.published_constructions_only
 
     def refuses_site_output(self, plan: Plan) -> bool:
         """Return whether the node refuses the whole plan for showing single sites' shares, and not only some analyses."""
@@ -103,7 +107,7 @@ class OfflineNode:
         changes = []
         if needs_published and (variant := await find_published_variant(*current, len(sites), _describe)):
             current = variant
-            changes.append("published_constructions_only = true")
+            changes.append(f"published_constructions_only = true{_describe_substitutes(plan)}")
         if needs_several and (variant := await find_quorum_variant(*current, sites, _describe)):
             current = variant
             changes.append("the protocol's quorum = 1")
@@ -154,6 +158,27 @@ class OfflineNode:
                 require_holdable(self._policy, offer, described, RELEASE_PROTOCOL)
 
         return [obstacle for obstacle in obstacles if not isinstance(obstacle, DatasetNotBound)]
+
+
+def _describe_substitutes(plan: Plan) -> str:
+    """Return the settings that ``published_constructions_only`` changes, as a clause; empty if there are none."""
+    settings: list[str] = []
+    for component in (plan.protocol, *stages(plan.aggregation)):
+        substitute = select_published(component)
+        if substitute is not component:
+            before, after = (schema.write(each, spelling="standard") for each in (component, substitute))
+            settings += _list_changes(before, after)
+
+    return f", which selects {' and '.join(settings)}" if settings else ""
+
+
+def _list_changes(before: Mapping[str, Any], after: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield each entry of the table ``after`` that differs in ``before``, as a plan file spells it."""
+    for key, value in after.items():
+        if isinstance(value, Mapping):
+            yield from _list_changes(before.get(key, {}), value, f"{prefix}{key}.")
+        elif key != "name" and value != before.get(key):
+            yield f"{prefix}{key} = {json.dumps(value)}"
 
 
 async def _describe(text: str) -> Described:

@@ -24,6 +24,7 @@ from hansa.presentation.answer_view import AnswerView, format_path
 from hansa.presentation.plots.choice import COLLECTIONS
 from hansa.reporting.methods.withheld import list_withheld
 from hansa.simulation.engine.scheduler import Failure
+from hansa.simulation.estimates import list_estimates
 from hansa.simulation.plan_data import MAX_SITES, has_site_tables, is_rehearsal, list_queried_columns
 from hansa.simulation.settings import Simulation
 
@@ -45,6 +46,10 @@ class Node(Protocol):
     @property
     def asks_owner(self) -> bool:
         """Whether the owner approves each run."""
+
+    @property
+    def published_only(self) -> bool:
+        """Whether the node allows only published constructions."""
 
     def refuses_site_output(self, plan: Plan) -> bool:
         """Return whether the node refuses the whole plan for showing single sites' shares."""
@@ -104,6 +109,7 @@ class Rehearsal:
         follows_rules: whether the parties had that node's output checker.
         losses: the result of :func:`list_losses`.
         has_failed: whether the run failed.
+        parameters: the size of the run's model; 0 if it has none.
     """
 
     plan: Plan
@@ -112,6 +118,7 @@ class Rehearsal:
     follows_rules: bool
     losses: Sequence[str]
     has_failed: bool
+    parameters: int = 0
 
     def __call__(self) -> tuple[str, ...]:
         """Return the lines with which the run's summary ends."""
@@ -121,6 +128,8 @@ class Rehearsal:
             return (f"rehearsal: {error}", *_indent(self.losses)) if self.follows_rules else ()
 
         obstacles, remarks = node.review(self.plan, self.role_data, reads_rows=self.follows_rules)
+        if not self.has_failed:
+            remarks += list_estimates(self.plan, self.role_data, self.parameters, published_only=node.published_only)
         if not (obstacles or remarks or self.follows_rules):
             return ()
 

@@ -443,7 +443,9 @@ class Session:
         losses = []
         if follows_rules:
             losses = list_losses(self.history, result_table.read_answer({"answer": answer}), self.failures)
-        rehearsal = Rehearsal(self.plan, self.role_data, self.node, follows_rules, losses, status == "failed")
+        parameters = 0 if final is None else final.size
+        has_failed = status == "failed"
+        rehearsal = Rehearsal(self.plan, self.role_data, self.node, follows_rules, losses, has_failed, parameters)
 
         run = Run(
             plan=self.plan,
