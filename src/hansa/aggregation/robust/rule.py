@@ -8,6 +8,9 @@ Clients send their updates in the clear, and the aggregator (:meth:`Rule.collect
 4. Each contributor gets a *verdict*. It says whether the update entered the aggregate, and has an outlier score: the
    update's distance to the aggregate divided by the median such distance of the accepted updates.
 
+If updates can be excluded by their distance, :mod:`~hansa.aggregation.robust.unequal_work` first makes those of large and
+small parties comparable.
+
 Filters and mixing stages precede the rule in the pipeline, but they need all updates at once. The rule therefore runs
 them itself, and finds them among the stages that it is passed as ``before``. Throughout, n is the number of updates
 and f the number of Byzantine clients to tolerate. An update is a flat vector: its first ``Vectors.trained`` coordinates
@@ -28,6 +31,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.aggregation.contributions import Coded, Contribution, collect_contributions, send_contribution
+from hansa.aggregation.robust import unequal_work
 from hansa.aggregation.robust.byzantine_count import AUTO, Byzantine, check_byzantine, resolve_byzantine
 from hansa.aggregation.robust.filters import Filter
 from hansa.aggregation.robust.mixing import Mixing
@@ -65,7 +69,8 @@ THREAT_MODEL: Final = ThreatModel(
     " contributors may be Byzantine: they may send arbitrary updates, collude, and know the plan, the rule and the"
     ' other updates. A rule cannot run behind secure aggregation, which hides individual updates. ``byzantine="auto"``'
     " merely assumes that at most a fifth of a round's contributors are Byzantine. The run's owner receives each"
-    " contributor's score."
+    " contributor's score. Under a filter, or a rule that excludes updates by their distance, the aggregator chooses the"
+    " number of local steps. A party cannot verify that it is the median, and an update of few steps reveals more."
 )
 
 U = TypeVar("U", Update, Bounded, Randomized, Encoded[Update], Encoded[Bounded], Encoded[Randomized], Mixed)
@@ -118,9 +123,13 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
     Clients are weighted uniformly, because example counts are self-reported and would give an attacker unbounded
     weight. Running statistics (BatchNorm) do not enter the distances; every rule aggregates them by the coordinate-wise
     median.
+
+    Attributes:
+        excludes_by_distance: whether the rule drops whole updates for their distance to the others.
     """
 
     ordering_hint: ClassVar[str] = "a robust rule compares individual updates"
+    excludes_by_distance: ClassVar[bool] = False
 
     @abstractmethod
     def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
@@ -140,6 +149,13 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
     def count_min_updates(self, n_byzantine: int) -> int:
         """Return the minimum number of vectors that the rule needs to tolerate ``n_byzantine`` Byzantine ones."""
         return 1
+
+    def needs_equal_steps(self, before: Sequence[Any]) -> bool:
+        """Return whether the rule, or one of the stages ``before``, would exclude an honest party for its size."""
+        return self.excludes_by_distance or any(isinstance(stage, Filter) for stage in before)
+
+    def get_broadcast_settings(self, state: StageState) -> StageState:
+        return unequal_work.select_agreed_steps(state)
 
     @property
     def messages(self) -> tuple[type[Message], ...]:
@@ -240,6 +256,14 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
 
         n_trainable = request.size - request.statistics
         vectors = Vectors([buffer.arrays[name] for name in names], n_trainable)
+        reports = [buffer.scalars[name] for name in names]
+
+        steps_state = NOTHING
+        if self.needs_equal_steps(request.before):
+            examples = [buffer.examples[name] for name in names]
+            has_filter = any(isinstance(stage, Filter) for stage in request.before)
+            vectors, steps_state = unequal_work.equalize(vectors, reports, examples, state, has_filter=has_filter)
+
         key = Key.of_secret(me.secret("robust", round))
         context = RuleContext(
             parties=names,
@@ -252,7 +276,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
 
         # A bound method runs in this process, so the updates are not copied to a worker.
         combined, verdicts, codes = await me.compute(self._filter_and_combine, vectors, context, request.before)
-        scalars = medians([buffer.scalars[name] for name in names])
+        scalars = medians(reports)
         mean: Mean[Update] = Mean(delta=combined.delta, weight=float(len(names)), count=len(names), scalars=scalars)
 
         verdict_by_party = dict(zip(names, verdicts, strict=True))
@@ -266,7 +290,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             value=mean,
             contributors=arrived.parties,
             refused=arrived.refused,
-            memory={**combined.memory, **assumption_state},
+            memory={**combined.memory, **assumption_state, **steps_state},
             verdicts=verdict_by_party,
             verdict_codes=codes,
             notes=notes,
@@ -512,12 +536,14 @@ class _UpdateBuffer:
     def __init__(self) -> None:
         self.arrays: dict[str, Array] = {}
         self.scalars: dict[str, Mapping[str, float]] = {}
+        self.examples: dict[str, float] = {}
 
     def add(self, sender: str, message: Contribution, weight: float, factor: float) -> None:
         """Store one contribution, scaled by ``factor``."""
         array = message.delta.array
         self.arrays[sender] = array if factor == 1 else array * array.dtype.type(factor)
         self.scalars[sender] = message.scalars
+        self.examples[sender] = message.weight
 
     def settled(self, sender: str, used: bool) -> None:
         """Do nothing: the array must outlive its message."""

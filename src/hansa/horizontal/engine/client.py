@@ -20,6 +20,7 @@ from hansa.aggregation.compression.downlink import Change, apply_changes
 from hansa.aggregation.contributions import Contribution, make_contribution
 from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.robust.rule import Rule
+from hansa.aggregation.robust.unequal_work import read_agreed_steps
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.aggregation.weighted_mean import WeightedMean
 from hansa.core.examples import Examples
@@ -50,6 +51,7 @@ from hansa.horizontal.engine.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, count_update_elements
 from hansa.horizontal.engine.commit import prepare_contribution
 from hansa.horizontal.engine.emulation import needs_emulation
+from hansa.horizontal.engine.equal_steps import can_set_steps, needs_equal_steps, with_local_steps
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
 from hansa.horizontal.engine.finishing import is_finish_task
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines, list_baselines
@@ -343,6 +345,16 @@ class _Client(CohortProgram):
         return _list_scalars(self.algorithm, self.learner)
 
     @cached_property
+    def _accepts_steps(self) -> bool:
+        """Whether the plan lets the server choose the number of local steps."""
+        return needs_equal_steps(self.aggregation) and can_set_steps(self.learner)
+
+    def get_algorithm(self, task: TrainTask) -> Algorithm:
+        """Return the algorithm, with the number of local steps that the task asks for, if it does."""
+        steps = read_agreed_steps(task.told) if self._accepts_steps else None
+        return self.algorithm if steps is None else with_local_steps(self.algorithm, steps)
+
+    @cached_property
     def _is_noisy(self) -> bool:
         return is_noisy(self.aggregation)
 
@@ -376,7 +388,7 @@ class _Client(CohortProgram):
     def predict_training(self, invitation: Message, cohort: Cohort) -> CohortTraining | None:
         assert isinstance(invitation, TrainTask)
         task = invitation
-        algorithm = self.algorithm
+        algorithm = self.get_algorithm(task)
         if any(cohort.saved) and any(isinstance(state, PartyState) and state.slots for state in cohort.saved):
             return None
 
@@ -536,7 +548,7 @@ def _is_plain_round(client: _Client, me: Party, task: TrainTask, previous: Party
     """Return whether the client only trains the task's model as FedAvg does, and contributes the result."""
     if not client.can_skip_hooks or task.shared or previous.slots or me.data.output_checker is not None:
         return False
-    if task.told and is_model_requested(task.told):
+    if task.told and (is_model_requested(task.told) or client.get_algorithm(task) is not client.algorithm):
         return False
     params = task.params
     return not (params.layout.buffers and (client.bounds_buffers or has_local_statistics(client.learner, params)))
@@ -568,7 +580,7 @@ def _get_default_work(round: int) -> LocalWork:
 
 async def _train_and_contribute(client: _Client, me: Party, server: str, task: TrainTask, previous: PartyState) -> None:
     """Train the task's model, starting from the client state ``previous``; save the new state and send the update."""
-    algorithm = client.algorithm
+    algorithm = client.get_algorithm(task)
     learner = client.learner
     aggregation = client.aggregation
     context = make_round_context(me, algorithm, learner, task, aggregation=aggregation)

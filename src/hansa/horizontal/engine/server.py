@@ -59,6 +59,7 @@ from hansa.horizontal.engine.client import (
 )
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.emulation import guard_emulated_model
+from hansa.horizontal.engine.equal_steps import note_unequal_steps
 from hansa.horizontal.engine.evaluation import Evaluation, Scores, check_stop, make_best_model_getter, report
 from hansa.horizontal.engine.extra_tensors import check_extras, list_contribution_kinds, size_extras
 from hansa.horizontal.engine.hook_guards import guard_hooks, guard_work
@@ -317,7 +318,7 @@ class Synchronous(Protocol):
         noise_warning = describe_excess_noise(stages(aggregation), self.cohort)
 
         async def server(me: Party) -> Params:
-            notes = list_run_notes(self, learner, stages(aggregation))
+            notes = list_run_notes(self, learner, stages(aggregation)) | note_unequal_steps(aggregation, learner)
             if noise_warning:
                 notes["noise"] = noise_warning
             return await serve(

@@ -41,6 +41,7 @@ class Bulyan(Tolerant[U]):
     """Bulyan: iterated Krum, then a coordinate-wise mean around the median. See :func:`bulyan`."""
 
     called: ClassVar[str] = "bulyan"
+    excludes_by_distance: ClassVar[bool] = True
     effect: ClassVar[str] = (
         "selects n - 2f updates by iterated Krum and takes their coordinate-wise mean around the median"
         " (byzantine = {byzantine})" + PLAINTEXT_NOTE

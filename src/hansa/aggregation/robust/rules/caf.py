@@ -64,6 +64,7 @@ class CAF(Tolerant[U]):
     """Covariance-bound agnostic filter. See :func:`caf`."""
 
     called: ClassVar[str] = "caf"
+    excludes_by_distance: ClassVar[bool] = True
     effect: ClassVar[str] = (
         "iteratively down-weights outliers along the top eigenvector of the updates' covariance (byzantine = {byzantine})"
         + PLAINTEXT_NOTE

@@ -50,6 +50,7 @@ class DnC(Tolerant[U]):
     repeats: int = 1
 
     called: ClassVar[str] = "dnc"
+    excludes_by_distance: ClassVar[bool] = True
     effect: ClassVar[str] = (
         "drops the f largest outliers along the top singular vector in each iteration and averages the rest (byzantine = {byzantine})"
         + PLAINTEXT_NOTE

@@ -95,7 +95,8 @@ def foolsgold() -> Aggregation[U, Mean[Update]]:
     """Aggregate with FoolsGold: down-weight parties whose cumulative updates are similar.
 
     FoolsGold targets Sybil attacks, in which one attacker controls many parties with a common objective. It needs no
-    bound on their number, and they may be the majority. It does nothing against a single Byzantine party.
+    bound on their number, and they may be the majority. It does nothing against a single Byzantine party. It assumes
+    that honest parties differ: among parties with similar data, a large one resembles all others most, and can get no weight.
 
     *Guarantees*: parties whose cumulative updates are parallel get weight zero, unless those of all parties are. Fresh
     noise in each round averages out of the sums and does not hide Sybils. A fixed noise vector per Sybil does: they

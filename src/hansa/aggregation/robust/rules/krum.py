@@ -53,6 +53,7 @@ class Krum(Tolerant[U]):
     """Krum: the update closest to its nearest neighbours. See :func:`krum`."""
 
     called: ClassVar[str] = "krum"
+    excludes_by_distance: ClassVar[bool] = True
     effect: ClassVar[str] = "selects the update with the lowest Krum score (byzantine = {byzantine})" + PLAINTEXT_NOTE
 
     warn_after = warn_of_single_update
@@ -93,6 +94,7 @@ class MultiKrum(Tolerant[U]):
     """Multi-Krum: the mean of the updates with the lowest Krum scores. See :func:`multi_krum`."""
 
     called: ClassVar[str] = "multi_krum"
+    excludes_by_distance: ClassVar[bool] = True
     effect: ClassVar[str] = (
         "averages the n - f updates with the lowest Krum scores (byzantine = {byzantine})" + PLAINTEXT_NOTE
     )

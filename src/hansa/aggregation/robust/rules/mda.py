@@ -60,6 +60,7 @@ class MDA(Tolerant[U]):
     """Minimum-diameter averaging. See :func:`mda`."""
 
     called: ClassVar[str] = "mda"
+    excludes_by_distance: ClassVar[bool] = True
     effect: ClassVar[str] = (
         "averages the subset of n - f updates with the smallest diameter (byzantine = {byzantine})" + PLAINTEXT_NOTE
     )

@@ -10,8 +10,9 @@ Source: Sun, Kairouz, Suresh and McMahan, "Can You Really Backdoor Federated Lea
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar, final
+from typing import Any, ClassVar, final
 
 import numpy as np
 
@@ -44,6 +45,9 @@ class NormBound(Rule[U]):
         coerce_fields(self)
         if not 1 <= self.median_multiple < math.inf:
             raise ConfigError(f"norm_bound: median_multiple must be at least 1, not {self.median_multiple}")
+
+    def needs_equal_steps(self, before: Sequence[Any]) -> bool:
+        return self.exclude or super().needs_equal_steps(before)
 
     def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         norms = vectors.norms
