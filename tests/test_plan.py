@@ -224,7 +224,7 @@ workers = -1
         ("rounds = 5", 'rounds = "5"', r"line 6: \[protocol.rounds\] expected 'int', got 'str'"),
         ("rounds = 5", "rounds = true", r"line 6: \[protocol.rounds\] expected 'int', got 'bool'"),
         ("rounds = 5", "rounds = [5]", r"line 6: \[protocol.rounds\] expected 'int', got 'array'"),
-        ('"fedavg"', '"fedadam"', r"line 4: \[protocol\] 'fedadam' needs the setting 'server_learning_rate'"),
+        ('"fedavg"', '"hierarchical"', r"line 4: \[protocol\] 'hierarchical' needs the setting 'edges'"),
         ("cohort = 2", "cohort = -2", r"cohort must be at least 1"),
         ("cohort = 2", "cohort = 2\nquorum = 1.5", r"quorum must be a fraction"),
         ("cohort = 2", "cohort = 2\ndeadline = inf", r"deadline must be a positive number"),

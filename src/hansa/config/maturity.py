@@ -51,6 +51,8 @@ def list_constructions(
     if "aggregation" in protocol.uses:
         for stage in stages(aggregation):
             used += _list_for_stage(stage)
+        if protocol.scaling_request.reads_rows and aggregation.is_secure:  # it adds up the columns' moments
+            used.append(c.SECAGG)
 
     return tuple(dict.fromkeys(used))
 

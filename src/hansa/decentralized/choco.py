@@ -153,7 +153,7 @@ async def _run_peer(protocol: Choco, learner: Learner, me: Party) -> Params:
     protocol.check_topology(len(me.roster["peer"]))
     state = me.saved
     if not isinstance(state, ChocoState):
-        params = init_shared_model(protocol, learner, me)
+        params = await init_shared_model(protocol, learner, me)
         state = ChocoState(0, params, places=await assign_vertices(protocol, me), sent=Broadcast(params))
         await me.save(state)
 

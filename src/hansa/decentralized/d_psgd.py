@@ -46,7 +46,8 @@ from hansa.errors import ConfigError
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest peers. A peer sees each neighbour's model in every round, and no other peer's. From two rounds it can"
     " compute how a neighbour's model changed. The first peer in the roster also sees all peers' evaluation metrics and"
-    " forwards them to the run's owner. Examples never leave a peer. Running statistics that a learner keeps local are"
+    " forwards them to the run's owner. If the peers standardize a table, it sees the moments of each one's columns."
+    " Examples never leave a peer. Running statistics that a learner keeps local are"
     " sent as zeros. With ``clip_radius`` or ``byzantine``, some of a peer's neighbours may be Byzantine."
 )
 
@@ -112,6 +113,10 @@ class DecentralizedSGD(Gossip):
         """Whether a Byzantine-robust rule takes the place of the mixing matrix."""
         return bool(self.byzantine) or self.clip_radius is not None
 
+    @property
+    def agrees_on_scaling(self) -> bool:
+        return not self._has_defence  # the first peer, which might be Byzantine, would choose the scales
+
     def forecast(self, parties: int) -> str:
         """Describe how fast this many peers reach consensus; empty if unknown."""
         estimate = Gossip.forecast(self, parties)
@@ -127,7 +132,8 @@ async def _run_peer(protocol: DecentralizedSGD, learner: Learner, me: Party) -> 
     """Run one peer's rounds, from its checkpoint if it has one, and return its final model."""
     state = me.saved
     if not isinstance(state, PeerState):
-        state = PeerState(0, init_model(protocol, learner, me), places=await assign_vertices(protocol, me))
+        params = await init_model(protocol, learner, me)
+        state = PeerState(0, params, places=await assign_vertices(protocol, me))
         await me.save(state)
 
     state = await rejoin(protocol, me, state)

@@ -124,7 +124,7 @@ async def diffuse(protocol: Gossip, learner: Learner, me: Party, *, pace: float)
     """Run a peer's adapt-correct-combine loop with the mixing matrix ``(1 - pace) I + pace W``."""
     state = me.saved
     if not isinstance(state, DiffusionState):
-        params = init_shared_model(protocol, learner, me)
+        params = await init_shared_model(protocol, learner, me)
         places = await assign_vertices(protocol, me)
         state = DiffusionState(0, params, places=places, agreement=me.agreement, adapted=Tensor(params.flat))
         await me.save(state)

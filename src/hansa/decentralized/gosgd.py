@@ -133,7 +133,7 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
     names = me.roster["peer"]
 
     if not isinstance(state, FreeState):
-        params = init_shared_model(protocol, learner, me)
+        params = await init_shared_model(protocol, learner, me)
         state = FreeState(
             0,
             params,

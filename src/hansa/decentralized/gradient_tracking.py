@@ -12,12 +12,13 @@ Graphs", SIAM Journal on Optimization 2017, arXiv:1607.03218.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, final
 
 import numpy as np
 from msgspec.structs import replace
 
+from hansa.config.schema import ONCE_REQUIRED
 from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
@@ -84,7 +85,12 @@ class GradientTracking(Gossip):
 
     >>> GradientTracking(rounds=100).steps
     1
+
+    Args:
+        rounds: the number of rounds. Several steps per round make the tracker unstable, so the default has many rounds.
     """
+
+    rounds: int = field(default=300, metadata={ONCE_REQUIRED: True})
 
     def requirements(self) -> Requirements:
         return Requirements(optimizer=LINEAR_STEPS)
@@ -97,7 +103,7 @@ class GradientTracking(Gossip):
 async def _run_peer(protocol: GradientTracking, learner: Learner, me: Party) -> Params:
     state = me.saved
     if not isinstance(state, TrackingState):
-        params = init_shared_model(protocol, learner, me)
+        params = await init_shared_model(protocol, learner, me)
         zeros = Tensor(np.zeros_like(params.flat[: params.layout.trained]))
         state = TrackingState(0, params, places=await assign_vertices(protocol, me), tracker=zeros, step=zeros)
         await me.save(state)

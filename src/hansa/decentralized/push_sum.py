@@ -126,7 +126,7 @@ class PushSum(Gossip):
 async def _run_peer(protocol: PushSum, learner: Learner, me: Party) -> Params:
     state = me.saved
     if not isinstance(state, MassState):
-        params = init_shared_model(protocol, learner, me)
+        params = await init_shared_model(protocol, learner, me)
         state = MassState(
             0,
             params,

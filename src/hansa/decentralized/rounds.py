@@ -23,8 +23,11 @@ from typing import Any, Final, Generic, Literal, TypeVar
 import msgspec
 import numpy as np
 
+from hansa.aggregation.statistics.agreed_scaling import SiteMoments
+from hansa.aggregation.statistics.moments import describe_hidden
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.config.schema import ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import (
     TRAINING_OPTIONS,
@@ -38,8 +41,9 @@ from hansa.core.disclosure import Released
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count, decode, encode
+from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
-from hansa.core.party import Party, broadcast, fit_key, get_initial_model
+from hansa.core.party import Party, broadcast, fit_key
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Numbered, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
@@ -47,6 +51,7 @@ from hansa.core.terms import Terms
 from hansa.core.update import Update
 from hansa.decentralized.latency import PeerLinks, PeerPlaces, PeerProbe, place_by_latency
 from hansa.decentralized.mixing import RoundGraph, describe_consensus_rate, get_meeting
+from hansa.decentralized.scaling import make_scaled_model
 from hansa.decentralized.topology import Ring, Topology
 from hansa.errors import ConfigError, DeadlineExpired, MessageError, NonFinite
 from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics, note_withheld
@@ -140,7 +145,7 @@ class Gossip(Protocol):
 
     uses = frozenset({"learner"})
 
-    rounds: int
+    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
     topology: Topology = field(default_factory=Ring)
     steps: int | Literal["epochs"] | None = 1
     deadline: float = 600.0
@@ -182,6 +187,10 @@ class Gossip(Protocol):
         """
         check_components(self, learner)
 
+    @property
+    def agrees_on_scaling(self) -> bool:
+        return True
+
     def terms(self) -> Terms:
         # A neighbour receives the message of a single peer, which counts as an aggregate of one.
         return Terms(self.rounds, self.deadline, cohort=1)
@@ -196,7 +205,8 @@ def make_peer_role(
 ) -> Mapping[str, Role]:
     """Return a method's single role, whose peers send each other messages of ``kinds`` and their metrics."""
     probe_kinds = (PeerProbe, PeerLinks, PeerPlaces) if protocol.placement == "links" else ()
-    receives = sent_by("peer", kinds=(*kinds, PeerScores, Withdraw, *probe_kinds))
+    scaling_kinds = (SiteMoments,) if protocol.scaling_request.reads_rows else ()
+    receives = sent_by("peer", kinds=(*kinds, PeerScores, Withdraw, *probe_kinds, *scaling_kinds))
     return {
         "peer": Role(
             program, receives, starts=True, multi_party=True, owns_data=True, peers=True, saves=saves, result=Params
@@ -255,18 +265,18 @@ def get_neighbourhood(protocol: Gossip, me: Party, round: int, places: Sequence[
     return Neighbourhood(names.index(me.name), names, get_meeting(protocol.topology, len(names), round))
 
 
-def init_model(protocol: Gossip, learner: Learner, me: Party) -> Params:
+async def init_model(protocol: Gossip, learner: Learner, me: Party) -> Params:
     """Initialize the model from which all peers start."""
-    return get_initial_model(me, learner, Key.root(protocol.init_seed).child("init"), me.data.train)
+    return await make_scaled_model(protocol, learner, me, Key.root(protocol.init_seed).child("init"))
 
 
-def init_shared_model(protocol: Gossip, learner: Learner, me: Party) -> Params:
+async def init_shared_model(protocol: Gossip, learner: Learner, me: Party) -> Params:
     """Initialize the model for a method that sends all parameters, including running statistics.
 
     Raises:
         ConfigError: the learner keeps its running statistics local.
     """
-    params = init_model(protocol, learner, me)
+    params = await init_model(protocol, learner, me)
     if has_local_statistics(learner, params):
         raise ConfigError(
             f"{type(protocol).__name__} sends running statistics, but this learner keeps them local with buffers = 'local'; use DecentralizedSGD"
@@ -588,6 +598,9 @@ async def finish_round(
     notes = [received.note]
     if state.round == 1 and _is_first_peer(me):
         notes.append(get_learner_note(learner, state.params, me.data.train))
+        if state.params.layout.scaling:
+            hidden = describe_hidden(Scaling.of(state.params), me.data.features)
+            notes += [f"{topic}: {text}" for topic, text in hidden.items()]
         notes += [f"{topic}: {text}" for topic, text in list_run_notes(protocol, learner).items()]
         if 0 < len(state.places) <= MAX_LISTED_PARTIES:
             notes.append("places by measured links: " + ", ".join(me.roster["peer"][i] for i in state.places))

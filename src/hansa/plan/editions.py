@@ -62,11 +62,16 @@ def _evaluates_tables(fields: Mapping[str, Any]) -> bool:
 
 def _averages_tables(fields: Mapping[str, Any]) -> bool:
     """Return whether the sites train on tables, under an algorithm that works with any local optimizer."""
-    return _reads_table(fields) and schema.display_name(type(fields["protocol"])) in ("fedavg", "fedprox")
+    return _reads_table(fields) and schema.display_name(type(fields["protocol"])) in _WITH_ANY_OPTIMIZER
+
+
+def _classifies_tables(fields: Mapping[str, Any]) -> bool:
+    return _reads_table(fields) and fields["preparation"].get("task") == "classification"
 
 
 def _protects_rows(fields: Mapping[str, Any]) -> bool:
-    return _averages_tables(fields) and fields["privacy"].unit == "example"
+    is_fedavg = schema.display_name(type(fields["protocol"])) in ("fedavg", "fedprox")
+    return _reads_table(fields) and is_fedavg and fields["privacy"].unit == "example"
 
 
 def _regresses_privately(fields: Mapping[str, Any]) -> bool:
@@ -91,6 +96,13 @@ def _anneal(name: str, learning_rate: float, weight_decay: float = 0.0) -> dict[
 
 
 _MANY_PARTIES: Final = 100
+_WITH_ANY_OPTIMIZER: Final = (
+    *("fedavg", "fedprox", "fedavgm", "fedadagrad", "fedadam", "fedyogi", "fedexp", "fedsam", "fedlc", "moon", "fedex"),
+    *("ditto", "perfedavg", "fedper", "fedrep", "lg_fedavg", "fedbabu", "ifca", "afl", "term"),
+    *("fedbuff", "hierarchical", "cyclic", "cross_site", "federaser", "d_psgd", "push_sum", "gosgd", "choco"),
+)
+"""The algorithms whose formulas do not assume that the local optimizer is SGD."""
+_GOSSIP: Final = ("d_psgd", "exact_diffusion", "d2", "push_sum", "gosgd", "choco")
 LATEST: Final = "0.5"
 EDITIONS: Final[Mapping[str, Edition]] = {
     "0.5": Edition(
@@ -100,6 +112,9 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             # Boosting, queries and drivers already wait for every site.
             Default("protocol", ("fedavg", "fedsgd", "fedprox", "qfedavg", "scaffold", "fednova"), {"quorum": 0.66}),
             Default("protocol", ("fedavgm", "fedadagrad", "fedadam", "fedyogi"), {"quorum": 0.66}),
+            # Thirty rounds of these algorithms' small or single steps would leave a model almost untrained.
+            Default("protocol", _GOSSIP, {"steps": 10}, when=_reads_table),
+            Default("protocol", ("pfedme",), {"local_learning_rate": 0.02}, when=_reads_table),
             # Queries, alone or in a study. Statisticians compare a median survival time with R's.
             Default("protocol", ("analysis",), {"query.median_method": "midpoint"}),
             Default("protocol", ("analysis",), {"query.analyses.*.median_method": "midpoint"}),
@@ -112,9 +127,16 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             Default("learner", ("boosted_trees",), {"max_depth": 8, "colsample_bynode": 0.5}, is_private=False),
             Default("learner", ("boosted_trees",), {"max_depth": 4, "learning_rate": 0.3}, is_private=True),
             # Linear models and MLPs. The squared error has unbounded gradients, so the largest stable rate of SGD depends on
-            # the table. Adam's steps are bounded. Other algorithms get SGD with the cautious rate of a linear regression.
+            # the table. Adam's steps are bounded. Other algorithms get SGD with the cautious rate of a linear regression,
+            # unless the plan says that it classifies.
             Default("learner", ("linear", "mlp"), {"loss": "auto"}, when=_reads_table),
             Default("learner", ("mlp",), {"optimizer": {"name": "sgd", "learning_rate": 0.01}}, when=_reads_table),
+            Default(
+                "learner",
+                ("linear", "mlp"),
+                {"optimizer": {"name": "sgd", "learning_rate": 0.1}},
+                when=_classifies_tables,
+            ),
             Default("learner", ("softmax",), {"optimizer": _anneal("sgd", 0.1, 1e-3)}, when=_averages_tables),
             Default("learner", ("linear",), {"optimizer": _anneal("adam", 0.02, 1e-3)}, when=_averages_tables),
             Default("learner", ("mlp",), {"optimizer": _anneal("adam", 0.005, 0.02)}, when=_averages_tables),

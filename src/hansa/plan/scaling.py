@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from hansa.config import schema
 from hansa.core.learner import TreeLearner
@@ -13,6 +13,8 @@ from hansa.core.model.scaling import UNSCALED, ScalingRequest
 from hansa.core.pipeline import stages
 from hansa.errors import PlanError
 from hansa.plan.preparation import AUTO, PlanParts, get_stated_options, may_read_table
+
+_PLAIN_SECURE_SUMS: Final = frozenset({"secure_sum", "encrypted_sum", "two_server_sum"})
 
 
 def adapt_to_scaling(plan: PlanParts) -> dict[str, Any]:
@@ -29,11 +31,12 @@ def adapt_to_scaling(plan: PlanParts) -> dict[str, Any]:
     standardize = options.get("standardize")
     can_carry = plan.protocol.agrees_on_scaling and hasattr(plan.learner, "applies_scaling")
 
-    # Moments have no noise and no defence against a Byzantine party, so only a plain or a secure sum may add them.
-    adds_up = any(schema.display_name(type(stage)) in ("mean", "secure_sum") for stage in stages(plan.aggregation))
+    # A secure sum of moments has no noise, and it would bypass the defence of a secure sum against Byzantine parties.
+    names = {schema.display_name(type(stage)) for stage in stages(plan.aggregation)}
+    may_combine = not plan.aggregation.is_secure or bool(names & _PLAIN_SECURE_SUMS)
     request = ScalingRequest()
     codebook = plan.codebook
-    if can_carry and adds_up and not plan.dp_unit and standardize != "party":
+    if can_carry and may_combine and not plan.dp_unit and standardize != "party":
         request = ScalingRequest(standardize in (AUTO, "global"), options.get("missing") in (AUTO, "mean"))
     elif standardize == AUTO:
         codebook = {column: _complete_entry(entry) for column, entry in codebook.items()}

@@ -45,6 +45,11 @@ def is_noisy(aggregation: Aggregation[Any, Any]) -> bool:
     return any(map(is_mechanism, stages(aggregation)))
 
 
+def has_robust_rule(aggregation: Aggregation[Any, Any]) -> bool:
+    """Return whether the pipeline ends in a Byzantine-robust rule."""
+    return any(isinstance(stage, Rule) for stage in stages(aggregation))
+
+
 def find_clip_norm(aggregation: Aggregation[Any, Any]) -> float:
     """Return the norm to which each party's vector is clipped before any noise is added; infinity if it is not."""
     return min((stage.clip_norm for stage in stages(aggregation) if isinstance(stage, Clip)), default=math.inf)
@@ -60,7 +65,12 @@ def make_summation(aggregation: Aggregation[Any, Any], terms: Terms) -> Aggregat
 
     from hansa.aggregation.secure.secagg import SecureSum  # it imports cryptography
 
-    (secure_sum,) = (stage for stage in stages(aggregation) if isinstance(stage, SecureSum))
+    # The other secure sums are bound to the cohort of the training, so SecAgg stands in for them, with their threshold.
+    secure_sum: Any = next(stage for stage in stages(aggregation) if getattr(stage, "is_secure", False))
+    if not isinstance(secure_sum, SecureSum):
+        fraction = secure_sum.max_colluding_fraction
+        secure_sum = SecureSum(max_colluding_fraction=fraction, complete_graph=True, two_parties=terms.cohort == 2)
+
     unweighted = replace(secure_sum, weights="uniform", max_weight=None, follows_algorithm=False)
 
     # An exact sum is encoded to fit the clip norm, so any norm will do.
@@ -86,7 +96,7 @@ def require_linear(name: str, aggregation: Aggregation[Any, Any]) -> None:
             f"{name}: sums over few rows reveal individual rows, and with 'verifiable_sum' all parties would see them;"
             " end with 'secure_sum'"
         )
-    if any(isinstance(stage, Rule) for stage in stages(aggregation)) or aggregation.group_size is not None:
+    if has_robust_rule(aggregation) or aggregation.group_size is not None:
         raise ConfigError(
             f"{name}: a robust rule does not add up all parties' values, so the result would be wrong;"
             " end with 'mean' or 'secure_sum'"

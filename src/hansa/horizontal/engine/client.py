@@ -21,6 +21,7 @@ from hansa.aggregation.contributions import Contribution, make_contribution
 from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.robust.rule import Rule
 from hansa.aggregation.robust.unequal_work import read_agreed_steps
+from hansa.aggregation.statistics.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.aggregation.weighted_mean import WeightedMean
 from hansa.core.examples import Examples
@@ -47,7 +48,6 @@ from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Tensor
 from hansa.core.update import Update, reclip_half, sanitize_update
 from hansa.errors import PlanError
-from hansa.horizontal.engine.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, count_update_elements
 from hansa.horizontal.engine.commit import prepare_contribution
 from hansa.horizontal.engine.emulation import needs_emulation
@@ -134,6 +134,8 @@ def make_client_role(
     broadcast: Codec[Any, Any] | None = None,
     comparison: PersonalizationBaselines | None = None,
     origin: Origin | None = None,
+    *,
+    agreement: ScalingAgreement | None = None,
 ) -> Role:
     """Return the client role, which trains and evaluates on request.
 
@@ -144,6 +146,7 @@ def make_client_role(
         broadcast: the downlink codec; None sends the full model.
         comparison: the baseline models that the client also evaluates, if any.
         origin: the consistency check for received models, if any.
+        agreement: the agreement on scales in which the client takes part, if any.
 
     Raises:
         PlanError: the client would release something about its training data that DP-SGD does not cover.
@@ -173,7 +176,7 @@ def make_client_role(
 
     has_personal_model = algorithm.may_personalize or getattr(learner, "keeps_statistics", False)
     return Role(
-        _Client(algorithm, learner, aggregation, allowance, broadcast, comparison, origin),
+        _Client(algorithm, learner, aggregation, allowance, broadcast, comparison, origin, agreement),
         sent_by("server", kinds=(*invitations, *aggregation.answers)),
         invitations=invitations,
         multi_party=True,

@@ -20,6 +20,7 @@ from hansa.core.examples import Examples
 from hansa.core.extra_tensors import SentExtra
 from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.model.roles import has_local_tensors, list_local
+from hansa.core.model.scaling import UNSCALED, Scaling
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, fit_key
 from hansa.core.patterns.cohort import Cohort
@@ -298,7 +299,9 @@ async def _compute_loss(learner: Learner, me: Party, local: ClientRound, flat: A
     if "loss" not in metrics:
         raise ConfigError("the algorithm needs each party's loss, but the learner's evaluation returns no 'loss'")
 
-    return float(metrics["loss"])
+    # An algorithm weighs this loss against gradients and constants, so it must be that of the standardized target.
+    _, target_std = Scaling.of(params).target if params.layout.scaling else UNSCALED
+    return float(metrics["loss"]) / target_std**2
 
 
 async def personalize(algorithm: Algorithm, learner: Learner, me: Party, local: ClientRound) -> Params:

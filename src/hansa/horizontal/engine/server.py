@@ -17,6 +17,7 @@ from msgspec.structs import replace as replaced
 
 from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
+from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
 from hansa.config.schema import ASIDE, ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import (
@@ -50,7 +51,6 @@ from hansa.core.rng import Key
 from hansa.core.terms import Drawing, PartyShare, Quorum, Terms, share_of
 from hansa.errors import ConfigError, QuorumNotReached, RunError
 from hansa.horizontal.engine import roster_change
-from hansa.horizontal.engine.agreed_scaling import ScalingAgreement
 from hansa.horizontal.engine.algorithm import Algorithm, unwrap_mean
 from hansa.horizontal.engine.client import (
     compute_stateless_update,
@@ -331,6 +331,7 @@ class Synchronous(Protocol):
                 notes=notes,
             )
 
+        agreement = ScalingAgreement(self, learner, aggregation)
         roles = {
             "server": Role(
                 server,
@@ -350,9 +351,10 @@ class Synchronous(Protocol):
                 origin=make_origin(
                     self.init_seed, self.rounds, algorithm, aggregation, free=self.broadcast is not None or self.retrain
                 ),
+                agreement=agreement,
             ),
         }
-        return aggregation.roles(ScalingAgreement(self, learner, aggregation).extend_roles(roles), "client", "server")
+        return aggregation.roles(agreement.extend_roles(roles), "client", "server")
 
 
 async def serve(
@@ -366,6 +368,7 @@ async def serve(
     noisy: bool = False,
     notes: Mapping[str, str] | None = None,
     client_aggregation: Aggregation[Any, Any] | None = None,
+    agreement: ScalingAgreement | None = None,
 ) -> Params:
     """Run the server's program, sampling cohorts from ``clients``, and return the final model.
 
@@ -374,6 +377,7 @@ async def serve(
         noisy: whether the clients' updates already contain DP noise, as those of edge servers do.
         notes: notes for the record of round 0, by topic.
         client_aggregation: that of the parties that evaluate, if ``clients`` are edge servers.
+        agreement: those parties' agreement on scales, likewise.
     """
     allowance = protocol.allowance
     client_aggregation = client_aggregation or aggregation
@@ -396,7 +400,9 @@ async def serve(
     if not isinstance(state, RoundState):
         origin = make_origin(protocol.init_seed, protocol.rounds, algorithm, aggregation)
         key = me.rng("init") if origin is None else origin.key
-        params, scaling_notes = await ScalingAgreement(protocol, learner, aggregation).make_model(me, clients, key)
+        sites = clients if agreement is None else me.roster["client"]
+        agreement = agreement or ScalingAgreement(protocol, learner, aggregation)
+        params, scaling_notes = await agreement.make_model(me, sites, key)
         state = _init_state(protocol, algorithm, learner, aggregation, me, params)
         del params  # a large model must be freed once the first round has replaced it
         if _depends_on_clients(algorithm, state, allowance):

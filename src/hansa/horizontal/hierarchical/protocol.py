@@ -20,8 +20,10 @@ import numpy as np
 from msgspec import structs
 
 from hansa.aggregation import Contribution, mean
+from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
+from hansa.config.schema import ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import TRAINING_OPTIONS, ClientWeights, Requirements, list_run_notes
 from hansa.core.frozen_tensors import FrozenTensors
@@ -50,8 +52,9 @@ from hansa.horizontal.optimization.fedavg import FedAvg
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. A leaf edge sees what the plan's aggregation reveals about its region: with ``secure_sum``,"
     " no individual update. The server and each inner edge see every child edge's model update, its clients' weight and"
-    " their mean loss. The server also sees each evaluated client's metrics, and the round-trip times if they are"
-    " measured. A client sees the models that its edge sends. Examples never leave their client. DP noise protects a"
+    " their mean loss. The server also sees each evaluated client's metrics, the moments from which the clients' columns"
+    " are standardized, and the round-trip times if they are measured."
+    " A client sees the models that its edge sends. Examples never leave their client. DP noise protects a"
     " client's updates but not its region: epsilon compares runs with the same regions in which the client does or does"
     " not contribute."
 )
@@ -100,7 +103,7 @@ class Hierarchical(Protocol):
         evaluation, stop: as in :class:`~hansa.horizontal.engine.server.Synchronous`, in server rounds.
     """
 
-    rounds: int
+    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
     edges: int | tuple[int, ...] | Mapping[str, tuple[str, ...]]
     cohort: int | None = None
     edge_rounds: int | tuple[int, ...] = 1
@@ -306,6 +309,10 @@ class Hierarchical(Protocol):
     def shared_requirements(self) -> Sequence[Requirements]:
         return [self.evaluation.requirements()]
 
+    @property
+    def agrees_on_scaling(self) -> bool:
+        return True
+
     def terms(self) -> Terms:
         leaf_terms = [self.collecting(name, self._min_cohort).terms() for name in self.tree.leaves]
         longest = max(leaf_terms, key=lambda terms: terms.rounds or 0)
@@ -347,7 +354,8 @@ class Hierarchical(Protocol):
                 return sent_by("client", kinds=(*aggregation.messages, Withdraw))
             return sent_by(*tree.below[name], kinds=(Contribution, Withdraw))
 
-        client = self._make_client_role(algorithm, learner, aggregation)
+        agreement = ScalingAgreement(self, learner, aggregation)
+        client = self._make_client_role(algorithm, agreement)
 
         # The runtime withdraws an absent client from the server's evaluation.
         server_receives = dict(from_children(SERVER))
@@ -376,14 +384,15 @@ class Hierarchical(Protocol):
             roles = add_latency_probing(roles, SERVER, tree.leaves, "client")
 
         _require_no_further_roles(aggregation, roles, aggregator=tree.leaves[0])
-        return roles
+        return agreement.extend_roles(roles)
 
-    def _make_client_role(self, algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any]) -> Role:
+    def _make_client_role(self, algorithm: Algorithm, agreement: ScalingAgreement) -> Role:
         """Return FedAvg's client role, except that it trains for a leaf edge and is evaluated by the server."""
+        aggregation = agreement.aggregation
 
         def make_role(pipeline: Aggregation[Any, Any]) -> Role:
             return make_client_role(
-                algorithm, learner, pipeline, allowance=None, broadcast=None, comparison=self.evaluation.compare
+                algorithm, agreement.learner, pipeline, comparison=self.evaluation.compare, agreement=agreement
             )
 
         role = make_role(aggregation)
@@ -459,6 +468,7 @@ async def _run_server(
             noisy=noisy,
             notes=notes,
             client_aggregation=aggregation,
+            agreement=ScalingAgreement(protocol, learner, aggregation),
         )
     except QuorumNotReached as error:
         has_inner_edges = any(edge in tree.below for edge in tree.below[SERVER])

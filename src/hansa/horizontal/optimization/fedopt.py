@@ -10,7 +10,7 @@ Visual Classification", 2019.
 from __future__ import annotations
 
 from abc import abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Literal, final
 
 from hansa.algorithms import Algorithm, Array, Learner, Mean, Params, Slots, Synchronous, ThreatModel
@@ -70,7 +70,7 @@ class FedAdagrad(_FedOpt):
     0.001
 
     Args:
-        server_learning_rate: the paper's eta, positive; it has no default because it must be tuned for each task.
+        server_learning_rate: the paper's eta, positive; the default suits standardized tables, so tune it for other data.
         beta_1: in [0, 1).
         tau: the degree of adaptivity, positive; larger values are closer to plain averaging.
         variant: ``"flower"`` follows Flower's strategy, whose second moment starts at 0 and whose FedAdam corrects bias.
@@ -78,7 +78,7 @@ class FedAdagrad(_FedOpt):
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
     """
 
-    server_learning_rate: float
+    server_learning_rate: float = field(default=0.1, metadata={"once required": True})
     beta_1: float = 0.0
     tau: float = 1e-3
     variant: Literal["paper", "flower"] = "paper"
@@ -92,13 +92,13 @@ class _AdamLike(_FedOpt):
     """The settings that FedAdam and FedYogi share.
 
     Args:
-        server_learning_rate: the paper's eta, positive; it has no default because it must be tuned for each task.
+        server_learning_rate: the paper's eta, positive; the default suits standardized tables, so tune it for other data.
         beta_1, beta_2: the decay rates of the first and second moments, each in [0, 1).
         tau: the degree of adaptivity, positive; larger values are closer to plain averaging.
         variant: ``"flower"`` follows Flower's strategy, whose second moment starts at 0 and whose FedAdam corrects bias.
     """
 
-    server_learning_rate: float
+    server_learning_rate: float = field(default=0.03, metadata={"once required": True})
     beta_1: float = 0.9
     beta_2: float = 0.99
     tau: float = 1e-3

@@ -5,7 +5,7 @@ Source: Li, Sahu, Zaheer, Sanjabi, Talwalkar and Smith, "Federated Optimization 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, final
 
 from hansa.algorithms import (
@@ -49,7 +49,7 @@ class FedProx(Synchronous):
         PlanError: the learner's learning rate is too high for ``mu``.
     """
 
-    mu: float
+    mu: float = field(default=0.01, metadata={"once required": True})
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)

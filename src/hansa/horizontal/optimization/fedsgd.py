@@ -6,7 +6,7 @@ Decentralized Data", AISTATS 2017 (FederatedSGD, the baseline).
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, final
 
 from hansa.algorithms import (
@@ -48,11 +48,16 @@ class FedSGD(Synchronous):
     >>> FedSGD(rounds=100, cohort=10).rounds
     100
 
-    The arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
+    Args:
+        rounds: the maximum number of rounds. Each is a single step, so the default is ten times FedAvg's.
+
+    The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
     Raises:
         PlanError: the optimizer is not SGD, so its step is not proportional to the gradient.
     """
+
+    rounds: int = field(default=300, metadata={"once required": True})
 
     def requirements(self) -> Requirements:
         reason = "its one local step must be the gradient times the learning rate"

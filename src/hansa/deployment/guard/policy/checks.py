@@ -330,7 +330,12 @@ def _check_group_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -
             subject = f"groups of {plan.group_size}, whose sums the aggregator sees; use larger groups"
         yield "min_parties", f"= {minimum} does not allow {subject}"
 
-    if min_aggregate < minimum:
+    has_no_cohort_setting = plan.terms.cohort == 1 and plan.terms.sampling == "all"
+    if has_no_cohort_setting and minimum > 1:
+        protocol = registry.standard_name("protocols", plan.protocol)
+        subject = f"an aggregate of 1, and {protocol} shows others each party's own contribution"
+        yield "min_parties", f"= {minimum} does not allow {subject}; ask the owner for min_parties = 1"
+    elif min_aggregate < minimum:
         if len(parties) < minimum and not plan.terms.has_devices:
             remedy = "invite more parties"
         elif structs.replace(plan.terms, quorum=1.0).min_contributions(parties) >= minimum:

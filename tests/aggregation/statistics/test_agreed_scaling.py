@@ -9,6 +9,7 @@ from msgspec import structs
 from sklearn.metrics import mean_squared_error, r2_score
 
 import hansa as hs
+from hansa.aggregation.statistics import agreed_scaling, moments
 from hansa.core.disclosure import OutputChecker
 from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
@@ -16,7 +17,6 @@ from hansa.core.protocol import RoundContext
 from hansa.data.forms import convert_form
 from hansa.errors import ConfigError
 from hansa.export import export
-from hansa.horizontal.engine import agreed_scaling
 from hansa.plan import parse
 from hansa.privacy import PrivacyBudget
 from hansa.simulation.plan_data import load_data
@@ -197,13 +197,13 @@ def test_column_that_singles_out_a_row_is_withheld_and_ignored(tmp_path):
     data = hs.data.load(f"csv:{tmp_path}/site.csv?target=sold&missing=keep&drop=stamp")
     shard = data.partition(hs.data.IID(), parties=1, test=0).shard(0)
 
-    sent = agreed_scaling._compute_moments(structs.replace(shard, output_checker=OutputChecker(5)), False)
-    scaling = agreed_scaling._compute_scaling(sent, True, True)
+    sent = moments.compute_moments(structs.replace(shard, output_checker=OutputChecker(5)), False)
+    scaling = moments.compute_scaling(sent[None], True, True)
 
     assert not sent[0, 1:].any()
     assert sent[1, 1:].any()
     assert not scaling.apply(shard.train.x, np.float32)[:, 0].any()
-    assert "'rate'" in agreed_scaling._describe_hidden(scaling, shard.features)["scaling"]
+    assert "'rate'" in moments.describe_hidden(scaling, shard.features)["scaling"]
 
 
 def test_secure_sum_is_bound_to_the_scaling():
