@@ -210,7 +210,10 @@ def test_secure_aggregation_of_logits_matches_mean(kind: Any) -> None:
 
 
 def test_logit_noise_matches_accounting() -> None:
-    protocol, noisy = OneShot(generated=400), hs.clip(2.0) | hs.mean("uniform") | hs.gaussian(100.0)
+    protocol, noisy = (
+        OneShot(generated=400, distillation=DISTILLATION),
+        hs.clip(2.0) | hs.mean("uniform") | hs.gaussian(100.0),
+    )
     scores = simulate(protocol, noisy).states["server"].scores.array  # type: ignore[attr-defined]
     # The sensitivity is the clip norm over four parties, and logits are scaled back by the square root of 400 rows.
     assert scores.std() == pytest.approx(100.0 * 2.0 / 4 * 400**0.5, rel=0.1)
@@ -282,7 +285,7 @@ def test_each_protocol_runs_over_network(protocol: Distilling) -> None:
 
 
 def test_public_dataset_loads_from_source() -> None:
-    run = simulate(OneShot(), public=f"python:{__name__}:blobs?rows=12")
+    run = simulate(OneShot(distillation=DISTILLATION), public=f"python:{__name__}:blobs?rows=12")
     assert run.states["server"].scores.shape == (12, 3)  # type: ignore[attr-defined]
 
 

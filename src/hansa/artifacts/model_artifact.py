@@ -196,6 +196,12 @@ def decode_trees(learner: Learner, params: Params) -> Trees | None:
     return learner.form.trees(params) if isinstance(learner, GrowsTrees) else None
 
 
+def get_party_learner(plan: Plan, party: str) -> Learner:
+    """Return the learner of a party's own model. A protocol such as FedMD can override the plan's in ``learners``."""
+    party_learners: Mapping[str, Learner] = getattr(plan.protocol, "learners", {})
+    return party_learners.get(party, plan.learner)
+
+
 def is_self_contained(plan: Plan, params: Params) -> bool:
     """Return whether a global model predicts by itself, with no layers or running statistics left at the parties."""
     learner = plan.learner

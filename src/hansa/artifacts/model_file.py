@@ -98,11 +98,13 @@ def serialize_signature(signature: Signature) -> dict[str, str]:
     return {_SIGNATURE: text}
 
 
-def serialize_learner(plan_tables: Mapping[str, Any]) -> dict[str, str]:
-    """Return the metadata entry of the learner in a plan's tables."""
-    if "learner" in plan_tables:
-        return {LEARNER: json.dumps(plan_tables["learner"], sort_keys=True, default=str)}
-    return {}
+def serialize_learner(plan_tables: Mapping[str, Any], party: str = "") -> dict[str, str]:
+    """Return the metadata entry of the learner in a plan's tables, or of the one that the protocol gives a party."""
+    party_learners = plan_tables.get("protocol", {}).get("learners", {})
+    learner = party_learners.get(party, plan_tables.get("learner"))
+    if learner is None:
+        return {}
+    return {LEARNER: json.dumps(learner, sort_keys=True, default=str)}
 
 
 def select_facts(metadata: Mapping[str, str]) -> dict[str, str]:

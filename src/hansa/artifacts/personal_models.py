@@ -58,6 +58,14 @@ def find_file(folder: Path, party: str) -> Path | None:
     return None
 
 
+def find_only_owner(folder: Path) -> str:
+    """Return the party whose own model is the only model file in a folder; empty if there is no such party."""
+    files = [*folder.glob(PATTERN), *folder.glob(FETCHED)]
+    if len(files) != 1 or (folder / model_file.FILE).is_file():
+        return ""
+    return model_file.read_metadata(files[0]).get(model_file.PARTY, "")
+
+
 def find_server_state(states: Mapping[str, Message]) -> HoldsModel | None:
     """Return the state that holds the global model."""
     for state in states.values():

@@ -25,7 +25,7 @@ from hansa.artifacts.gains import Gains, read_gains
 from hansa.artifacts.manifest import Manifest
 from hansa.artifacts.metric_series import describe_status
 from hansa.artifacts.metrics_log import read_lines
-from hansa.artifacts.model_artifact import ModelArtifact, require_example_inputs
+from hansa.artifacts.model_artifact import ModelArtifact, get_party_learner, require_example_inputs
 from hansa.artifacts.prediction import Prediction, read_schema
 from hansa.artifacts.records import MAX_MEMBERS, RoundRecord
 from hansa.artifacts.run_files import read_json_object, read_text
@@ -243,7 +243,8 @@ class SavedRun:
 
         Args:
             learner: overrides the plan's learner, for models that a plan file cannot name.
-            party: use this party's personalized model, if the run has such, and its standardization.
+            party: use this party's personalized model, if the run has such, and its standardization. It is not needed if
+                that is the folder's only model.
             best: use the global model of the best round instead of the last.
 
         Raises:
@@ -253,8 +254,14 @@ class SavedRun:
         signature = self.signature
         require_example_inputs(plan)
         resolved_learner = learner or self.learner
+        party = party or personal_models.find_only_owner(self.folder)
 
         is_personalized = plan is not None and personal_models.has_any(self.folder, plan)
+        if is_personalized and not party and not self.models:
+            raise ConfigError(
+                f"{self.folder} has no global model, but one for each party; choose one with --party, or party= in Python"
+            )
+
         personal = None
         if party and plan is not None and is_personalized:
             personal = self._find_personal_params(plan, signature, party, best)
@@ -266,7 +273,9 @@ class SavedRun:
 
         metadata = dict(model.metadata)
         if learner is None:
-            metadata |= model_file.serialize_learner(tables_of(self.plan))
+            metadata |= model_file.serialize_learner(tables_of(self.plan), "" if personal is None else party)
+        if learner is None and plan is not None and personal is not None:
+            resolved_learner = get_party_learner(plan, party)
 
         notice = self._explain_choice(plan, party, best, omits_personal=is_personalized and personal is None)
 
@@ -417,7 +426,7 @@ class SavedRun:
         Raises:
             ConfigError: the folder holds no model, or the learner cannot restore it.
         """
-        if party or best:
+        if party or best or personal_models.find_only_owner(self.folder):
             return self.artifact(learner, party=party, best=best).model()
 
         params = self.params

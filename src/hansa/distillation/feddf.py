@@ -35,7 +35,8 @@ class FedDF(Distilling):
     *Differences from the paper*: in the paper the server computes the logits from the client models. Here each client
     computes its own, so that secure aggregation can hide both. Updates and logits therefore share their weights, by default
     the numbers of examples, whereas the paper weights the models by examples and the logits equally. All clients train in
-    every round, with one architecture, and distillation runs for a fixed number of epochs instead of stopping early.
+    every round, with one architecture. Distillation stops early only with ``epochs = "auto"``, and then on held-out public
+    examples, whereas the paper's validation set has labels.
 
     >>> import hansa as hs
     >>> data = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.Dirichlet(0.5), parties=3)

@@ -51,6 +51,9 @@ THREAT_MODEL: Final = ThreatModel(
     " them. Use FedGKT only if the server may see the data and the clients have little compute."
 )
 
+_CLIENT_INIT_KEY: Final = Key.root(0).child("client network")
+"""All clients start from one network. Otherwise their features would be unrelated, and one server model could not fit all."""
+
 
 class ServerScores(Numbered, frozen=True):
     """The server's task for a round.
@@ -339,7 +342,7 @@ async def _run_client(protocol: FedGKT, me: Party) -> None:
     try:
         train = me.data.train
         if saved is None:
-            saved = await me.compute(_init_client, protocol, train, me.rng("init"))
+            saved = await me.compute(_init_client, protocol, train, _CLIENT_INIT_KEY)
 
         logits = None if task.scores is None else task.scores.array
         learners = [protocol.body, protocol.head]

@@ -6,7 +6,7 @@ Reference: Guha, Talwalkar and Smith, "One-Shot Federated Learning", arXiv 1902.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, final
 
 from hansa.core.capabilities import Requirements
@@ -14,6 +14,7 @@ from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.distillation.client import Method
 from hansa.distillation.server import Distilling
+from hansa.distillation.training import Distillation
 
 THREAT_MODEL: Final = ThreatModel(
     "No model leaves its client, and each client sends one vector.",
@@ -27,16 +28,16 @@ class OneShot(Distilling):
     """One-shot distillation of the ensemble of all client models into one server model (Guha et al., 2019).
 
     Each client trains once, for its learner's epochs. The server's model starts from a random initialization and never
-    sees a client's examples.
+    sees a client's examples. The five small epochs of ``Distillation`` only refine a trained model, so if both its
+    ``epochs`` and its ``optimizer`` have their default values, this student trains with ``epochs = "auto"``.
 
     *Differences from the paper*: the paper's server receives the models and selects some of them for its ensemble. Here it
     receives logits, and uses those of all clients. They are weighted by the clients' numbers of examples; the paper's plain
     average is ``mean("uniform")``.
 
     >>> import hansa as hs
-    >>> from hansa.distillation import Distillation
     >>> data = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.IID(), parties=3)
-    >>> plan = hs.Plan(OneShot(synthetic_examples=500, distillation=Distillation(epochs=20)), hs.learners.MLP(epochs=20))
+    >>> plan = hs.Plan(OneShot(synthetic_examples=200), hs.learners.MLP(epochs=20))
     >>> hs.simulate(plan, data).raise_if_failed().metrics["test_accuracy"] > 0.8
     True
 
@@ -53,4 +54,8 @@ class OneShot(Distilling):
 
     @property
     def method(self) -> Method:
-        return Method(self.distillation, self.synthetic_examples, server_distils=True, learners=self.learners)
+        settings = self.distillation
+        default = Distillation()
+        if settings.epochs == default.epochs and settings.optimizer == default.optimizer:
+            settings = replace(settings, epochs="auto")
+        return Method(settings, self.synthetic_examples, server_distils=True, learners=self.learners)

@@ -135,7 +135,7 @@ class Distilling(Protocol):
         method = self.method
 
         # Where only the server distils, the clients' own learners take no step outside their local training.
-        all_learners_distil = self.distillation.epochs > 0 and (method.clients_distil or not method.learners)
+        all_learners_distil = self.distillation.epochs != 0 and (method.clients_distil or not method.learners)
         return [
             Requirements(
                 features={Feature.SPLIT_TRAINING},
@@ -349,7 +349,7 @@ class _Server:
 
         if self.method.server_distils:
             key = me.rng("distil", task.round)
-            settings = apply_round_schedule(self.protocol.distillation, task.round)
+            settings = apply_round_schedule(self.method.distillation, task.round)
             params = await me.compute(distil, settings, self.learner, params, x, logits, key)
             if not all_finite(params.flat):
                 raise NonFinite(

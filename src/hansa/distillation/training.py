@@ -12,10 +12,11 @@ Reference: Hinton, Vinyals and Dean, "Distilling the Knowledge in a Neural Netwo
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, final
+from typing import Any, Final, Literal, final
 
 import numpy as np
 
@@ -31,6 +32,14 @@ from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
 from hansa.learners.schedules import Constant
 
+_HELD_OUT_SHARE: Final = 0.1
+_PATIENCE_STEPS: Final = 200
+_RELATIVE_GAIN: Final = 0.01
+_ABSOLUTE_GAIN: Final = 1e-4
+"""Early stopping ends training once this many steps have not lowered the held-out loss by these two gains together."""
+_TINY: Final = 1e-30
+"""Keeps the logarithm of a probability finite."""
+
 
 @final
 @dataclass(frozen=True, kw_only=True)
@@ -40,20 +49,22 @@ class Distillation:
     The loss is scaled by the squared temperature, so that the gradient's magnitude does not depend on it.
 
     Args:
-        epochs: passes over the examples; 0 leaves the model unchanged.
+        epochs: passes over the examples; 0 leaves the model unchanged. ``"auto"`` holds out a tenth of the examples, trains
+            until their loss stops falling, and keeps the best model.
         batch_size: examples per step.
         optimizer: the student's optimizer, which is reset for each round.
         temperature: the softmax temperature, above 0. A high one also conveys the ranking of the wrong classes.
     """
 
-    epochs: int = 5
+    epochs: int | Literal["auto"] = 5
     batch_size: int = 32
     optimizer: Optimizer = field(default_factory=lambda: Adam(0.001))
     temperature: float = 1.0
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        validation.count("Distillation.epochs", self.epochs, least=0)
+        if self.epochs != "auto":
+            validation.count("Distillation.epochs", self.epochs, least=0)
         validation.count("Distillation.batch_size", self.batch_size)
         validation.positive("Distillation.temperature", self.temperature)
 
@@ -131,42 +142,135 @@ def train_chain(
         logits: the teacher's logits; None trains on labels alone.
         y: the labels, for the last learner's loss; None trains on logits alone.
     """
-    networks = [_without_dp(learner) for learner in learners]
-    flats = [model.flat.copy() for model in models]  # the optimizer updates them in place
-    optimizer_states = [optimizer_step.start(settings.optimizer, flat[None]) for flat in flats]
+    teacher = None if logits is None else softmax(logits / settings.temperature)
+    chain = _Chain(settings, learners, models, x, teacher, y, rng)
+    if settings.epochs == "auto":
+        return _train_until_no_improvement(chain, len(x), rng)
 
-    temperature = settings.temperature
-    teacher_probabilities = None if logits is None else softmax(logits / temperature)
-    n_batches = math.ceil(len(x) / settings.batch_size)
-
-    step = 0
     for epoch in range(settings.epochs):
-        for rows in np.array_split(rng.permutation(len(x), epoch), n_batches):
-            current_models = [model.replaced(flat) for model, flat in zip(models, flats, strict=True)]
-            key = rng.child("step", step)
+        chain.train_epoch(rng.permutation(len(x), epoch), epoch)
+    return chain.copy_models()
 
-            inputs, output = _forward_chain(networks, current_models, x[rows], key)
 
-            # The gradient of the loss on the labels, plus that of the distillation loss.
-            output_grad = np.zeros(output.shape)
-            if y is not None:
-                _, output_grad = with_standard_names(networks[-1]).loss_and_grad(output, y[rows])
-            if teacher_probabilities is not None:
-                difference = softmax(output / temperature) - teacher_probabilities[rows]
-                output_grad = output_grad + temperature * difference / len(rows)
+def _train_until_no_improvement(chain: _Chain, size: int, rng: Key) -> list[Params]:
+    """Train with early stopping on held-out examples, and return the models with the lowest held-out loss."""
+    order = rng.child("held out").permutation(size)
+    held_out = order[: math.ceil(size * _HELD_OUT_SHARE)]
+    training = order[len(held_out) :] if size > 1 else order
+
+    best_models = chain.copy_models()
+    best_loss = chain.measure_loss(held_out)
+    reference_loss = best_loss
+    reference_step = 0
+
+    for epoch in itertools.count():
+        chain.train_epoch(training[rng.permutation(len(training), epoch)], epoch)
+
+        loss = chain.measure_loss(held_out)
+        if not math.isfinite(loss):  # the caller reports the divergence
+            return chain.copy_models()
+        if loss < best_loss:
+            best_models = chain.copy_models()
+            best_loss = loss
+
+        # The loss is not negative, so it can improve by this margin only finitely often, and the loop ends.
+        if loss < reference_loss * (1 - _RELATIVE_GAIN) - _ABSOLUTE_GAIN:
+            reference_loss = loss
+            reference_step = chain.step
+        elif chain.step - reference_step >= _PATIENCE_STEPS:
+            break
+
+    return best_models
+
+
+class _Chain:
+    """A chain of models in training, with their examples, targets and optimizer states."""
+
+    def __init__(
+        self,
+        settings: Distillation,
+        learners: Sequence[Learner],
+        models: Sequence[Params],
+        x: Array,
+        teacher_probabilities: Array | None,
+        y: Array | None,
+        rng: Key,
+    ) -> None:
+        self._settings = settings
+        self._networks = [_without_dp(learner) for learner in learners]
+        self._models = models
+        self._x = x
+        self._teacher_probabilities = teacher_probabilities
+        self._y = y
+        self._rng = rng
+
+        self._flats = [model.flat.copy() for model in models]  # the optimizer updates them in place
+        self._optimizer_states = [optimizer_step.start(settings.optimizer, flat[None]) for flat in self._flats]
+        self.step = 0
+
+    def copy_models(self) -> list[Params]:
+        """Return the current models, which further training leaves unchanged."""
+        return [model.replaced(flat.copy()) for model, flat in zip(self._models, self._flats, strict=True)]
+
+    def train_epoch(self, order: Array, epoch: int) -> None:
+        """Take one step for each batch of the examples with the indices ``order``."""
+        optimizer = self._settings.optimizer
+        for rows in self._split_batches(order):
+            models = [model.replaced(flat) for model, flat in zip(self._models, self._flats, strict=True)]
+            key = self._rng.child("step", self.step)
+
+            inputs, output = _forward_chain(self._networks, models, self._x[rows], key)
+            _, output_grad = self._compute_loss_and_grad(output, rows)
 
             # The backward pass, which updates each link and hands the gradient on to the one before.
-            rate = learning_rate(settings.optimizer, LocalWork(), epoch, step)
-            for link in reversed(range(len(networks))):
+            rate = learning_rate(optimizer, LocalWork(), epoch, self.step)
+            for link in reversed(range(len(models))):
                 output_grad = output_grad.astype(output.dtype)
-                gradient, output_grad = networks[link].backward(current_models[link], inputs[link], output_grad, key)
-                flat = flats[link]
+                gradient, output_grad = self._networks[link].backward(models[link], inputs[link], output_grad, key)
+                flat = self._flats[link]
                 gradient = gradient.astype(flat.dtype)
-                optimizer_step.step(settings.optimizer, flat[None], gradient[None], optimizer_states[link], rate, step)
+                optimizer_step.step(
+                    optimizer, flat[None], gradient[None], self._optimizer_states[link], rate, self.step
+                )
 
-            step += 1
+            self.step += 1
 
-    return [model.replaced(flat) for model, flat in zip(models, flats, strict=True)]
+    def measure_loss(self, indices: Array) -> float:
+        """Return the mean loss of some examples, without dropout."""
+        models = self.copy_models()
+        total = 0.0
+        for rows in self._split_batches(indices):
+            output = self._x[rows]
+            for network, model in zip(self._networks, models, strict=True):
+                output = network.predict(model, output)
+
+            loss, _ = self._compute_loss_and_grad(output, rows)
+            total += loss * len(rows)
+        return total / len(indices)
+
+    def _split_batches(self, indices: Array) -> list[Array]:
+        return np.array_split(indices, math.ceil(len(indices) / self._settings.batch_size))
+
+    def _compute_loss_and_grad(self, output: Array, rows: Array) -> tuple[float, Array]:
+        """Return a batch's loss on the labels plus its distillation loss, and the gradient with respect to ``output``.
+
+        The distillation loss is given as a Kullback-Leibler divergence, which differs from the cross-entropy by a
+        constant and is 0 for a perfect student.
+        """
+        loss = 0.0
+        output_grad = np.zeros(output.shape)
+        if self._y is not None:
+            loss, output_grad = with_standard_names(self._networks[-1]).loss_and_grad(output, self._y[rows])
+
+        if self._teacher_probabilities is not None:
+            temperature = self._settings.temperature
+            teacher = self._teacher_probabilities[rows]
+            student = softmax(output / temperature)
+            log_ratios = np.log(teacher + _TINY) - np.log(student + _TINY)
+            loss += temperature**2 * float((teacher * log_ratios).sum()) / len(rows)
+            output_grad = output_grad + temperature * (student - teacher) / len(rows)
+
+        return loss, output_grad
 
 
 def _forward_chain(networks: Sequence[Any], models: Sequence[Params], x: Array, rng: Key) -> tuple[list[Array], Array]:

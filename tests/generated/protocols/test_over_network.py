@@ -206,7 +206,9 @@ def compare_models(trial, member, folder, name):
     if member not in NODES:  # the hub does not know the names of the columns
         return
     options = ("--party", member) if is_own else ()
-    actual, simulated = predict(trial, folder, *options), predict(trial, trial.simulation.folder, *options)
+    has_choice = (folder / "model.safetensors").is_file()
+    actual = predict(trial, folder, *(options if has_choice else ()))
+    simulated = predict(trial, trial.simulation.folder, *options)
     if isinstance(simulated, str):
         assert not is_own or trial.name == "fedgkt", simulated  # FedGKT's client models use their own learners
     else:

@@ -153,7 +153,7 @@ def write_personal(home: Path, run: str, folder: Path) -> Path | None:
     signature = _read_signature(home, run, stored)
     if signature is not None:
         metadata |= model_file.serialize_signature(signature)
-    metadata |= model_file.serialize_learner(tables_of(stored.plan))
+    metadata |= model_file.serialize_learner(tables_of(stored.plan), stored.party)
 
     path = folder / personal_models.FETCHED
     model_file.write(path, personal_model, metadata=metadata)
