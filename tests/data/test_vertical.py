@@ -69,8 +69,9 @@ def test_missing_or_invalid_ids_are_rejected(accounts: str, tmp_path: Path) -> N
     with pytest.raises(DataError, match="the rows of 'telecom' have no ids"):
         hs.data.Columns({"telecom": hs.data.load(accounts, target="calls")})
     (tmp_path / "accounts.csv").write_text(TABLE + ",1970,1\n")
-    with pytest.raises(DataError, match=r"id column 'name' is empty in .*line 5"):
-        hs.data.load(accounts, ids="name")
+    table = hs.data.load(accounts, ids="name")
+    with pytest.raises(DataError, match=r"the id in .*line 5 is empty"):
+        hs.simulate(hs.Plan(hs.vertical.PSI()), {"guest": table, "host": table})
 
 
 def test_missing_keep_preserves_nan(accounts: str, tmp_path: Path) -> None:

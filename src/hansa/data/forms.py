@@ -36,7 +36,7 @@ from hansa.core.examples import Examples, Shard
 from hansa.core.learner import Learner, SupportsGradients, SupportsPredict
 from hansa.core.pipeline import stages
 from hansa.core.rng import Key
-from hansa.core.study import CohortSelector, Study
+from hansa.core.study import CohortSelector, Study, restrict_study
 from hansa.core.table import Reading, Table
 from hansa.data.dataset import Dataset, Partitioner
 from hansa.data.federated import FederatedData, Packed
@@ -285,6 +285,10 @@ def prepare_for(data: FederatedData, study: Study) -> FederatedData:
     """
     if study in (Study(), data.origin.study):
         return data
+    if study.is_vertical and isinstance(data, Columns):
+        columns = Columns({name: _prepare_party(data.table(index), study) for index, name in enumerate(data.names)})
+        columns.spec = data.spec
+        return columns
 
     if data.origin.read_again is None:
         if not study or data.origin.study.digest == study.digest:  # modelling options concern only a table
@@ -296,6 +300,22 @@ def prepare_for(data: FederatedData, study: Study) -> FederatedData:
 
     prepared = data.origin.read_again(study)
     prepared.spec = data.spec
+    return prepared
+
+
+def _prepare_party(dataset: Dataset, study: Study) -> Dataset:
+    """Do as :func:`prepare_for` does, for one party of a vertical plan."""
+    is_unaffected = not dataset.raw.study and not restrict_study(study, dataset.raw.find_table())
+    if is_unaffected or dataset.raw.study == study:
+        return dataset
+
+    if dataset.raw.read_again is None or not dataset.has_table:
+        raise DataError(
+            f"{dataset.name}: a cohort and variables need the source's table, which these data lack; use a table source,"
+            " such as csv: or a data frame"
+        )
+
+    prepared: Dataset = dataset.raw.read_again(study)
     return prepared
 
 

@@ -133,6 +133,10 @@ class RawData:
         assert self.arrays is not None
         return self.arrays.table
 
+    def find_table(self) -> Table | None:
+        """Do as :meth:`get_table` does, or return None if there is no table."""
+        return self.get_table() if self.has_table else None
+
     def unround_targets(self, y: Array, side: int = 0) -> Array:
         """Return the training (``side`` 0) or test (1) targets in float64, if ``y`` is still their rounding."""
         exact = None

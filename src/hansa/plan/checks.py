@@ -17,7 +17,6 @@ from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.study import Study
 from hansa.plan import digests
 from hansa.plan.defaults import NoLearner, make_plain_mean
-from hansa.plan.preparation import is_vertical
 
 _INPUT_PATTERN: Final = re.compile(rf"run:(?!{SCHEME})[^\s/]+|{SCHEME}[0-9a-f]{{64}}")
 _LEARNERS: Final = {
@@ -131,10 +130,25 @@ def check_study(protocol: Protocol, study: Study) -> list[str]:
     if terms.has_devices:
         return [f"a fleet's devices evaluate no SQL; remove {settings}, and prepare the examples in the app"]
 
-    if is_vertical(protocol):
-        remedy = "let each party derive its own with the option columns of its source"
-        return [f"the parties of a vertical protocol hold different columns, so none can apply {settings}; {remedy}"]
+    if study.is_vertical:
+        return _check_vertical_study(study)
 
     if study.features and "learner" not in protocol.uses:
         return ["features selects the inputs of a [learner], which this plan lacks; name the columns in the query"]
     return []
+
+
+def _check_vertical_study(study: Study) -> list[str]:
+    """Return an error for each setting that presumes the same columns at every party."""
+    errors = [
+        f"the parties of a vertical protocol hold different columns, so none can apply {setting}; remove it, and use"
+        " the options target and drop of each party's source"
+        for setting in study.to_dict()
+        if setting not in ("cohort", "variables")
+    ]
+    errors += [
+        f"[variables.{variable.name}] a vertical model cannot read a linked table; add the column to the party's table"
+        for variable in study.variables
+        if variable.link
+    ]
+    return errors

@@ -42,7 +42,7 @@ from hansa.plan.defaults import NoLearner, add_implied_clip, make_plain_mean
 from hansa.plan.editions import apply_edition
 from hansa.plan.parsing import parse_file
 from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
-from hansa.plan.preparation import adapt_to_outcome, check_preparation
+from hansa.plan.preparation import adapt_to_outcome, check_preparation, is_vertical
 from hansa.plan.scaling import adapt_to_scaling
 from hansa.plan.study_outline import outline_study
 
@@ -256,6 +256,9 @@ class Plan:
         study = parse_study(written, lambda place, message: errors.append(f"[{place}] {message}"))
         if errors:
             return errors
+
+        if study and is_vertical(self.protocol):
+            study = replace(study, is_vertical=True)
 
         settings = study.to_dict()
         self._set(study=study, features=study.features, optional_columns=study.optional_columns)

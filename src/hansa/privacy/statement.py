@@ -69,6 +69,10 @@ _CALIBRATION: Final = (
     " risk, and the run's owner gets their sum. A bin with one row shows that row's class and score."
 )
 _SITE_METRICS: Final = "The submitter gets each site's metrics by name. An owner consents by approving the run, or with per_site_output = true."
+_VERTICAL_COHORT: Final = (
+    "each party applies the criteria on its own columns before the PSI, so the others learn that every person in the"
+    " intersection meets them. A party that knows the intersection without a criterion also learns who does not."
+)
 _HELD_OUT: Final = (
     "This run is one of a cross-validation, and replaces the parties' own train/test split. Over all runs, every row is"
     " trained on and evaluated. Each party's metrics reach the server in the clear, also with secure aggregation."
@@ -462,6 +466,8 @@ def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[s
         warnings.append(_CALIBRATION)
     if plan.held_out is not None:
         warnings.append(_HELD_OUT)
+    if plan.study.is_vertical and plan.study.cohort:
+        warnings.append(_VERTICAL_COHORT)
     if plan.shows_site_metrics:
         warnings.append(_SITE_METRICS)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
@@ -14,11 +15,12 @@ from hansa.core.model.scaling import UNSCALED
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.protocol import Protocol
-from hansa.core.study import find_study_problems
+from hansa.core.study import explain_unapplied, find_study_problems, list_unapplied, restrict_study
 from hansa.data import Columns, FederatedData
 from hansa.data.federated import Packed
 from hansa.data.forms import check_options, check_support
-from hansa.errors import ConfigError
+from hansa.data.site.preparation import review_vertical_data
+from hansa.errors import ConfigError, DataError
 from hansa.plan import DataSpec, Plan
 from hansa.plan.queries import only_queries
 from hansa.simulation.loader_settings import list_loader_warnings
@@ -61,9 +63,11 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     if not (plan.preparation or settings.node):  # otherwise the run ends with the verdict of a node
         texts += _list_refusal_warnings(plan.protocol)
     texts += _check_role_settings(plan)
+    texts += _check_vertical_study(plan, role_data)
     texts += _list_codebook_warnings(plan, role_data)
     for data in role_data.values():
         texts += _list_study_warnings(plan, data)
+        texts += review_vertical_data(plan, data)
 
     for text in dict.fromkeys(texts):
         warnings.warn(text, stacklevel=3)
@@ -147,6 +151,31 @@ def _check_role_settings(plan: Plan) -> list[str]:
         f"[data] {name} is not used, because roles names the parties; remove it"
         for name in ("partition", "parties")
         if getattr(spec, name) is not None
+    ]
+
+
+def _check_vertical_study(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[str]:
+    """Do as :func:`_list_study_warnings` does, for the definitions that each party of a vertical plan applies.
+
+    Raises:
+        DataError: no party applies one, which a hub checks too.
+    """
+    tables = {
+        name: data.table(party).raw.find_table()
+        for data in role_data.values()
+        if plan.study.is_vertical and isinstance(data, Columns)
+        for party, name in enumerate(data.names)
+    }
+    unapplied = Counter(definition for table in tables.values() for definition in list_unapplied(plan.study, table))
+    for definition, parties in unapplied.items():
+        if parties == len(tables):
+            raise DataError(explain_unapplied(definition))
+
+    return [
+        f"at party '{name}', {problem}"
+        for name, table in tables.items()
+        if table is not None
+        for problem in find_study_problems(restrict_study(plan.study, table), table)
     ]
 
 

@@ -2,7 +2,15 @@
 
 from hansa.core.study.definitions import Definition, parse_definitions
 from hansa.core.study.problems import find_study_problems
-from hansa.core.study.selection import CohortSelector, add_variables, find_exclusions, select_cohort
+from hansa.core.study.selection import (
+    CohortSelector,
+    add_variables,
+    explain_unapplied,
+    find_exclusions,
+    list_unapplied,
+    restrict_study,
+    select_cohort,
+)
 from hansa.core.study.study import STUDY_KEYS, Study, parse_study
 
 __all__ = [
@@ -11,9 +19,12 @@ __all__ = [
     "Definition",
     "Study",
     "add_variables",
+    "explain_unapplied",
     "find_exclusions",
     "find_study_problems",
+    "list_unapplied",
     "parse_definitions",
     "parse_study",
+    "restrict_study",
     "select_cohort",
 ]

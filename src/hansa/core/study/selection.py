@@ -8,7 +8,7 @@ A variable from a linked table also depends on its person's rows there, and the 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import final
 
@@ -36,6 +36,48 @@ def select_cohort(study: Study, table: Table) -> Table:
         ColumnError: a definition reads a column that the table lacks or hides, or redefines a reserved one.
     """
     return CohortSelector(study).select(table)
+
+
+def restrict_study(study: Study, table: Table | None) -> Study:
+    """Return the part of a vertical study that a party applies: the definitions whose columns its table offers.
+
+    >>> table = Table({"age": Column.from_numbers(np.array([60.0]))}, 1)
+    >>> study = Study.from_dict({"cohort": {"adult": "age >= 18", "paying": "bill > 0"}})
+    >>> restrict_study(replace(study, is_vertical=True), table).to_dict()
+    {'cohort': {'adult': 'age >= 18'}}
+    """
+    if not study.is_vertical:
+        return study
+    if table is None:
+        return replace(study, cohort=(), variables=())
+
+    visible = table.hide_auxiliary()
+    offered = set(visible.names) - set(visible.hidden)
+
+    def are_offered(names: Sequence[str]) -> bool:
+        return offered.issuperset(map(visible.resolve, study.trace_columns(names)))
+
+    return replace(
+        study,
+        cohort=tuple(criterion for criterion in study.cohort if are_offered(criterion.expression.columns)),
+        variables=tuple(variable for variable in study.variables if are_offered([variable.name])),
+    )
+
+
+def list_unapplied(study: Study, table: Table | None) -> tuple[str, ...]:
+    """Return the definitions that :func:`restrict_study` leaves to other parties, as in ``criterion 'adult'``."""
+    applied = restrict_study(study, table)
+    criteria = [f"criterion '{criterion.name}'" for criterion in study.cohort if criterion not in applied.cohort]
+    variables = [f"variable '{variable.name}'" for variable in study.variables if variable not in applied.variables]
+    return (*criteria, *variables)
+
+
+def explain_unapplied(definition: str) -> str:
+    """Return the error for a definition that :func:`list_unapplied` lists at every party."""
+    return (
+        f"no party holds all columns of the {definition}; correct their names, or write one definition for each party's"
+        " columns. ID columns and those in drop= cannot be read"
+    )
 
 
 def add_variables(variables: Sequence[Definition], table: Table) -> Table:

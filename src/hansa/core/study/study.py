@@ -34,6 +34,7 @@ class Study:
         optional_columns: the columns that a party may lack. It then reads them as missing in every row.
         options: the plan's modelling options as (name, value) pairs, in the study with which a site reads its table.
             They are no definitions, so neither the digest nor :meth:`to_dict` covers them.
+        is_vertical: whether the parties hold different columns. Each then applies the definitions whose columns it holds.
     """
 
     cohort: tuple[Definition, ...] = ()
@@ -42,6 +43,7 @@ class Study:
     features: tuple[str, ...] = ()
     optional_columns: tuple[str, ...] = field(default=(), kw_only=True)
     options: tuple[tuple[str, Any], ...] = field(default=(), kw_only=True)
+    is_vertical: bool = field(default=False, kw_only=True)
 
     def __bool__(self) -> bool:
         return bool(self.cohort or self.variables or self.target or self.features or self.optional_columns)
@@ -59,7 +61,10 @@ class Study:
         criteria = [[criterion.name, criterion.expression.text] for criterion in self.cohort]
         variables = [[variable.name, variable.expression.text, variable.unit] for variable in self.variables]
         optional = [self.optional_columns] if self.optional_columns else []
-        canonical = json.dumps(["hansa.study/1", criteria, variables, self.target, self.features, *optional])
+
+        # A vertical cohort shows who is in it, so an approval of the same definitions for sums must not cover it.
+        domain = "hansa.vertical-study/1" if self.is_vertical else "hansa.study/1"
+        canonical = json.dumps([domain, criteria, variables, self.target, self.features, *optional])
         return sha256(canonical.encode()).hexdigest()
 
     @property

@@ -157,11 +157,15 @@ def _build_with_ids(table: RawTable, options: TableOptions, name: str) -> Datase
         dataset = replace(dataset, ids=_read_ids(table, options, all_rows))
 
     options.spelling.evidence.release_table()
+    return attach_source(dataset, table, options)
 
+
+def attach_source(dataset: Dataset, table: RawTable, options: TableOptions, cohort: Rows | None = None) -> Dataset:
+    """Return a dataset with the table from which its rows come, and of which the plan selects the rows ``cohort``."""
     # The dataset's own ids serve the source table too, unless rows were dropped.
-    all_ids = None if dataset.raw.kept is None else _read_ids(table, options, all_rows)
+    all_ids = None if dataset.raw.kept is None else _read_ids(table, options, np.arange(len(table.origins)))
     columns = {column: cells for column, cells in table.columns.items() if column not in options.ids}
-    source = SourceTable(replace(table, columns=columns), options, all_ids)
+    source = SourceTable(replace(table, columns=columns), options, all_ids, cohort)
     return replace(dataset, raw=replace(dataset.raw, source=source))
 
 
@@ -494,17 +498,8 @@ def _find_first_mixing_option(columns: Sequence[Column], options: TableOptions) 
 def _read_ids(table: RawTable, options: TableOptions, rows: Rows) -> Array:
     """Return the ids of ``rows`` as strings, shape (n,), or (n, k) for a composite key.
 
-    Raises:
-        DataError: a row has no id.
+    A missing id is empty. Its row stays, since only a plan can say whether it needs the id; PSI then leaves it out.
     """
-    for name in options.ids:
-        markers = options.spelling.missing_markers(name)
-        absent = match_cells(table.columns[name], markers)
-        if absent.any():
-            raise DataError(
-                f"id column '{name}' is empty in {table.origins[int(absent.argmax())]}; add an id or remove the row"
-            )
-
     # NumPy's fixed-width strings would take four bytes per character.
     ids = np.empty((len(rows), len(options.ids)), np.dtypes.StringDType())
     for index, name in enumerate(options.ids):
@@ -515,6 +510,9 @@ def _read_ids(table: RawTable, options: TableOptions, rows: Rows) -> Array:
         selected = compress(strings, is_selected)
         for start in range(0, len(rows), _IDS_PER_CHUNK):
             ids[start : start + _IDS_PER_CHUNK, index] = list(islice(selected, _IDS_PER_CHUNK))
+
+        is_missing = match_cells(strings, options.spelling.missing_markers(name))
+        ids[is_missing[rows], index] = ""
 
     return ids[:, 0] if len(options.ids) == 1 else ids
 

@@ -19,6 +19,8 @@ import numpy as np
 
 from hansa.config.source_strings import TABLE_SCHEMES, redact, split_source
 from hansa.core.examples import Examples, Shard
+from hansa.core.study import restrict_study
+from hansa.core.table.spelling import fold
 from hansa.data.dataset import Dataset, forget_persons
 from hansa.data.federated import FederatedData
 from hansa.data.folds import hold_out
@@ -35,6 +37,8 @@ from hansa.data.site.request import DataRequest
 from hansa.data.sources import load, load_party
 from hansa.data.vertical import Columns
 from hansa.errors import DataError, nearest
+from hansa.plan import Plan
+from hansa.plan.preparation import AUTO
 
 
 @final
@@ -165,6 +169,40 @@ def prepare_site(
         select_study(convert_form(divided, "table"), binding.study)
 
     return PreparedSite(binding, request, divided, secret)
+
+
+def review_vertical_data(plan: Plan, data: FederatedData) -> list[str]:
+    """Check each party's table for a vertical plan, and return what the matching would lose. Only its owner may see that.
+
+    Raises:
+        DataError: an id is unusable and its row may not be left out, or the cohort would reveal protected labels.
+    """
+    if not isinstance(data, Columns):
+        return []
+
+    review_ids = getattr(getattr(plan.protocol, "align", plan.protocol), "review_ids", None)
+    findings = []
+    for dataset in map(data.table, range(len(data))):
+        if any(claim.unit == "label" for claim in getattr(plan.protocol, "dp_claims", ())):
+            _require_cohort_without_labels(dataset)
+        if review_ids is not None:
+            findings += review_ids(dataset, may_drop=plan.preparation.get("missing") == AUTO)
+    return findings
+
+
+def _require_cohort_without_labels(dataset: Dataset) -> None:
+    """Reject a criterion on the target. The hosts learn who is in the cohort, and no noise covers that."""
+    study = dataset.raw.study
+    if not study.cohort or not dataset.raw.source.options.target:
+        return
+
+    label_columns = set(map(fold, study.trace_columns([dataset.raw.source.options.target])))
+    for criterion in restrict_study(study, dataset.raw.get_table()).cohort:
+        if label_columns.intersection(map(fold, study.trace_columns(criterion.expression.columns))):
+            raise DataError(
+                f"the criterion '{criterion.name}' reads the target, so the intersection would reveal labels that"
+                " label_epsilon does not protect; remove one of them"
+            )
 
 
 def split_and_convert(

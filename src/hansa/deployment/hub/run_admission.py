@@ -554,10 +554,10 @@ class Joining:
         accepted = [seat for seat in self._table.seats(record.run) if seat.answer == "accepted"]
         self._exclude(record, accepted, self._compare_data(record, accepted).mismatches)
 
-    def _compare_data(self, record: Record, seats: list[Seat]) -> schema_agreement.Outcome:
+    def _compare_data(self, record: Record, seats: list[Seat], *, is_final: bool = False) -> schema_agreement.Outcome:
         upload = self._journal.given(record.run, "model") if "model" in record.described.files else None
         model_path = None if upload is None else self._mailbox.locate(upload[1].blob)
-        return schema_agreement.compare_data(self._run_events, record, seats, model_path)
+        return schema_agreement.compare_data(self._run_events, record, seats, model_path, is_final=is_final)
 
     def _exclude(self, record: Record, seats: Collection[Seat], mismatches: Mapping[str, str]) -> None:
         for seat in seats:
@@ -571,7 +571,7 @@ class Joining:
 
         Returns None if the run cannot start with these parties, and has then decided on it again or ended it.
         """
-        outcome = self._compare_data(record, seats)
+        outcome = self._compare_data(record, seats, is_final=True)
         if outcome.mismatches:  # a party that tipped the earlier comparison has accepted, but does not take part
             self._exclude(record, seats, outcome.mismatches)
             self._decide(record.run)

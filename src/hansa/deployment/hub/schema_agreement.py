@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from hansa.core.escaping import printable
+from hansa.core.study import explain_unapplied
 from hansa.core.table.run_schema import RunSchema, Vocabulary
 from hansa.data.signature.agreement import agree
 from hansa.data.signature.from_schema import (
@@ -45,8 +47,13 @@ class Outcome(NamedTuple):
     is_withheld: bool = False
 
 
-def compare_data(run_events: RunEvents, record: Record, seats: Sequence[Seat], model_path: Path | None) -> Outcome:
-    """Compare the data of the parties in ``seats``, who have accepted a run that may start from an uploaded model."""
+def compare_data(
+    run_events: RunEvents, record: Record, seats: Sequence[Seat], model_path: Path | None, *, is_final: bool = False
+) -> Outcome:
+    """Compare the data of the parties in ``seats``, who have accepted a run that may start from an uploaded model.
+
+    ``is_final`` says that no other party will join them.
+    """
     reporting = sorted((seat for seat in seats if seat.shape is not None), key=lambda seat: seat.host)
     shapes = {seat.host: seat.shape for seat in reporting if seat.shape is not None}
     previous = run_events.attempts.last(record.run)
@@ -54,14 +61,19 @@ def compare_data(run_events: RunEvents, record: Record, seats: Sequence[Seat], m
     newcomer_mismatches = {node: reason for node, reason in newcomers.items() if reason}
 
     is_vertical = sum(role.owns for role in record.described.roles.values()) != 1
-    if is_vertical:  # each party has other columns
+    if is_vertical and not is_final:  # a party that has yet to accept may hold the columns that these lack
         return Outcome(None, None, newcomer_mismatches)
 
     absent = Counter(name for shape in shapes.values() for name in set(shape.absent or ()))
     for name, sites in sorted(absent.items()):
         if sites == len(shapes):
             reason = f"no site has the column {name[:60]!r}; correct it in the plan's optional_columns, or remove it"
+            if is_vertical:
+                reason = explain_unapplied(printable(name, 80))
             return Outcome(None, None, dict.fromkeys(shapes, reason))
+
+    if is_vertical:  # each party has other columns
+        return Outcome(None, None, newcomer_mismatches)
 
     reports = run_events.data_versions.list_reports(record.run)
     schemas = {node: report.schema for node, report in reports.items() if report.schema and node in shapes}

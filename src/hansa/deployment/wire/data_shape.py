@@ -63,7 +63,8 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             query, further pairs say which of its columns hold dates and which hold numbers.
         reading: a digest of how the party reads the columns of a driver's queries; omitted unless the driver both trains
             and queries.
-        absent: those of the plan's ``optional_columns`` that the party lacks, as the plan spells them.
+        absent: those of the plan's ``optional_columns`` that the party lacks, as the plan spells them. In a vertical run,
+            the criteria and variables that it leaves to other parties.
     """
 
     features: Annotated[tuple[Side, ...], msgspec.Meta(max_length=_MAX_DIMENSIONS)]

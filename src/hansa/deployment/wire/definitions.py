@@ -9,11 +9,14 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
-from typing import Literal, final
+from typing import Final, Literal, final
 
 import msgspec
 
 from hansa.core.study import Study
+
+NOT_APPLIED: Final = -1
+"""The entry of :attr:`DefinitionFindings.rows` for a definition that reads another vertical party's columns."""
 
 
 @final

@@ -30,11 +30,13 @@ class Recipe(TypedDict, total=False):
         reading: the table reader's options as plain data, with the ``codebook``. A matrix has none until it is fitted.
         detected: the number and date formats that were detected in the training table.
         scale: the number by which the source divided all features.
+        variables: the plan's variables from which features come.
     """
 
     reading: dict[str, Any]
     detected: dict[str, Any]
     scale: float
+    variables: dict[str, Any]
 
 
 class _Standardization(NamedTuple):

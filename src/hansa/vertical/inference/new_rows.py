@@ -27,6 +27,7 @@ from hansa.core.party import Party
 from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset
 from hansa.data.readers.cells.typed import NumberCells
+from hansa.data.readers.derived.variables import derive_new_rows, get_recorded_study
 from hansa.data.readers.encoding.recipe import ParsedRows, parse_new_rows
 from hansa.data.readers.encoding.source_table import SourceTable
 from hansa.data.readers.inference_rows import parse_options
@@ -46,7 +47,7 @@ from hansa.vertical.psi.protocol import PSI
 
 @final
 class NewRows:
-    """The rows of a party's table that a model can predict: all but those that ``missing=drop`` removes.
+    """The rows of a party's table that a model can predict: those of the plan's cohort, unless ``missing=drop`` removes them.
 
     Args:
         me: the party.
@@ -56,7 +57,7 @@ class NewRows:
     Attributes:
         ids: the rows' ids.
         positions: their zero-based indices in the table.
-        total: the number of rows in the table.
+        total: the number of rows in the cohort.
 
     Raises:
         ConfigError: the plan names a feature selection.
@@ -76,10 +77,11 @@ class NewRows:
         source = get_source(dataset)
         self.ids = me.data.train.ids
         all_ids = self.ids if source is None or source.ids is None else source.ids  # those of dropped rows too
-        self.total = len(all_ids)
+        cohort = np.arange(len(all_ids)) if source is None or source.cohort is None else source.cohort
+        self.total = len(cohort)
 
         has_loaded_all_rows = all_ids is self.ids
-        self.positions: Array = np.arange(self.total) if has_loaded_all_rows else dataset.raw.kept
+        self.positions: Array = cohort if has_loaded_all_rows else dataset.raw.kept
 
         # ``_parsed`` is None if the dataset's features are used as they were loaded.
         self._parsed = _parse(dataset, trained_on)
@@ -89,8 +91,8 @@ class NewRows:
             no_rows = me.data.train.x[:0]
             trained_on.chosen(me, no_rows)  # raises for a missing feature before any id is sent
         elif not _reuses_alignment(me):
-            self.positions = self._parsed.find_usable_rows()
-            self.ids = all_ids if len(self.positions) == self.total else all_ids[self.positions]
+            self.positions = np.intersect1d(self._parsed.find_usable_rows(), cohort, assume_unique=True)
+            self.ids = all_ids if len(self.positions) == len(all_ids) else all_ids[self.positions]
 
         if not len(self.ids):
             raise DataError(
@@ -226,7 +228,14 @@ def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
     options = recall_formats(_merge_options(options, source), recipe)
     if trained_on.bins and options.missing == "error":  # every feature has a bin for missing values
         options = replace(options, missing="keep")
-    return parse_new_rows(source.table, options, columns, dataset.name)
+
+    table = source.table
+    variables = get_recorded_study(recipe).trace_variables(columns)
+    if variables:  # a feature selection may have kept only some of the training's
+        definitions = [[variable.name, variable.expression.text] for variable in variables]
+        needed = {"columns": columns, "variables": {**recipe["variables"], "definitions": definitions}}
+        table, options = derive_new_rows(table, needed, options, dataset.name)
+    return parse_new_rows(table, options, columns, dataset.name)
 
 
 def _needs_encoding(dataset: Dataset, fitted: PartyPreprocessor, options: TableOptions, columns: list[str]) -> bool:

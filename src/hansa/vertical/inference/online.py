@@ -32,7 +32,7 @@ from hansa.core.protocol import (
 )
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import UNCOUNTED, Terms
-from hansa.errors import ConfigError, DataError, MessageError
+from hansa.errors import DataError, MessageError
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.receive import expect, expect_from_each, needed
 from hansa.vertical.inference.batch import (
@@ -46,9 +46,10 @@ from hansa.vertical.inference.batch import (
 )
 from hansa.vertical.inference.new_rows import NewRows
 from hansa.vertical.linear.model import RegressionPart
-from hansa.vertical.psi.ids import RULES, hash_ids
+from hansa.vertical.psi.id_review import ReviewsIds
+from hansa.vertical.psi.ids import check_key, hash_ids, is_usable
 from hansa.vertical.scorecard import reasons
-from hansa.vertical.scorecard.card import open_model
+from hansa.vertical.scorecard.card import ScorecardPart, open_model
 from hansa.vertical.scorecard.reasons import Scored
 from hansa.vertical.secureboost.model import GuestTrees, OwnSplits
 
@@ -101,7 +102,7 @@ class RowAnswers(Numbered, frozen=True):
 
 @final
 @dataclass(frozen=True, kw_only=True)
-class OnlinePrediction(Protocol):
+class OnlinePrediction(ReviewsIds, Protocol):
     """Online inference: the guest gets predictions for a few rows from an earlier run's trees or regression, in one round
     trip to each host.
 
@@ -138,11 +139,7 @@ class OnlinePrediction(Protocol):
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.positive("OnlinePrediction.deadline", self.deadline)
-        if not self.key:
-            raise ConfigError("OnlinePrediction.key needs a rule for each column of ids")
-
-        for rule in self.key:
-            validation.choice("OnlinePrediction.key", rule, tuple(RULES))
+        check_key("OnlinePrediction.key", self.key)
 
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
@@ -187,50 +184,57 @@ async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
     if query.model != part.whole:
         raise DataError(f"model mismatch between the guest and '{me.name}'; use the same run for all parties")
 
-    queried = _validate_digests(query)
-
-    # The answer has an entry for every queried row. Those that this host lacks get features of 0.
-    rows = look_up_rows(queried, hash_ids(table.ids, protocol.key))
-    present = rows >= 0
-    features = table.encode(rows[present])
-    x = np.zeros((len(rows), *features.shape[1:]), features.dtype)
-    x[present] = features
-
-    if isinstance(part, RegressionPart):
-        scores = part.scores(x)
-        present &= np.isfinite(scores.reshape(len(x), -1)).all(axis=1)  # a row with missing values has no score
-        values = _mask_present_scores(me, scores, present, keys)
-    else:
-        directions = part.sides(x)  # shape (splits, rows)
-        values = np.packbits(directions & present)
+    rows = look_up_rows(validate_digests(query.ids), hash_ids(table.ids, protocol.key))
+    x, present, values = predict_present(table, part, rows, keys, me.secret("unknown"))
 
     await me.send(me.roster["guest"][0], RowAnswers(_ROUND, known=Tensor(present), values=Tensor(values)))
     if card is not None and me.name in protocol.share_reasons:
         await me.send(me.roster["guest"][0], reasons.describe_reasons(card, x, _ROUND, present))
 
 
-def _validate_digests(query: Question) -> Array:
+def validate_digests(ids: Tensor) -> Array:
     """Return a query's id digests, after checking their dtype, length and number."""
-    queried = query.ids.array
-    if queried.dtype != np.uint8 or queried.ndim != 2 or queried.shape[1] != _DIGEST_BYTES or len(queried) > BATCH:
+    queried = ids.array
+    has_shape = queried.ndim == 2 and queried.shape[1] == _DIGEST_BYTES and len(queried) <= BATCH
+    if queried.dtype != np.uint8 or not has_shape:
         raise MessageError(
             f"malformed query: expected up to {BATCH} 16-byte id digests, got {queried.dtype} of shape {queried.shape}"
         )
     return queried
 
 
-def _mask_present_scores(me: Party, scores: Array, present: Array, keys: Sequence[tuple[bytes, bool]]) -> Array:
-    """Return a host's masked scores of the ``present`` rows. The scores of the others are overwritten."""
+def predict_present(
+    table: NewRows, part: OwnSplits | RegressionPart, rows: Array, keys: Sequence[tuple[bytes, bool]], secret: bytes
+) -> tuple[Array, Array, Array]:
+    """Return a host's features of the queried rows, a mask of those that it has, and its partial result.
+
+    Args:
+        table, part: the host's rows and its part of the model.
+        rows: its row for each queried id, or -1. Every id has an entry in the result, with features of 0 for these.
+        keys: as for :func:`predict_partial`.
+        secret: a fresh secret, which hides the other hosts' scores of the rows that this one lacks.
+    """
+    present = rows >= 0
+    features = table.encode(rows[present])
+    x = np.zeros((len(rows), *features.shape[1:]), features.dtype)
+    x[present] = features
+
+    if not isinstance(part, RegressionPart):
+        directions = part.sides(x)  # shape (splits, rows)
+        return x, present, np.packbits(directions & present)
+
+    scores = part.scores(x)
+    present &= np.isfinite(scores.reshape(len(x), -1)).all(axis=1)  # a row with missing values has no score
     scores[~present] = 0.0
     values = masked_scores.mask_scores(scores, keys)
     if keys:
         from hansa.crypto import keystream
 
         # Randomize the rows that this host lacks; otherwise the sum would reveal another host's score.
-        noise = np.frombuffer(keystream(me.secret("unknown"), values.nbytes), np.uint64)
+        noise = np.frombuffer(keystream(secret, values.nbytes), np.uint64)
         values[~present] = noise.reshape(values.shape)[~present]
 
-    return values
+    return x, present, values
 
 
 async def _run_guest(protocol: OnlinePrediction, me: Party) -> Predictions:
@@ -246,30 +250,58 @@ async def _run_guest(protocol: OnlinePrediction, me: Party) -> Predictions:
     if len(table.ids) > BATCH:
         raise DataError(f"{len(table.ids)} rows are too many for online_prediction; use joint_prediction above {BATCH}")
 
-    x = table.encode(np.arange(len(table.ids)))
-    ids = hash_ids(table.ids, protocol.key)
+    id_digests = hash_ids(table.ids, protocol.key)
+    rows = np.flatnonzero(is_usable(id_digests))
+    x = table.encode(rows)
+    ids = id_digests[rows]
     if len(np.unique(ids, axis=0)) < len(ids):
         raise DataError(f"duplicate id in the rows of '{me.name}'; remove the duplicates")
 
     await broadcast(me, hosts, Question(part.whole, Tensor(ids)))
     responses = await expect_from_each(me, RowAnswers, hosts, protocol.deadline, _ROUND)
-    for host, message in responses.items():
-        if message.known.dtype != np.bool_ or message.known.shape != (len(table.ids),):
-            raise MessageError(f"malformed response from '{host}': expected one flag for each of {len(table.ids)} rows")
+    known = {host: validate_known(response.known, len(ids), host) for host, response in responses.items()}
 
     # Only the rows that all hosts have get a prediction; the values of the others are meaningless.
-    present = np.logical_and.reduce([response.known.array for response in responses.values()])
+    present = np.logical_and.reduce(list(known.values()))
     partials = {host: response.values.array for host, response in responses.items()}
-    values = combine_partials(part, x, partials)
-
-    scored = None
-    if card is not None:
-        log_odds = sum_partial_scores(card.model, x, partials)
-        of_all_rows = await reasons.score_rows(me, card, x, log_odds, protocol.share_reasons, protocol.deadline, _ROUND)
-        scored = Scored(of_all_rows.points[present], of_all_rows.reasons[present])
+    values, scored = await combine_answers(
+        me, part, card, x, partials, protocol.share_reasons, protocol.deadline, _ROUND
+    )
+    if scored is not None:
+        scored = Scored(scored.points[present], scored.reasons[present])
 
     await me.send(OBSERVER, Progress(0, {"predicted": float(present.sum())}))
-    return collect_predictions(table, np.flatnonzero(present), values[present], trained_on.classes, scored)
+    return collect_predictions(table, rows[present], values[present], trained_on.classes, scored)
+
+
+def validate_known(known: Tensor, n_rows: int, host: str) -> Array:
+    """Return a host's mask of the queried rows that it has, after checking its dtype and shape."""
+    if known.dtype != np.bool_ or known.shape != (n_rows,):
+        raise MessageError(f"malformed response from '{host}': expected one flag for each of {n_rows} rows")
+    return known.array
+
+
+async def combine_answers(
+    me: Party,
+    part: GuestTrees | RegressionPart,
+    card: ScorecardPart | None,
+    x: Array,
+    partials: Mapping[str, Array],
+    sharing: Sequence[str],
+    seconds: float,
+    round: int,
+) -> tuple[Array, Scored | None]:
+    """Return the predictions for the guest's rows ``x``, and a scorecard's points and reasons.
+
+    The last three arguments are those of :func:`~hansa.vertical.scorecard.reasons.score_rows`.
+    """
+    with np.errstate(over="ignore"):  # a row that a host lacks has a random score
+        values = combine_partials(part, x, partials)
+    if card is None:
+        return values, None
+
+    log_odds = sum_partial_scores(card.model, x, partials)
+    return values, await reasons.score_rows(me, card, x, log_odds, sharing, seconds, round)
 
 
 def predict_partial(part: OwnSplits | RegressionPart, x: Array, keys: Sequence[tuple[bytes, bool]]) -> Array:
@@ -320,7 +352,7 @@ def look_up_rows(queried: Array, local_digests: Array) -> Array:
     Raises:
         DataError: two local rows have a queried id.
     """
-    positions = {digest.tobytes(): position for position, digest in enumerate(queried)}
+    positions = {queried[position].tobytes(): position for position in np.flatnonzero(is_usable(queried))}
     rows = np.full(len(queried), -1)
 
     # Slicing one bytes object is faster than converting each row of the array.

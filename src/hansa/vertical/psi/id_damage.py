@@ -7,19 +7,15 @@ saved as                               by                                  outco
 ``1e+05``, ``1.700000000000000e+01``   R, NumPy                            restored
 ``4.00123E+11``, or beyond 2^53        Excel, or any conversion to float   an error: digits are lost
 only zeros after the 15th digit        Excel                               a warning
-``17`` for ``00017``                   any conversion to a number          a warning after the PSI
 =====================================  ==================================  ==========================
 """
 
 from __future__ import annotations
 
-import math
 import re
 import warnings
 from decimal import Decimal
 from typing import Final
-
-import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.errors import DataError
@@ -100,30 +96,3 @@ def warn_if_truncated(column: Array) -> None:
             " numbers; if so, they match the wrong rows or none, so export the id column again as text",
             stacklevel=2,
         )
-
-
-def warn_if_zeros_unmatched(ids: Array, matched: Array) -> None:
-    """Warn if no id with a leading zero is in the intersection, although too many of the others are for chance.
-
-    Args:
-        ids: the party's ids, shape (n,) or (n, k).
-        matched: the indices of its rows in the intersection.
-    """
-    are_strings = ids.dtype.kind in "TU"
-    if not are_strings or not len(matched):
-        return
-
-    for column in ids.reshape(len(ids), -1).T:
-        padded = np.strings.startswith(column, "0") & (np.strings.str_len(column) > 1) & np.strings.isdecimal(column)
-        count = int(padded.sum())
-        if count == 0 or padded[matched].any():
-            continue
-
-        # The probability that as many ids drawn at random would include none with a leading zero.
-        log_probability = len(matched) * math.log1p(-count / len(ids))
-        if log_probability < math.log(_FALSE_ALARM):
-            warnings.warn(
-                f"none of this party's {count} ids with a leading zero is in the intersection; if another party has saved"
-                " its ids as numbers, set the key to 'number'",
-                stacklevel=2,
-            )

@@ -6,19 +6,24 @@ The plan's ``key`` names one normalization rule per id column:
 rule        canonical form
 ==========  ===========================================================================================
 ``exact``   the string unchanged, in Unicode NFC
-``text``    case-folded, in Unicode NFKC, with whitespace trimmed and collapsed
+``text``    case-folded, in Unicode NFKC, with whitespace trimmed and collapsed, and one kind of dash
 ``number``  an integer: ``007``, ``7`` and the integer 7 are equal
 ``digits``  the digits only, for phone and document numbers: ``+49 30-123`` becomes ``4930123``
 ==========  ===========================================================================================
 
-Every rule first restores ids that were saved as floating-point numbers; see :mod:`hansa.vertical.psi.id_damage`.
+Every rule first restores ids that were saved as floating-point numbers; see :mod:`hansa.vertical.psi.id_damage`. All but
+``exact`` also ignore invisible characters, and the marks by which a spreadsheet keeps digits as text.
+
+An id is *unusable* if it is empty, is a placeholder such as ``unknown``, or has no canonical form. It matches nothing, not
+even itself. :mod:`hansa.vertical.psi.id_review` tells the table's owner of such ids before the run.
 """
 
 from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import Final
 
@@ -32,11 +37,39 @@ from hansa.vertical.psi.id_damage import restore_id, warn_if_truncated
 
 _CHUNK: Final = 1 << 16
 """Ids converted to Python strings at a time; millions at once would exhaust memory."""
+_UNUSABLE: Final = bytes(16)
+"""What :func:`hash_ids` gives for an unusable id."""
+_PLACEHOLDERS: Final = frozenset(
+    {"", "n/a", "n.a", "nan", "null", "none", "missing", "undefined", "tbd", "no id", "no email", "no phone"}
+    | {"unknown", "unbekannt", "inconnu", "desconocido", "sconosciuto", "onbekend"}
+    | {f"not {word}" for word in ("applicable", "available", "given", "known", "provided", "specified")}
+)
+_AROUND_PLACEHOLDER: Final = " -_.?*#/()<>[]"
+_NAMES: Final = ("Nan", "Null")
+"""With this capitalization, these placeholders are people's names."""
+_FILLER: Final = re.compile(r"0{6,}|9{6,}|x{6,}", re.IGNORECASE)
+
+INVISIBLE: Final = re.compile(
+    "[\x00-\x08\x0e-\x1b\x7f\xad\u034f\u061c\u115f\u1160\u180b-\u180f\u200b-\u200f\u202a-\u202e\u2060-\u206f"
+    "\u3164\ufe00-\ufe0f\ufeff\uffa0\U000e0000-\U000e01ef]"
+)
+"""Control characters, and those that Unicode calls default-ignorable, such as the zero-width space and direction marks."""
+_TYPOGRAPHY: Final = str.maketrans("\u2010\u2012\u2013\u2014\u2015\u2212\u2018\u2019\u02bc", "------'''")
+_KEPT_AS_TEXT: Final = re.compile(r"""'(\d+)|="(\d+)["]""", re.ASCII)
+
+
+def _remove_marks(text: str) -> str:
+    """Return an id without invisible characters, and without the apostrophe or formula that a spreadsheet has added."""
+    if not (text.isascii() and text.isprintable()):
+        text = INVISIBLE.sub("", text)
+
+    marked = _KEPT_AS_TEXT.fullmatch(text) if text.startswith(("'", "=")) else None
+    return text if marked is None else marked[1] or marked[2]
 
 
 def _normalize_number(text: str) -> str:
     """Return an integer without leading zeros, a plus sign or a fraction of zeros."""
-    plain = text.strip()
+    plain = unicodedata.normalize("NFKC", _remove_marks(text)).strip()
     if not re.fullmatch(r"[-+]?\d+(\.0*)?", plain, re.ASCII):
         raise ValueError
     return str(int(plain.partition(".")[0]))
@@ -49,12 +82,13 @@ def _normalize_digits(text: str) -> str:
 
 def _normalize_text(text: str) -> str:
     """Return the text case-folded and in NFKC, with single spaces between its words."""
+    text = _remove_marks(text)
     if text.isascii():  # ASCII is already in NFKC
         return " ".join(text.lower().split())
 
     # Case folding can undo the normalization, which is therefore repeated.
     folded = unicodedata.normalize("NFKC", text).casefold()
-    return " ".join(unicodedata.normalize("NFKC", folded).split())
+    return " ".join(unicodedata.normalize("NFKC", folded).translate(_TYPOGRAPHY).split())
 
 
 RULES: Final[Mapping[str, Callable[[str], str]]] = {
@@ -81,13 +115,15 @@ def check_key(name: str, key: Sequence[str]) -> None:
 def normalize_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Iterator[bytes]:
     """Return the canonical, length-prefixed encoding of each id: two ids match if and only if their encodings do.
 
+    The encoding of an unusable id is empty.
+
     Args:
         ids: strings or integers, shape (n,), or (n, k) for a composite key of k columns.
         key: the normalization rule of each column.
         restore: whether to restore ids that were saved as floating-point numbers.
 
     Raises:
-        DataError: the number of columns differs from the key's, or an id cannot be normalized.
+        DataError: the number of columns differs from the key's, or an id has lost digits.
 
     >>> list(normalize_ids(np.array(["Ada  Lovelace", "ADA LOVELACE"]), ["text"]))
     [b'12:ada lovelace', b'12:ada lovelace']
@@ -101,12 +137,15 @@ def normalize_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Itera
             f"({', '.join(key)}); list as many columns in ids="
         )
 
+    if len(columns) == 1:
+        return _normalize_column(columns[0], key[0], restore, _find_fillers(columns[0]))
+
     encoded_columns = [_normalize_column(column, rule, restore) for column, rule in zip(columns, key, strict=True)]
-    return map(b"".join, zip(*encoded_columns, strict=True))
+    return (b"".join(parts) if all(parts) else b"" for parts in zip(*encoded_columns, strict=True))
 
 
-def _normalize_column(column: Array, rule: str, restore: bool) -> Iterator[bytes]:
-    """Yield each id of one column as ``length:id`` in UTF-8. An id that normalizes to nothing is an error."""
+def _normalize_column(column: Array, rule: str, restore: bool, fillers: Collection[str] = ()) -> Iterator[bytes]:
+    """Yield each id of one column as ``length:id`` in UTF-8, or nothing for an unusable id."""
     normalize = RULES[rule]
     warn_if_truncated(column)
 
@@ -115,18 +154,36 @@ def _normalize_column(column: Array, rule: str, restore: bool) -> Iterator[bytes
         if restore and _may_hold_floats(texts):
             texts = [restore_id(text, row) for row, text in enumerate(texts, start)]
 
-        for row, text in enumerate(texts, start):
+        for text in texts:
             try:
-                encoded = normalize(text).encode()
+                canonical = normalize(text)
             except ValueError:
-                encoded = b""
+                canonical = ""
 
-            if not encoded:
-                raise DataError(
-                    f"the id in row {row} cannot be normalized by the rule '{rule}'; fix the id or the plan's key"
-                )
+            if text in fillers or (is_placeholder(canonical) and text not in _NAMES):
+                yield b""
+            else:
+                encoded = canonical.encode()
+                yield b"%d:%b" % (len(encoded), encoded)
 
-            yield b"%d:%b" % (len(encoded), encoded)
+
+def is_placeholder(text: str) -> bool:
+    """Return whether a text says that there is no id.
+
+    >>> [is_placeholder(text) for text in ("", "(Unknown)", "--", "0", "NA")]
+    [True, True, True, False, False]
+    """
+    return text.lower().strip(_AROUND_PLACEHOLDER) in _PLACEHOLDERS
+
+
+def _find_fillers(column: Array) -> set[str]:
+    """Return the ids such as ``000-00-0000`` that several rows have. A single one may be the first or last of a series."""
+    if column.dtype.kind not in "TU":
+        return set()
+
+    candidates = Counter(column[np.strings.strip(column, "09xX -") == ""].tolist())
+    repeated = [text for text, count in candidates.items() if count > 1]
+    return {text for text in repeated if _FILLER.fullmatch(text.replace("-", "").replace(" ", ""))}
 
 
 def _may_hold_floats(texts: Sequence[str]) -> bool:
@@ -136,15 +193,21 @@ def _may_hold_floats(texts: Sequence[str]) -> bool:
 
 
 def hash_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Array:
-    """Return the BLAKE2b digest of each normalized id, uint8 of shape (n, 16).
+    """Return the BLAKE2b digest of each normalized id, uint8 of shape (n, 16); see also :func:`is_usable`.
 
     Raises:
         DataError: as in :func:`normalize_ids`.
     """
     buffer = bytearray()
     for encoded in normalize_ids(ids, key, restore):
-        buffer += blake2b(encoded, digest_size=16, person=b"hansa.id").digest()
+        buffer += blake2b(encoded, digest_size=16, person=b"hansa.id").digest() if encoded else _UNUSABLE
     return np.frombuffer(buffer, np.uint8).reshape(-1, 16)
+
+
+def is_usable(id_digests: Array) -> Array:
+    """Return whether each digest of :func:`hash_ids` is that of a usable id. The others must take part in no match."""
+    usable: Array = np.ascontiguousarray(id_digests).view(np.uint64).any(axis=1)
+    return usable
 
 
 def hash_with_salt(id_digests: Array, salt: bytes) -> Array:
@@ -158,24 +221,27 @@ def hash_with_salt(id_digests: Array, salt: bytes) -> Array:
 
 
 def deduplicate(id_digests: Array, duplicates: str) -> Array:
-    """Return the index of the first row of each distinct id, ascending.
+    """Return the index of the first row of each distinct usable id, ascending.
 
     Raises:
         DataError: an id is duplicated and ``duplicates`` is ``"refuse"``.
     """
+    rows = np.flatnonzero(is_usable(id_digests))
+    if len(rows) < len(id_digests):  # otherwise millions of ids need not be copied
+        id_digests = id_digests[rows]
     if has_distinct_prefixes(id_digests):
-        return np.arange(len(id_digests))
+        return rows
 
     _, first = np.unique(as_byte_strings(id_digests), return_index=True)
-    n_duplicates = len(id_digests) - len(first)
+    n_duplicates = len(rows) - len(first)
     if n_duplicates and duplicates == "refuse":
-        row = np.setdiff1d(np.arange(len(id_digests)), first)[0]
+        row = np.setdiff1d(rows, rows[first])[0]
         raise DataError(
-            f"duplicate ids in {n_duplicates} of {len(id_digests)} rows, first in row {row}; "
-            "remove them or set PSI.duplicates='first'"
+            f"duplicate ids in {n_duplicates} of {len(rows)} rows, first in row {row}; "
+            "remove them, set PSI.duplicates='first', or list a placeholder in the source's na_values"
         )
 
-    return np.sort(first)
+    return rows[np.sort(first)]
 
 
 def derive_permutation(secret: bytes, size: int) -> Array:

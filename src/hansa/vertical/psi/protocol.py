@@ -53,7 +53,7 @@ from hansa.vertical.psi.ecdh_ring import (
     resolve_positions,
     validate_positions,
 )
-from hansa.vertical.psi.id_damage import warn_if_zeros_unmatched
+from hansa.vertical.psi.id_review import ReviewsIds, warn_of_unmatched_spellings
 from hansa.vertical.psi.ids import check_key, deduplicate, hash_ids
 from hansa.vertical.psi.kkrt import Asked, Choices, Offer, Values, run_kkrt_receiver, run_kkrt_sender
 from hansa.vertical.psi.messages import Blinded, BlindedX25519, Common, ListSize, Places
@@ -67,6 +67,8 @@ THREAT_MODEL: Final = ThreatModel(
     " random oracle. Inputs are not authenticated: a party that adds made-up ids learns which of them are in the"
     " intersection. This describes ECDH. With KKRT and unbalanced PSI, the guest always learns which of its ids each"
     " host has; see :mod:`hansa.vertical.psi.kkrt` and :mod:`hansa.vertical.psi.unbalanced`."
+    " A party applies the plan's criteria on its own columns first, so whoever learns the intersection learns that its"
+    " members meet them, and from a second run with another cohort, which shared ids do not."
     " All parties learn which aligned rows are held out. A random split or fold tells them nothing more. With"
     " ``split_by``, the others learn which rows are the latest, which are marked, or that the test rows form whole"
     " groups. With ``stratify``, hosts learn that the test rows have the class shares of the intersection: one linear"
@@ -90,7 +92,7 @@ HOST: Final = sent_by("guest", "host", kinds=(Blinded, BlindedX25519, Places)) |
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
-class PSI(Protocol):
+class PSI(ReviewsIds, Protocol):
     """Private set intersection: the guest and all hosts find the ids that they all have, and reveal no other id.
 
     Each party names its id columns in its data source, as in ``csv:loans.csv?ids=customer&target=default``.
@@ -235,10 +237,7 @@ async def align(me: Party, settings: PSI) -> Alignment:
     if me.name in me.roster["guest"]:
         await me.send(OBSERVER, Progress(0, {"common": float(count)}))
 
-    # The rule "number" ignores leading zeros, so only the other rules can miss ids that have lost them.
-    if any(rule != "number" for rule in settings.key):
-        warn_if_zeros_unmatched(me.data.train.ids, rows)
-
+    warn_of_unmatched_spellings(me.data.train.ids, settings.key, rows)
     return Alignment(count, Tensor(rows), order, fingerprint_ids(me.data.train.ids))
 
 
@@ -410,7 +409,7 @@ def check_intersection_size(me: Party, settings: PSI, count: int) -> None:
             f"the parties have fewer than {settings.min_intersection} ids in common",
             party=me.name,
             remedy="check that all parties use the same kind of id (the key 'number' ignores leading zeros, and"
-            " 'digits' separators), or lower PSI.min_intersection",
+            " 'digits' separators, but none a country prefix), or lower PSI.min_intersection",
         )
 
 

@@ -49,6 +49,7 @@ from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.psi import ecdh
 from hansa.vertical.psi.byte_rows import argsort_bytes, as_byte_strings, match_rows
 from hansa.vertical.psi.ecdh import POINT_BYTES, TAG_BYTES, split_batches
+from hansa.vertical.psi.id_review import ReviewsIds
 from hansa.vertical.psi.ids import check_key, deduplicate, hash_ids
 
 THREAT_MODEL: Final = ThreatModel(
@@ -138,7 +139,7 @@ class IdKey(Resumable, frozen=True):
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
-class UnbalancedPSI(Protocol):
+class UnbalancedPSI(ReviewsIds, Protocol):
     """Unbalanced PSI: each host blinds its ids once, so that later runs can cheaply intersect a small set with them.
 
     >>> import hansa as hs

@@ -54,7 +54,7 @@ def apply_plan_options(options: TableOptions, table: Table) -> TableOptions:
 
     if study.replaces_target(options.target):  # these options describe the source's own target
         options = replace(options, threshold=None, task="auto", event="", event_value=(), exposure="")
-    return replace(options, ids=(), **changes)
+    return replace(options, ids=options.ids if study.is_vertical else (), **changes)
 
 
 def _find_stored_column(option: str, name: str, table: Table, reserved: Sequence[str]) -> str:

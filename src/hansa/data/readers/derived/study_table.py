@@ -5,6 +5,8 @@ encoded like any other table, so imputation, categories and scales are fitted on
 
 The dataset keeps the source's whole table for queries, without the variables. A query applies its plan's study to that
 table itself (see :class:`hansa.data.forms.Tables`), because its answer also counts the rows that the criteria exclude.
+
+In a vertical plan, a party applies only the definitions whose columns it holds. It keeps its ids, and may have no target.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import numpy as np
 
 from hansa.config import schema
 from hansa.core.plurals import format_count
-from hansa.core.study import Study, add_variables, find_exclusions
+from hansa.core.study import Study, add_variables, find_exclusions, restrict_study
 from hansa.core.study.selection import require_column
 from hansa.core.table import IN_COHORT, Table
 from hansa.core.table.spelling import fold
@@ -36,7 +38,7 @@ from hansa.data.readers.encoding.columns import MISSING_CATEGORY, parse_column
 from hansa.data.readers.encoding.provenance import Provenance
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_screening import find_valid_rows, is_screening, mark_screened
-from hansa.data.readers.table import build_prepared, check_options, list_feature_columns, prepare
+from hansa.data.readers.table import attach_source, build_prepared, check_options, list_feature_columns, prepare
 from hansa.data.readers.table_evidence import attach_evidence, record_detection
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.typed_table import build_typed_table, parse_formatted
@@ -58,8 +60,14 @@ def build_with_study(table: RawTable, options: TableOptions, name: str, held_out
 
     check_options(table, source_options, name)
     source = build_typed_table(table, source_options, {})
+
+    study = restrict_study(options.study, source)
+    if study.is_vertical and not study:
+        return build_prepared(table, replace(options, study=Study(), spelling=source_options.spelling), name, held_out)
+
     try:
-        return _build_dataset(table, source, options, source_options, name, held_out)
+        dataset = _build_dataset(table, source, replace(options, study=study), source_options, name, held_out)
+        return replace(dataset, raw=replace(dataset.raw, study=options.study))
     except DataError as error:
         if str(error).startswith(name):
             raise
@@ -78,7 +86,7 @@ def _build_dataset(
     features = [name for name in offered if name not in (*options.drop, *_list_other_roles(options))]
     warn_of_misspelled_drops(options.drop, features, extended)
 
-    study_table = _assemble_columns(table, extended, [*features, target], options)
+    study_table = _assemble_columns(table, extended, [*features, target] if target else features, options)
     study_options = private_cohort.settle_task(_adapt_options(options, study_table, extended, target), extended)
     if is_screening():
         study_table, study_options = private_cohort.settle_types(
@@ -109,12 +117,20 @@ def _build_dataset(
         dataset.x[:] = np.nan  # DP-SGD gives such an example a zero gradient
 
     recipe = _extend_recipe(dataset, table, extended, study, features, source_options)
-    raw = _link_to_source(dataset, source, train_rows, provenance)
-    return replace(dataset, recipe=recipe, raw=replace(raw, study=study))
+    dataset = replace(dataset, recipe=recipe, raw=_link_to_source(dataset, source, train_rows, provenance))
+    if dataset.raw.source is None:
+        return dataset
+
+    # A model computes its variables itself, so a prediction needs the file's own columns. Only its labels may be derived.
+    if target:
+        table = replace(table, columns={**table.columns, target: study_table.columns[target]})
+    return attach_source(dataset, table, replace(source_options, target=target), train_rows)
 
 
 def _find_target(study: Study, table: Table, options: TableOptions) -> str:
     target = study.target or options.target
+    if not target and study.is_vertical:
+        return ""
     if not target:
         raise DataError('training needs a target; set target = "NAME" at the top of the plan, or target= in the source')
     return require_column(target, table, "the target is")
@@ -140,9 +156,12 @@ def _list_features(study: Study, table: Table, source_features: Sequence[str], t
     for name in variables:
         shared = outcomes.intersection(map(table.resolve, study.trace_columns([name])))
         if shared and name not in target_variables:
+            remedy = f'set target = "{name}" to predict it, or list the features in the plan'
+            if study.is_vertical:
+                remedy = f"set target={name} in the source to predict it, or remove it"
             raise DataError(
                 f"the variable '{name}' reads '{min(shared)}', which is a target or determines one, so as a feature it"
-                f' could give the target away; set target = "{name}" to predict it, or list the features in the plan'
+                f" could give the target away; {remedy}"
             )
 
     candidates = dict.fromkeys([*source_features, *variables])
@@ -153,7 +172,7 @@ def _list_other_roles(options: TableOptions) -> list[str]:
     """Return the columns that training reads, but not as a feature or the target."""
     split_column = get_split_column(options.split_by)
     roles = (options.party, options.weight, split_column, options.person, options.event, options.exposure)
-    return [name for name in roles if name]
+    return [name for name in (*roles, *options.ids) if name]
 
 
 def _assemble_columns(table: RawTable, extended: Table, names: Sequence[str], options: TableOptions) -> RawTable:

@@ -18,9 +18,11 @@ class SourceTable:
     Args:
         table: all rows, without the id columns.
         options: the source's options.
-        ids: the ids of all rows if ``missing=drop`` removed some from the dataset; otherwise None.
+        ids: the ids of all rows if ``missing=drop`` or a cohort removed some from the dataset; otherwise None.
+        cohort: the rows that meet the plan's criteria; None for all.
     """
 
     table: RawTable
     options: TableOptions
     ids: Array | None = None
+    cohort: Array | None = None

@@ -9,18 +9,25 @@ from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
 from hansa.deployment.guard.run_facts import DefinitionFacts
 from hansa.deployment.node.review.model import Item, Section, escape
-from hansa.deployment.wire.definitions import Definition, DefinitionFindings
+from hansa.deployment.wire.definitions import NOT_APPLIED, Definition, DefinitionFindings
 
 _MAX_PROBLEM_CHARS: Final = 2000
+_MEMBERSHIP: Final = (
+    "For each ID that it also holds, another party learns whether the person is in this site's table and meets the"
+    " criteria that this site applies. With an earlier match, or a second cohort, that reveals a criterion's value for"
+    " every shared person, however large the cohort is."
+)
 
 
-def describe_definitions(facts: DefinitionFacts | None) -> list[Section]:
+def describe_definitions(facts: DefinitionFacts | None, *, is_vertical: bool = False) -> list[Section]:
     """Return the section on a plan's definitions; nothing if it has none."""
     if facts is None:
         return []
 
     definitions = facts.definitions
     items = list(_describe_items(definitions.items, facts.findings))
+    if is_vertical and _may_apply_criterion(facts):
+        items.append(Item("What the match reveals", _MEMBERSHIP, tone="open"))
     if definitions.target:
         items.append(Item("Target", names=(escape(definitions.target),)))
     if definitions.features:
@@ -42,6 +49,12 @@ def describe_definitions(facts: DefinitionFacts | None) -> list[Section]:
     return [Section("definitions", "Cohort and variables", lead, tuple(items), tone="open" if needs_attention else "")]
 
 
+def _may_apply_criterion(facts: DefinitionFacts) -> bool:
+    """Return whether this site applies a criterion, or has yet to read its data to know."""
+    criteria = [index for index, item in enumerate(facts.definitions.items) if item.kind == "criterion"]
+    return any(facts.findings is None or facts.findings.rows[index] != NOT_APPLIED for index in criteria)
+
+
 def describe_optional_columns(names: Sequence[str]) -> str:
     """Return what an owner accepts by approving a plan with optional columns."""
     return (
@@ -56,7 +69,9 @@ def _describe_items(items: tuple[Definition, ...], findings: DefinitionFindings 
     remaining = findings.rows_read if findings else 0
     for index, item in enumerate(items):
         points = [f"reads {', '.join(map(escape, item.columns)) or 'no column'}"]
-        if findings is not None and item.kind == "criterion":
+        if findings is not None and item.kind != "formula" and findings.rows[index] == NOT_APPLIED:
+            points.append("not applied at this site, which does not offer these columns")
+        elif findings is not None and item.kind == "criterion":
             points.append(f"keeps {findings.rows[index]:,} of {format_count(remaining, 'row')}")
             remaining = findings.rows[index]
         elif findings is not None and item.kind == "variable":

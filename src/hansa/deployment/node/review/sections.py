@@ -61,7 +61,7 @@ def review_run(request: PendingRun) -> list[Section]:
 
     sections += [
         _describe_data(request, statement, facts),
-        *describe_definitions(facts.definitions),
+        *describe_definitions(facts.definitions, is_vertical=facts.is_vertical),
         *findings.describe_findings(facts.data),
         *describe_history(facts.budget, request.data),
         flows.describe_outflow(statement, facts),

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import numpy as np
+from msgspec import structs
 
-from hansa.core.study import Study, find_study_problems, select_cohort
+from hansa.core.study import Study, find_study_problems, restrict_study, select_cohort
 from hansa.core.table import Table
-from hansa.deployment.wire.definitions import DefinitionFindings
+from hansa.deployment.wire.definitions import NOT_APPLIED, DefinitionFindings
 
 
 def review_definitions(study: Study, table: Table) -> DefinitionFindings:
@@ -22,3 +23,14 @@ def review_definitions(study: Study, table: Table) -> DefinitionFindings:
 
     absent = [f"this site lacks the column '{name}', so it is missing in every row" for name in sorted(table.absent)]
     return DefinitionFindings(rows_read, tuple(rows), problems=(*absent, *find_study_problems(study, table)))
+
+
+def review_vertical_definitions(study: Study, table: Table | None) -> DefinitionFindings:
+    """Do as :func:`review_definitions` does, for a party that applies only the definitions whose columns it holds."""
+    applied = restrict_study(study, table)
+    findings = DefinitionFindings(0, ()) if table is None else review_definitions(applied, table.hide_auxiliary())
+
+    applied_rows = iter(findings.rows)
+    rows = [next(applied_rows) if criterion in applied.cohort else NOT_APPLIED for criterion in study.cohort]
+    rows += [next(applied_rows) if variable in applied.variables else NOT_APPLIED for variable in study.variables]
+    return structs.replace(findings, rows=tuple(rows))
