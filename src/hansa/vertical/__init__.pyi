@@ -1,5 +1,7 @@
 from hansa.core.protocol import PredictionAnswer as PredictionAnswer
 from hansa.core.protocol import PredictionRequest as PredictionRequest
+from hansa.core.protocol import RowAnswer as RowAnswer
+from hansa.core.protocol import RowRequest as RowRequest
 from hansa.core.protocol import ScorecardAnswer as ScorecardAnswer
 from hansa.vertical.engine.aligned_rows import Aligned as Aligned
 from hansa.vertical.engine.aligned_rows import Alignment as Alignment

@@ -56,6 +56,12 @@ def predict(
     strict: Annotated[
         bool, typer.Option("--strict", help="Refuse an unknown category or a first empty cell, instead of warning.")
     ] = False,
+    values: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--value", metavar="COLUMN=VALUE", help="With one --id, your own value of a new applicant. Repeatable."
+        ),
+    ] = None,
 ) -> None:
     """Run inference on a table with a run's model.
 
@@ -66,10 +72,13 @@ def predict(
     """
     # There are three modes: a joint prediction (--data), a query to a running service (--id), and a local TABLE.
     has_table_options = bool(out or probabilities or party or best or strict)
+    if values and len(ids or ()) != 1:
+        raise ConfigError("--value describes one applicant of a prediction_service, so it needs exactly one --id")
+
     if table is None and data and not ids and not has_table_options:
         _predict_jointly(str(run), data, home, json)
     elif table is None and ids and not data and not has_table_options:
-        _query_service(str(run), ids, home_of(home, "hansa predict"), json)
+        _query_service(str(run), ids, values, home_of(home, "hansa predict"), json)
     elif table is not None and not ids:
         needs = [*model_needs(run), *source_needs(table.name)]
         if data:
@@ -132,28 +141,43 @@ def _predict_jointly(run: str, data: str, home: Path | None, json: bool) -> None
     follow(credentials, client.find_run(credentials, submitted), json, home)
 
 
-def _query_service(run: str, ids: list[str], home: Path, json: bool) -> None:
+def _parse_values(assignments: list[str]) -> dict[str, str]:
+    """Return the row that the options ``--value`` describe."""
+    row = {}
+    for assignment in assignments:
+        column, sign, value = assignment.partition("=")
+        if not sign or column in row:
+            raise ConfigError(f"--value {assignment!r}: write COLUMN=VALUE, once for each column")
+        row[column] = value
+    return row
+
+
+def _query_service(run: str, ids: list[str], assignments: list[str] | None, home: Path, json: bool) -> None:
     """Print a service's predictions for some IDs; exit with 1 if one is missing."""
-    from hansa.core.protocol import ScorecardAnswer
+    from hansa.core.protocol import RowAnswer, ScorecardAnswer
     from hansa.deployment.node.predictions import predict as query_service
 
-    answer = query_service(home, run, ids)
+    answer = query_service(home, run, ids, rows=[_parse_values(assignments)] if assignments else None)
     values = answer.values.array.tolist() or [math.nan] * len(ids)  # NaN marks an ID without a prediction.
     predictions = [None if np.isnan(value).any() else value for value in values]
 
     scores = {}
-    if isinstance(answer, ScorecardAnswer):
+    if isinstance(answer, ScorecardAnswer | RowAnswer) and answer.points is not None:
         for row_id, points, reasons in zip(ids, answer.points.array.tolist(), answer.reasons, strict=True):
             scores[row_id] = None if math.isnan(points) else {"points": points, "reasons": reasons}
 
     if json:
-        report = {"predictions": dict(zip(ids, predictions, strict=True)), "problem": answer.problem}
+        report: dict[str, Any] = {"predictions": dict(zip(ids, predictions, strict=True)), "problem": answer.problem}
+        if isinstance(answer, RowAnswer):
+            report |= {"missing_at": dict(zip(ids, answer.missing_at, strict=False)), "warning": answer.warning}
         emit({**report, "scores": scores} if scores else report)
     else:
         for row_id, prediction in zip(ids, predictions, strict=True):
             if prediction is not None:
                 text = str(prediction) if isinstance(prediction, list) else f"{prediction:.6g}"
                 show(f"{unmistakable(row_id)}: {text}{_describe_score(scores.get(row_id))}")
+        if isinstance(answer, RowAnswer) and answer.warning:
+            hint(f"warning: {answer.warning}")
         if answer.problem:
             hint(f"hansa: {answer.problem}")
 

@@ -126,6 +126,13 @@ class Party(ABC):
         """Return whether the run was stopped after a state was saved under ``agreement``, losing its messages in flight."""
         return agreement != self.agreement
 
+    async def reload_data(self) -> None:
+        """Replace :attr:`data` if its source has changed and the run's approval covers that. Only a node ever does.
+
+        A replay sees the newest data throughout, so pass whatever depends on the rows through :meth:`compute`.
+        """
+        return
+
     @abstractmethod
     def send(self, to: str, message: Message) -> Awaitable[None]:
         """Send one message to the party named ``to``."""

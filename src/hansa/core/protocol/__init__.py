@@ -21,6 +21,8 @@ from hansa.core.protocol.messages import PredictionRequest as PredictionRequest
 from hansa.core.protocol.messages import Progress as Progress
 from hansa.core.protocol.messages import Quarantined as Quarantined
 from hansa.core.protocol.messages import Release as Release
+from hansa.core.protocol.messages import RowAnswer as RowAnswer
+from hansa.core.protocol.messages import RowRequest as RowRequest
 from hansa.core.protocol.messages import ScorecardAnswer as ScorecardAnswer
 from hansa.core.protocol.messages import Verdict as Verdict
 from hansa.core.protocol.messages import View as View
@@ -45,6 +47,8 @@ __all__ = [
     "OBSERVER",
     "OWNER",
     "PredictionAnswer",
+    "RowAnswer",
+    "RowRequest",
     "ScorecardAnswer",
     "PredictionRequest",
     "Progress",

@@ -133,6 +133,18 @@ class PredictionRequest(Numbered, frozen=True):
     ids: list[list[str]]
 
 
+class RowRequest(PredictionRequest, frozen=True):
+    """A request that carries the guest's own values, so that its ids need not be in the guest's table.
+
+    Args:
+        rows: for each id, the values of the guest's columns as its table would hold them; None for a missing one.
+    """
+
+    tag = "hansa.row-request/1"
+
+    rows: list[dict[str, str | bool | int | float | None]]
+
+
 class PredictionAnswer(Numbered, frozen=True):
     """The response to a :class:`PredictionRequest`.
 
@@ -161,6 +173,23 @@ class ScorecardAnswer(PredictionAnswer, frozen=True, kw_only=True):
 
     points: Tensor
     reasons: list[list[str]]
+
+
+class RowAnswer(PredictionAnswer, frozen=True, kw_only=True):
+    """The response to a :class:`RowRequest`. It has no entry for any id if the whole request failed.
+
+    Args:
+        missing_at: for each id, the hosts that lack it.
+        points, reasons: as in :class:`ScorecardAnswer`; None and empty for another model.
+        warning: the values of the request that the model does not know. Their rows have a prediction all the same.
+    """
+
+    tag = "hansa.row-answer/1"
+
+    missing_at: list[list[str]] = []
+    points: Tensor | None = None
+    reasons: list[list[str]] = []
+    warning: str = ""
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,8 @@ import numpy as np
 
 from hansa.config.source_strings import TABLE_SCHEMES, redact, split_source
 from hansa.core.examples import Examples, Shard
-from hansa.core.study import restrict_study
+from hansa.core.study import list_unapplied, restrict_study
+from hansa.core.table import Table
 from hansa.core.table.spelling import fold
 from hansa.data.dataset import Dataset, forget_persons
 from hansa.data.federated import FederatedData
@@ -80,6 +81,14 @@ class PreparedSite:
         if party not in names:
             raise DataError(f"{redact(self.binding.source)} has no party {party!r}; {nearest(party, names)}")
         return names.index(party)
+
+    def find_party_table(self) -> Table | None:
+        """Return all rows of a vertical party's source; None if it is no table."""
+        return self.divided.table(0).raw.find_table() if isinstance(self.divided, Columns) else None
+
+    def list_unapplied(self) -> tuple[str, ...]:
+        """Return the criteria and variables of a vertical plan whose columns this party lacks."""
+        return list_unapplied(self.request.study, self.find_party_table())
 
     def get_query_shard(self) -> Shard:
         """Return this party's shard with its table, which hides the columns that name the party, weight or split."""

@@ -14,27 +14,33 @@ feature selection. A weight-of-evidence encoding follows, if the selection chose
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
+from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
-from typing import Any, cast, final
+from typing import Any, Final, cast, final
 
 import numpy as np
 from msgspec import structs
 
 from hansa.core.examples import Examples
 from hansa.core.party import Party
+from hansa.core.study import Study, add_variables, find_exclusions, restrict_study
+from hansa.core.table import IN_COHORT
 from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.derived.variables import derive_new_rows, get_recorded_study
 from hansa.data.readers.encoding.recipe import ParsedRows, parse_new_rows
 from hansa.data.readers.encoding.source_table import SourceTable
+from hansa.data.readers.formats.columns import build_table
 from hansa.data.readers.inference_rows import parse_options
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
-from hansa.data.readers.table_evidence import recall_formats
+from hansa.data.readers.table_evidence import attach_evidence, recall_formats
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.typed_table import build_typed_table
 from hansa.data.readers.value_format import ValueFormat
 from hansa.errors import DataError
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment, fingerprint_ids
@@ -43,6 +49,8 @@ from hansa.vertical.engine.preprocessing import PartyPreprocessor
 from hansa.vertical.engine.training_schema import TrainedOn, check_no_selection
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
+
+_REQUEST: Final = "the request"
 
 
 @final
@@ -70,6 +78,7 @@ class NewRows:
         self._me = me
         self._trained_on = trained_on
         self._has_warned = False
+        self._is_unscaled = get_source(me.data.dataset) is not None  # a matrix has had its own scale= applied
         self._accepts_nan = accepts_nan or trained_on.is_woe_encoded
 
         # Start with the rows that loading kept. If the table is parsed again, only the model's columns can drop a row.
@@ -98,6 +107,51 @@ class NewRows:
             raise DataError(
                 f"missing=drop removes every row of '{me.name}'; fill the gaps, or load it with missing=mean"
             )
+
+    def read_request(self, records: Sequence[Mapping[str, Any]], ids: Array) -> NewRows:
+        """Return the rows of a request, which are read and selected as if they were the party's table.
+
+        Raises:
+            DataError: a column is absent, or a value cannot be parsed.
+        """
+        if self._trained_on.preprocessor is None:
+            raise DataError("this model stores no preprocessing for a request's values; train it again on a table")
+
+        names = list(records[0])
+        if not names or any(record.keys() != records[0].keys() for record in records):
+            raise DataError("all rows of a request need the same columns; give a missing value as None")
+
+        dataset = self._me.data.dataset
+        own_source = get_source(dataset)
+        options = TableOptions("") if own_source is None else own_source.options
+        columns = [[record[name] for record in records] for name in names]
+        table = build_table(names, columns, RowOrigins.of("row", range(len(records))), _REQUEST, "request", options)
+        parsed = _parse_source(SourceTable(table, options), self._trained_on, _REQUEST)
+
+        positions = parsed.find_usable_rows()
+        study = restrict_study(dataset.raw.study, dataset.raw.find_table()) if own_source else Study()
+        if study.cohort:
+            positions = positions[
+                _is_in_cohort(table, study, replace(options, spelling=parsed.options.spelling))[positions]
+            ]
+
+        request = copy.copy(self)
+        request.ids = ids[positions]
+        request.positions = positions
+        request.total = len(records)
+        request._parsed = parsed
+        request._is_unscaled = True
+        request._has_warned = True  # the answer has the warning instead
+        return request
+
+    def describe_unknown(self, rows: Array) -> str:
+        """Describe the values of some of these rows that the training did not see; empty if there are none."""
+        fitted = self._trained_on.preprocessor
+        if self._parsed is None or fitted is None:
+            return ""
+
+        complete_columns = fitted.columns if self._parsed.options.missing == "error" else ()
+        return self._parsed.describe_unknown(np.unique(self.positions[rows]), complete_columns)
 
     async def align(self, settings: PSI, known: Alignment | None = None) -> Aligned:
         """Intersect these rows with the other parties'. The result has no features; see :meth:`encode`."""
@@ -163,12 +217,11 @@ class NewRows:
         # The encoder takes sorted rows; ``row_order`` restores the requested order.
         sorted_positions, row_order = np.unique(self.positions[rows], return_inverse=True)
         encoded = parsed.encode(sorted_positions, standardized=fitted.moments is not None)
-        if get_source(self._me.data.dataset) is not None:  # a matrix has had its own scale= applied
+        if self._is_unscaled:
             encoded /= json.loads(fitted.recipe).get("scale", 1.0)
 
         # A service encodes rows for every query, and must not flood its log.
-        complete_columns = fitted.columns if parsed.options.missing == "error" else ()
-        if not self._has_warned and (unknown := parsed.describe_unknown(sorted_positions, complete_columns)):
+        if not self._has_warned and (unknown := self.describe_unknown(rows)):
             self._has_warned = True
             logging.getLogger(__name__).warning("%s: %s; they are predicted all the same", self._me.name, unknown)
 
@@ -209,13 +262,9 @@ def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
     if dataset is None or fitted is None:
         return None
 
-    recipe = json.loads(fitted.recipe)
-    options = parse_options(recipe)
-    features = sorted(_find_features(fitted, trained_on))
-    columns = list(dict.fromkeys(fitted.columns[index] for index in features))
-
+    columns = _list_columns(fitted, trained_on)
     if source is None:
-        if not _needs_encoding(dataset, fitted, options, columns):
+        if not _needs_encoding(dataset, fitted, parse_options(json.loads(fitted.recipe)), columns):
             return None
         source = _to_table(dataset)
     elif fitted.from_arrays:
@@ -225,7 +274,23 @@ def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
         if has_encoded_features and not has_columns:
             return None
 
-    options = recall_formats(_merge_options(options, source), recipe)
+    return _parse_source(source, trained_on, dataset.name)
+
+
+def _list_columns(fitted: PartyPreprocessor, trained_on: TrainedOn) -> list[str]:
+    """Return the columns and variables that the model reads."""
+    features = sorted(_find_features(fitted, trained_on))
+    return list(dict.fromkeys(fitted.columns[index] for index in features))
+
+
+def _parse_source(source: SourceTable, trained_on: TrainedOn, name: str) -> ParsedRows:
+    """Compute the variables of a model that has a preprocessor, and parse the columns that it reads."""
+    fitted = trained_on.preprocessor
+    assert fitted is not None
+    recipe = json.loads(fitted.recipe)
+    columns = _list_columns(fitted, trained_on)
+
+    options = recall_formats(_merge_options(parse_options(recipe), source), recipe)
     if trained_on.bins and options.missing == "error":  # every feature has a bin for missing values
         options = replace(options, missing="keep")
 
@@ -234,8 +299,17 @@ def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
     if variables:  # a feature selection may have kept only some of the training's
         definitions = [[variable.name, variable.expression.text] for variable in variables]
         needed = {"columns": columns, "variables": {**recipe["variables"], "definitions": definitions}}
-        table, options = derive_new_rows(table, needed, options, dataset.name)
-    return parse_new_rows(table, options, columns, dataset.name)
+        table, options = derive_new_rows(table, needed, options, name)
+    return parse_new_rows(table, options, columns, name)
+
+
+def _is_in_cohort(table: RawTable, study: Study, options: TableOptions) -> Array:
+    """Return whether each row of a request meets the criteria of a study."""
+    names = [name for criterion in study.cohort for name in criterion.expression.columns]
+    table, options = attach_evidence(table, replace(options, target="", person="", tables=()))
+    extended = add_variables(study.trace_variables(names), build_typed_table(table, options, {}))
+    is_member: Array = find_exclusions(study.cohort, extended) == IN_COHORT
+    return is_member
 
 
 def _needs_encoding(dataset: Dataset, fitted: PartyPreprocessor, options: TableOptions, columns: list[str]) -> bool:

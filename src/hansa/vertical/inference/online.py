@@ -211,7 +211,7 @@ def predict_present(
     Args:
         table, part: the host's rows and its part of the model.
         rows: its row for each queried id, or -1. Every id has an entry in the result, with features of 0 for these.
-        keys: as for :func:`predict_partial`.
+        keys: the masks of a regression's scores; see :func:`~hansa.vertical.engine.masked_scores.mask_scores`.
         secret: a fresh secret, which hides the other hosts' scores of the rows that this one lacks.
     """
     present = rows >= 0
@@ -302,13 +302,6 @@ async def combine_answers(
 
     log_odds = sum_partial_scores(card.model, x, partials)
     return values, await reasons.score_rows(me, card, x, log_odds, sharing, seconds, round)
-
-
-def predict_partial(part: OwnSplits | RegressionPart, x: Array, keys: Sequence[tuple[bytes, bool]]) -> Array:
-    """Return a host's partial result for its rows ``x``: scores masked with ``keys``, or packed split directions."""
-    if isinstance(part, RegressionPart):
-        return masked_scores.mask_scores(part.scores(x), keys)
-    return np.packbits(part.sides(x))
 
 
 def combine_partials(part: GuestTrees | RegressionPart, x: Array, partials: Mapping[str, Array]) -> Array:

@@ -1,17 +1,20 @@
-"""A long-running prediction service: the parties load their model parts once, and each request takes one round trip.
+"""A long-running prediction service: the parties load their model parts once, and then answer single requests.
 
-The parties first run PSI, as in :mod:`~hansa.vertical.inference.batch`. The guest's owner then requests ids, and the
-guest sends the hosts their indices in the intersection, so no host learns an id that it does not have.
+A *request* comes from the guest's owner. A *query* goes from the guest to the hosts, and each host answers it with a
+partial result, which the guest combines with its own part of the model. The guest queries only rows that all hosts have,
+so no host learns an id that it lacks.
 
-A *request* comes from the guest's owner and names ids. A *query* goes from the guest to the hosts and names aligned rows.
-Each host answers it with a partial result, which the guest combines with its own part of the model.
+The parties first run PSI, as in :mod:`~hansa.vertical.inference.batch`. A request with only ids is for rows of that
+intersection, and takes one round trip. A request that carries the guest's values may name any id. If it is not in the
+intersection, the guest first looks it up at the hosts, in a further round trip; see :mod:`~hansa.vertical.inference.lookup`.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, TypeVar, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -32,6 +35,8 @@ from hansa.core.protocol import (
     PredictionRequest,
     Protocol,
     Role,
+    RowAnswer,
+    RowRequest,
     ScorecardAnswer,
     Withdraw,
     sent_by,
@@ -43,11 +48,13 @@ from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.aligned_rows import Alignment
 from hansa.vertical.engine.receive import expect_from_each, needed
 from hansa.vertical.inference.batch import BATCH, ModelPart, check_same_model, get_schema, missing_model_error
+from hansa.vertical.inference.lookup import HostList, IdIndex, IdLookup, TagList, find_listed, validate_points
 from hansa.vertical.inference.new_rows import NewRows
-from hansa.vertical.inference.online import combine_partials, predict_partial, sum_partial_scores
+from hansa.vertical.inference.online import combine_answers, predict_present, validate_digests, validate_known
 from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.psi import common_rows as alignment_messages
-from hansa.vertical.psi.ids import hash_ids
+from hansa.vertical.psi.ecdh import hash_and_blind
+from hansa.vertical.psi.ids import deduplicate, hash_ids, is_usable
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.scorecard import reasons
 from hansa.vertical.scorecard.card import ScorecardPart, open_model
@@ -57,13 +64,22 @@ THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. For trees, the guest sees the direction of each row at every host split; for a regression,"
     " the sum of the hosts' scores of each row. Both can reveal feature values, as in ``joint_prediction``. A host"
     " sees the intersection of all parties' tables, and which of its rows the guest queries and when, but no"
-    " prediction." + reasons.DISCLOSURE
+    " prediction and none of the guest's values. For an id outside that intersection, a host sees that a lookup took"
+    " place. It sees the id only if all hosts have it, and so learns that this customer is applying; otherwise it can"
+    " tell only that some host lacks an id. The guest learns which hosts have each id that it looks up, the number of"
+    " each host's ids, and how many are added and removed. Nothing proves that an id belongs to a real applicant, so"
+    " the guest can test and score any person whose id it knows, within ``max_rows_per_day``. A host's answer does"
+    " not depend on the guest's values, so varying them reveals no more than one answer does, but the guest can then"
+    " compute that person's prediction for any values of its own." + reasons.DISCLOSURE
 )
 
 _CHECKPOINT_INTERVAL: Final = 256
 """Requests between two checkpoints; the runtime recovers those since the last one."""
 _QUOTA_HOURS: Final = 24
 """The window of a host's row quota, in hours."""
+_MAX_IDS_LISTED_AT_START: Final = 1_000_000
+"""A larger host computes its list at the first lookup, because the guest's timeout at the start might not allow for it."""
+_Response = TypeVar("_Response", bound="ServedRows")
 
 
 class ServiceQuestion(Numbered, frozen=True):
@@ -73,6 +89,15 @@ class ServiceQuestion(Numbered, frozen=True):
     discloses = "which aligned rows the guest queries"
 
     rows: Tensor
+
+
+class IdQuestion(Numbered, frozen=True):
+    """The guest's query for ids that all hosts are known to have: their digests, uint8 of shape (n, 16)."""
+
+    tag = "hansa.id-question/1"
+    discloses = "which of the receiver's rows the guest queries"
+
+    ids: Tensor
 
 
 class ServedRows(Numbered, frozen=True):
@@ -95,6 +120,23 @@ class ServedRows(Numbered, frozen=True):
     answered: int
 
 
+class ServedIds(ServedRows, frozen=True):
+    """The answer to an :class:`IdQuestion`. ``known`` says whether the host can still predict each row."""
+
+    tag = "hansa.served-ids/1"
+
+    known: Tensor
+
+
+class ServedLookup(ServedRows, frozen=True):
+    """The answer to a lookup. ``values`` are the guest's points, and ``listed`` is None if the guest has the list."""
+
+    tag = "hansa.served-lookup/1"
+    discloses = "which of the looked-up ids a host has, how many ids it has, and the remaining quota"
+
+    listed: TagList | None
+
+
 class ServiceClosed(Message, frozen=True):
     """The end of the service."""
 
@@ -111,6 +153,9 @@ class ServiceState(Message, frozen=True):
         round: the sequence number of the last query.
         keys: a host's pairwise mask key with each other host, and whether this host subtracts that mask.
         served: the number of rows that a host served in each hour of its clock, up to a day back.
+        aligned_ids: the digest of each aligned row's id, by which the party finds it after its table has changed. None in
+            a checkpoint of 0.4.0 or earlier.
+        lists: at the guest, its copy of each host's list for lookups.
     """
 
     tag = "hansa.service-state/1"
@@ -121,6 +166,8 @@ class ServiceState(Message, frozen=True):
     round: int
     keys: list[tuple[bytes, bool]] = []
     served: list[tuple[int, int]] = []
+    aligned_ids: Tensor | None = None
+    lists: dict[str, TagList] = {}
 
     def table(self) -> dict[str, Array]:
         """Return the number of rows that the host served in each hour of its clock."""
@@ -137,34 +184,39 @@ class PredictionService(Protocol):
     """A prediction service: the guest's owner repeatedly requests predictions by id from an earlier run's trees or
     regression.
 
-    The plan names the run, as in ``[inputs] model = "run:credit"``, and all hosts of that run take part. All parties load
-    their tables at startup; restart the service to serve rows that were added later. With a :class:`~hansa.vertical.Scorecard`,
-    each answer also has points and reason codes.
+    The plan names the run, as in ``[inputs] model = "run:credit"``, and all hosts of that run take part. A
+    :class:`~hansa.vertical.PredictionRequest` names rows of the guest's table. A :class:`~hansa.vertical.RowRequest` carries
+    the guest's values instead, so it can score an applicant who arrived after the start. A host serves its own new rows if
+    its binding has ``on_change = "continue"``. With a :class:`~hansa.vertical.Scorecard`, each answer also has points and
+    reason codes.
 
     *Guarantees*:
 
     - The predictions equal those of :class:`~hansa.vertical.JointPrediction`, and a party learns no more than it does
-      there, except for the rows and the time of each request.
+      there, except for the rows and the time of each request, and which hosts have an id that the guest looks up.
     - No host serves more than ``max_rows_per_day`` rows in 24 hours, whatever the guest sends. A node counts all runs on
       the same data together, so a new run does not reset the quota. A node's policy caps it with ``max_rows_per_day``.
 
     >>> import hansa as hs
     >>> ids, x = np.arange(200), np.random.default_rng(0).normal(size=(200, 3))
-    >>> bank = hs.data.arrays(x[:, :1], (x.sum(axis=1) > 0).astype(int), ids=ids)
+    >>> bank = hs.data.arrays(x[:, :1], (x.sum(axis=1) > 0).astype(int), ids=ids, features=["income"])
     >>> shop = hs.data.arrays(x[:, 1:], None, ids=ids)
     >>> few = hs.learners.GradientBoosting(rounds=5, max_depth=2, learning_rate=0.5)
     >>> credit = hs.simulate(hs.Plan(hs.vertical.SecureBoost(trees=few, security_level="toy")), {"guest": bank, "host": shop})
     >>> plan = hs.Plan(PredictionService(), inputs={"model": "run:credit"})
-    >>> asked = {"guest": [PredictionRequest(1, [["7"], ["700"]])]}
+    >>> asked = {"guest": [PredictionRequest(1, [["7"], ["700"]]), RowRequest(2, [["700"]], [{"income": 1.5}])]}
     >>> run = hs.simulate(plan, {"guest": bank, "host": shop}, inputs={"model": credit}, asked=asked).raise_if_failed()
     >>> run.answers["guest"][0].problem
     "1 of 2 ids has no row that all parties share: '700'"
+    >>> run.answers["guest"][1].missing_at
+    [['host']]
 
     Args:
         align: the PSI settings.
         deadline: seconds that the guest waits for the hosts' responses to a request.
         idle: seconds without a request after which the service shuts down.
-        max_rows_per_day: the maximum number of rows that each host serves in 24 hours.
+        max_rows_per_day: the maximum number of rows that each host serves in 24 hours. The lookup of an id counts as a
+            row too.
         share_reasons: as in :class:`~hansa.vertical.JointPrediction`.
     """
 
@@ -208,9 +260,10 @@ class PredictionService(Protocol):
         async def host(me: Party) -> None:
             await _run_host(self, me)
 
-        to_guest = sent_by("host", kinds=(ModelPart, ServedRows, Withdraw)) | sent_by(OWNER, kinds=(PredictionRequest,))
+        to_guest = sent_by("host", kinds=(ModelPart, ServedRows, ServedIds, ServedLookup, Withdraw))
+        to_guest |= sent_by(OWNER, kinds=(PredictionRequest, RowRequest))
         to_guest |= reasons.list_reason_messages(self.share_reasons)
-        to_host = sent_by("guest", kinds=(ServiceQuestion, ServiceClosed)) | masked_scores.HOST
+        to_host = sent_by("guest", kinds=(ServiceQuestion, IdQuestion, IdLookup, ServiceClosed)) | masked_scores.HOST
 
         return {
             "guest": Role(
@@ -232,38 +285,40 @@ class PredictionService(Protocol):
         }
 
 
-class _Start(NamedTuple):
-    """What a party serves from.
+@final
+class _Table:
+    """One version of a party's rows, which a service finds by their ids.
 
-    Args:
-        x, ids: the features and ids of the aligned rows.
-        state: the initial state.
-        is_new: whether this is a new attempt, not the recovery of a running one.
+    Raises:
+        DataError: the model cannot read the table, or it has duplicate ids.
     """
 
-    x: Array
-    ids: Array
-    state: ServiceState
-    is_new: bool
+    def __init__(self, me: Party, part: GuestTrees | OwnSplits | RegressionPart, settings: PSI) -> None:
+        self.rows = NewRows(me, get_schema(part), accepts_nan=isinstance(part, GuestTrees | OwnSplits))
+        self.id_digests = hash_ids(self.rows.ids, settings.key)
+
+        # An earlier run that the parties align by has already decided on duplicates.
+        duplicates = "first" if me.inputs.keys() & {"alignment", "ids"} else settings.duplicates
+        self.index = IdIndex(self.id_digests, deduplicate(self.id_digests, duplicates))
 
 
-async def _start_service(
-    protocol: PredictionService, me: Party, part: GuestTrees | OwnSplits | RegressionPart
-) -> _Start:
-    """Align and encode the party's rows, or recover the alignment from its checkpoint."""
-    table = NewRows(me, get_schema(part), accepts_nan=isinstance(part, GuestTrees | OwnSplits))
-
+async def _start_service(protocol: PredictionService, me: Party, table: _Table) -> tuple[ServiceState, bool]:
+    """Align the party's rows, or recover the alignment. Return the state, and whether this is a new attempt."""
     saved = me.saved if isinstance(me.saved, ServiceState) else None
     if saved is not None and saved.agreement == me.agreement:
-        rows = await table.align(protocol.align, saved.alignment)
-        state = saved
-    else:
-        # A new attempt uses fresh keys: an interrupted one may have used its own for queries after the last checkpoint.
-        rows = await table.align(protocol.align)
-        served = [] if saved is None else saved.served
-        state = ServiceState(me.agreement, rows.alignment, round=0, served=served)
+        if saved.aligned_ids is not None:
+            return saved, False
+        aligned = await table.rows.align(protocol.align, saved.alignment)
+        return replace(saved, aligned_ids=Tensor(table.id_digests[aligned.rows])), False
 
-    return _Start(x=table.encode(rows.rows), ids=table.ids[rows.rows], state=state, is_new=state is not saved)
+    # A new attempt uses fresh keys: an interrupted one may have used its own for queries after the last checkpoint.
+    aligned = await table.rows.align(protocol.align)
+    table.rows.encode(aligned.rows)  # a value that the model cannot read fails the start, and not a request
+    served = [] if saved is None else saved.served
+    aligned_ids = Tensor(table.id_digests[aligned.rows])
+    if not np.array_equal(table.index.find(aligned_ids.array), aligned.rows):
+        raise DataError("align.key does not tell the aligned ids apart; use the key of the run in [inputs] alignment")
+    return ServiceState(me.agreement, aligned.alignment, round=0, served=served, aligned_ids=aligned_ids), True
 
 
 async def _run_host(protocol: PredictionService, me: Party) -> None:
@@ -275,7 +330,10 @@ async def _run_host(protocol: PredictionService, me: Party) -> None:
         raise missing_model_error(me)
     reasons.check_sharing(me, card, protocol.share_reasons)
 
-    x, _, state, is_new = await _start_service(protocol, me, part)
+    host = _Host(protocol, me, part, card if me.name in protocol.share_reasons else None)
+    state, is_new = await _start_service(protocol, me, host.table)
+    if len(host.listed) <= _MAX_IDS_LISTED_AT_START:
+        _ = host.listed.tag_list  # so that the first lookup does not wait for it
     if is_new:
         await me.send(guest, ModelPart(part.whole))
         if isinstance(part, RegressionPart):
@@ -283,9 +341,11 @@ async def _run_host(protocol: PredictionService, me: Party) -> None:
             state = replace(state, keys=list(keys))
         await me.save(state)
 
+    kinds: Any = (ServiceQuestion, IdQuestion, IdLookup, ServiceClosed)
     while True:
         try:
-            _, query = await me.recv((ServiceQuestion, ServiceClosed), within=protocol.idle, sender=guest)
+            query: ServiceQuestion | IdQuestion | IdLookup | ServiceClosed
+            _, query = await me.recv(kinds, within=protocol.idle, sender=guest)
         except DeadlineExpired:
             return
 
@@ -294,34 +354,92 @@ async def _run_host(protocol: PredictionService, me: Party) -> None:
         if query.round <= state.round:  # a duplicate; a mask must never be used twice
             continue
 
-        response, state = _answer_query(protocol, me, part, x, state, query)
-        await me.send(guest, response)
-        if card is not None and me.name in protocol.share_reasons and response.answered:
-            await me.send(guest, reasons.describe_reasons(card, x[query.rows.array], query.round))
+        state = await host.answer(state, query)
         if query.round % _CHECKPOINT_INTERVAL == 0:
             await me.save(state)
 
 
-def _answer_query(
-    protocol: PredictionService,
-    me: Party,
-    part: OwnSplits | RegressionPart,
-    x: Array,
-    state: ServiceState,
-    query: ServiceQuestion,
-) -> tuple[ServedRows, ServiceState]:
-    """Return a host's response to a query, and its state after charging the quota. ``x`` holds all aligned rows."""
-    queried = _validate_query(query, n_rows=len(x))
-    hour = int(me.now() // 3600)
-    served, remaining = charge_quota(state.served, hour, len(queried), protocol.max_rows_per_day)
-    state = replace(state, round=query.round, served=served)
+@final
+class _Host:
+    """A host's part of the model and its current table. ``card`` is None unless the host shares its reasons."""
 
-    if remaining < 0:  # the query exceeds the quota, so it was not charged
-        no_values = Tensor(np.zeros(0, np.uint8))
-        return ServedRows(query.round, no_values, left=remaining + len(queried), answered=0), state
+    def __init__(
+        self, protocol: PredictionService, me: Party, part: OwnSplits | RegressionPart, card: ScorecardPart | None
+    ) -> None:
+        self._protocol = protocol
+        self._me = me
+        self._part = part
+        self._card = card
+        self._shard = me.data
+        self.table = _Table(me, part, protocol.align)
+        self.listed = HostList(me, self.table.index)
 
-    values = predict_partial(part, x[queried], _derive_query_keys(state.keys, query))
-    return ServedRows(query.round, Tensor(values), left=remaining, answered=len(queried)), state
+    async def answer(self, state: ServiceState, query: ServiceQuestion | IdQuestion | IdLookup) -> ServiceState:
+        """Send the guest the response to a query, and return the state after charging the quota."""
+        me = self._me
+        await self._follow_source()
+
+        queried = _validate_query(query, state)
+        hour = int(me.now() // 3600)
+        served, left = charge_quota(state.served, hour, len(queried), self._protocol.max_rows_per_day)
+
+        responses: Sequence[Message]
+        if left < 0:  # the query exceeds the quota, so it was not charged
+            responses = [ServedRows(query.round, Tensor(np.zeros(0, np.uint8)), left=left + len(queried), answered=0)]
+        elif isinstance(query, IdLookup):
+            points, listed = self.listed.answer(query)
+            responses = [ServedLookup(query.round, Tensor(points), left, answered=len(points), listed=listed)]
+        else:
+            responses = self._predict(state, query, queried, left)
+
+        # After a crash the table may be a later one, so a replay must take these responses from the journal.
+        is_journalled = not isinstance(query, ServiceQuestion)
+        for response in responses:
+            await me.send(me.roster["guest"][0], await me.compute(_journal, response) if is_journalled else response)
+        return replace(state, round=query.round, served=served)
+
+    def _predict(
+        self, state: ServiceState, query: ServiceQuestion | IdQuestion, id_digests: Array, left: int
+    ) -> list[Message]:
+        """Return the partial result for some ids, and the reasons if the host shares them."""
+        rows = self.table.index.find(id_digests)
+        keys = _derive_query_keys(state.keys, query)
+        secret = self._me.secret("unknown", query.round)
+        try:
+            x, present, values = predict_present(self.table.rows, self._part, rows, keys, secret)
+        except DataError as error:  # it may quote a cell, so only this host's owner sees it
+            logging.getLogger(__name__).warning("%s: %s", self._me.name, error)
+            return [Withdraw(query.round, "it cannot read a queried row")]
+
+        response: Message = ServedIds(query.round, Tensor(values), left, answered=len(rows), known=Tensor(present))
+        if isinstance(query, ServiceQuestion):
+            if not present.all():
+                return [Withdraw(query.round, "it no longer has a queried row")]
+            response = ServedRows(query.round, Tensor(values), left, answered=len(rows))
+
+        if self._card is None:
+            return [response]
+        return [response, reasons.describe_reasons(self._card, x, query.round, present)]
+
+    async def _follow_source(self) -> None:
+        """Take over the source's newer rows, unless they cannot be served."""
+        me = self._me
+        await me.reload_data()
+        if me.data is self._shard:
+            return
+
+        self._shard = me.data
+        try:
+            self.table = _Table(me, self._part, self._protocol.align)
+        except DataError as error:
+            logging.getLogger(__name__).warning("%s: the service keeps its earlier rows: %s", me.name, error)
+        else:
+            self.listed = HostList(me, self.table.index, self.listed)
+
+
+def _journal(response: Message) -> Message:
+    """Return a response unchanged. As the result of ``compute``, it is recorded."""
+    return response
 
 
 def charge_quota(
@@ -347,27 +465,41 @@ def charge_quota(
     return list(window.items()), remaining
 
 
-def _validate_query(query: ServiceQuestion, n_rows: int) -> Array:
-    """Return the queried rows.
+def _validate_query(query: ServiceQuestion | IdQuestion | IdLookup, state: ServiceState) -> Array:
+    """Return the digests of the queried ids, or the points of a lookup.
 
     Raises:
-        MessageError: they are too many, or not indices below ``n_rows``.
+        MessageError: they are too many, or are malformed.
     """
+    if isinstance(query, IdLookup):
+        return validate_points(query.points)
+    if isinstance(query, IdQuestion):
+        return validate_digests(query.ids)
+
+    assert state.aligned_ids is not None
+    aligned_ids = state.aligned_ids.array
     rows = query.rows.array
     is_index_vector = rows.dtype == np.int64 and rows.ndim == 1 and len(rows) <= BATCH
-    if not is_index_vector or not ((rows >= 0) & (rows < n_rows)).all():
-        raise MessageError(f"malformed query: expected up to {BATCH} int64 indices into the {n_rows} aligned rows")
-    return rows
+    if not is_index_vector or not ((rows >= 0) & (rows < len(aligned_ids))).all():
+        raise MessageError(
+            f"malformed query: expected up to {BATCH} int64 indices into the {len(aligned_ids)} aligned rows"
+        )
+
+    id_digests: Array = aligned_ids[rows]
+    return id_digests
 
 
-def _derive_query_keys(keys: Sequence[tuple[bytes, bool]], query: ServiceQuestion) -> Sequence[tuple[bytes, bool]]:
+def _derive_query_keys(
+    keys: Sequence[tuple[bytes, bool]], query: ServiceQuestion | IdQuestion
+) -> Sequence[tuple[bytes, bool]]:
     """Derive the mask keys for one query. They depend on its rows, so masks cancel only if all hosts got the same query."""
     if not keys:
         return ()
 
     from hansa.crypto.primitives.prg import subkey
 
-    rows = query.rows.array.tobytes().hex()
+    queried = query.rows if isinstance(query, ServiceQuestion) else query.ids
+    rows = queried.array.tobytes().hex()
     return [(subkey(key, rows, query.round), subtract) for key, subtract in keys]
 
 
@@ -378,13 +510,13 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
         raise missing_model_error(me)
     reasons.check_sharing(me, card, protocol.share_reasons)
 
-    x, ids, state, is_new = await _start_service(protocol, me, part)
+    table = _Table(me, part, protocol.align)
+    state, is_new = await _start_service(protocol, me, table)
     if is_new:
         await check_same_model(me, part, protocol.align.deadline)
         await me.save(state)
 
-    key = protocol.align.key
-    row_by_digest = {digest.tobytes(): row for row, digest in enumerate(hash_ids(ids, key))}
+    guest = _Guest(protocol, me, part, card, table, state)
     while True:
         try:
             # Idle out before the hosts do, so that they are still up for a last-moment request.
@@ -393,94 +525,205 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
             await broadcast(me, me.roster["host"], ServiceClosed())
             return
 
-        state = replace(state, round=state.round + 1)
+        checkpoints = guest.state.round // _CHECKPOINT_INTERVAL
+        await me.send(OWNER, await guest.answer(request))
+        if guest.state.round // _CHECKPOINT_INTERVAL > checkpoints:
+            await me.save(guest.state)
+
+
+class _Results(NamedTuple):
+    """The predictions for a request. A scorecard also has points and reasons; see :class:`ScorecardAnswer`."""
+
+    values: Tensor
+    points: Tensor | None
+    reasons: list[list[str]]
+
+
+@final
+@dataclass
+class _Guest:
+    """The guest's side of a running service. Each exchange with the hosts has its own round in ``state``."""
+
+    protocol: PredictionService
+    me: Party
+    part: GuestTrees | RegressionPart
+    card: ScorecardPart | None
+    table: _Table
+    state: ServiceState
+
+    def __post_init__(self) -> None:
+        assert self.state.aligned_ids is not None
+        self._aligned = IdIndex(self.state.aligned_ids.array)
+
+    async def answer(self, request: PredictionRequest) -> PredictionAnswer:
+        """Return the answer to a request, with the reason if it fails."""
+        self._begin_round()
         try:
-            rows, problem = _resolve_ids(request.ids, key, row_by_digest)
-            answer = await _predict_known_rows(protocol, me, part, card, x, rows, state.round)
-            answer = replace(answer, round=request.round, problem=problem)
+            ids = _validate_ids(request, self.protocol.align.key)
+            if isinstance(request, RowRequest):
+                return await self._answer_rows(request, ids)
+            return await self._answer_ids(request, ids)
         except (DataError, QuorumNotReached) as error:
-            answer = PredictionAnswer(request.round, Tensor(np.zeros(0)), str(error))
+            kind = RowAnswer if isinstance(request, RowRequest) else PredictionAnswer
+            return kind(request.round, Tensor(np.zeros(0)), str(error))
 
-        await me.send(OWNER, answer)
-        if state.round % _CHECKPOINT_INTERVAL == 0:
-            await me.save(state)
+    def _begin_round(self) -> None:
+        self.state = replace(self.state, round=self.state.round + 1)
+
+    async def _answer_ids(self, request: PredictionRequest, ids: Array) -> PredictionAnswer:
+        """Predict rows of the intersection, with the values in the guest's table."""
+        id_digests = hash_ids(ids, self.protocol.align.key)
+        aligned_rows = self._aligned.find(id_digests)
+        own_rows = self.table.index.find(id_digests)
+        is_known = (aligned_rows >= 0) & (own_rows >= 0)
+        problem = _describe_ids(request, ~is_known, "no row that all parties share")
+        if not is_known.any():
+            return PredictionAnswer(request.round, Tensor(np.zeros(0)), problem)
+
+        x = self.table.rows.encode(own_rows[is_known])
+        query = ServiceQuestion(self.state.round, Tensor(aligned_rows[is_known]))
+        responses = await self._ask_hosts(dict.fromkeys(self.me.roster["host"], query), ServedRows, len(x))
+
+        results = await self._combine(x, responses, np.flatnonzero(is_known), is_known)
+        if results.points is None:
+            return PredictionAnswer(request.round, results.values, problem)
+        return ScorecardAnswer(request.round, results.values, problem, points=results.points, reasons=results.reasons)
+
+    async def _answer_rows(self, request: RowRequest, ids: Array) -> RowAnswer:
+        """Predict with the request's own values, for the ids that all hosts have."""
+        if len(request.rows) != len(ids):
+            raise DataError(f"the request has {len(ids)} ids, but {len(request.rows)} rows; give one row for each id")
+
+        # Whatever is wrong with the request shows before any host hears of it.
+        id_digests = hash_ids(ids, self.protocol.align.key)
+        rows = self.table.rows.read_request(request.rows, ids)
+        all_rows = np.arange(len(rows.positions))
+        x = rows.encode(all_rows)
+        is_usable_id = is_usable(id_digests)
+        is_selected = np.isin(np.arange(len(ids)), rows.positions)
+
+        is_missing = await self._look_up(id_digests, is_usable_id & is_selected)
+        is_known = is_usable_id & is_selected & ~np.any(list(is_missing.values()), axis=0)
+        queried = np.flatnonzero(is_known)
+        results = _Results(Tensor(np.full(len(ids), np.nan)), None, [])
+        if len(queried):
+            query = IdQuestion(self.state.round, Tensor(id_digests[queried]))
+            responses = await self._ask_hosts(dict.fromkeys(is_missing, query), ServedIds, len(queried))
+            for host, response in responses.items():
+                is_missing[host][queried] = ~validate_known(response.known, len(queried), host)
+                is_known &= ~is_missing[host]
+            results = await self._combine(x[np.isin(rows.positions, queried)], responses, queried, is_known)
+
+        problems = [
+            _describe_ids(request, ~is_usable_id, "a placeholder or an invalid form"),
+            _describe_ids(request, ~is_selected, "a missing value, or values outside the plan's cohort"),
+            *(_describe_ids(request, mask, f"no row at the host '{host}'") for host, mask in is_missing.items()),
+        ]
+        return RowAnswer(
+            round=request.round,
+            problem="; ".join(filter(None, problems)),
+            missing_at=[[host for host, mask in is_missing.items() if mask[row]] for row in range(len(ids))],
+            warning=rows.describe_unknown(all_rows),
+            **results._asdict(),
+        )
+
+    async def _look_up(self, id_digests: Array, is_wanted: Array) -> dict[str, Array]:
+        """Return for each host a mask of the wanted ids that it lacks. Those of the intersection need no lookup."""
+        is_missing = {host: np.zeros(len(id_digests), bool) for host in self.me.roster["host"]}
+        is_new = is_wanted & (self._aligned.find(id_digests) < 0)
+        if not is_new.any():
+            return is_missing
+
+        # Equal ids would give equal points.
+        distinct_ids, id_numbers = np.unique(id_digests[is_new], axis=0, return_inverse=True)
+        secret = self.me.secret("lookup/mask", self.state.round)
+        points = Tensor(hash_and_blind(distinct_ids, self.me.agreement, secret))
+
+        lists = dict(self.state.lists)
+        lookups = {
+            host: IdLookup(self.state.round, points, lists[host].version if host in lists else b"")
+            for host in is_missing
+        }
+        for host, response in (await self._ask_hosts(lookups, ServedLookup, len(distinct_ids))).items():
+            if response.listed is not None:
+                lists[host] = response.listed
+            is_listed = find_listed(validate_points(response.values, len(distinct_ids)), secret, lists.get(host))
+            is_missing[host][is_new] = ~is_listed[id_numbers.ravel()]
+
+        self.state = replace(self.state, lists=lists)
+        self._begin_round()
+        return is_missing
+
+    async def _ask_hosts(
+        self, queries: Mapping[str, Message], kind: type[_Response], n_rows: int
+    ) -> dict[str, _Response]:
+        """Send each host its query of ``n_rows`` rows, and return their responses.
+
+        Raises:
+            QuorumNotReached: a host timed out or withdrew.
+            DataError: the query exceeds a host's quota.
+        """
+        for host, query in queries.items():
+            await self.me.send(host, query)
+
+        received = await expect_from_each(self.me, ServedRows, list(queries), self.protocol.deadline, self.state.round)
+        responses = {}
+        for host, response in received.items():
+            is_refused = not response.values.shape[0] and not response.answered and response.left < n_rows
+            if is_refused:
+                raise DataError(
+                    f"daily quota exceeded: '{host}' has {response.left:,} rows left, but the request has {n_rows:,}"
+                )
+            if not isinstance(response, kind):
+                raise MessageError(f"malformed response from '{host}': expected {kind.__name__}")
+            responses[host] = response
+        return responses
+
+    async def _combine(
+        self, x: Array, responses: Mapping[str, ServedRows], queried: Array, is_known: Array
+    ) -> _Results:
+        """Return the results for all rows of a request, with NaN where ``is_known`` is false.
+
+        ``queried`` are the rows to which the guest's features ``x`` and the hosts' responses belong.
+        """
+        partials = {host: response.values.array for host, response in responses.items()}
+        sharing = self.protocol.share_reasons
+        values, scored = await combine_answers(
+            self.me, self.part, self.card, x, partials, sharing, self.protocol.deadline, self.state.round
+        )
+
+        def spread(of_queried: Array) -> Tensor:
+            of_all = np.full((len(is_known), *of_queried.shape[1:]), np.nan)
+            of_all[is_known] = of_queried[is_known[queried]]
+            return Tensor(of_all)
+
+        if scored is None:
+            return _Results(spread(values), None, [])
+
+        reasons_by_row: list[list[str]] = [[] for _ in is_known]
+        for row, names in zip(queried.tolist(), scored.reasons.tolist(), strict=True):
+            reasons_by_row[row] = [name for name in names if name and is_known[row]]
+        return _Results(spread(values), spread(scored.points), reasons_by_row)
 
 
-def _resolve_ids(
-    ids: Sequence[Sequence[str]], key: Sequence[str], row_by_digest: Mapping[bytes, int]
-) -> tuple[Array, str]:
-    """Return the aligned row of each id, or -1 if it has none, and a message about the unknown ids.
+def _validate_ids(request: PredictionRequest, key: Sequence[str]) -> Array:
+    """Return a request's ids, shape (n,), or (n, k) for a composite key.
 
     Raises:
         DataError: the ids do not match the plan's key.
     """
-    if not 0 < len(ids) <= BATCH or any(len(id_parts) != len(key) for id_parts in ids):
+    if not 0 < len(request.ids) <= BATCH or any(len(id_parts) != len(key) for id_parts in request.ids):
         raise DataError(f"a request needs 1 to {BATCH} ids, each with {len(key)} components")
 
-    id_array = np.array(ids, dtype=str)
-    if len(key) == 1:
-        id_array = id_array[:, 0]
-    rows = np.array([row_by_digest.get(digest.tobytes(), -1) for digest in hash_ids(id_array, key)])
-    unknown = [" ".join(id_parts) for id_parts, row in zip(ids, rows.tolist(), strict=True) if row < 0]
-    if not unknown:
-        return rows, ""
-
-    verb = "has" if len(unknown) == 1 else "have"
-    return rows, f"{len(unknown)} of {len(ids)} ids {verb} no row that all parties share: {unknown[0][:100]!r}"
+    ids = np.array(request.ids, dtype=str)
+    return ids[:, 0] if len(key) == 1 else ids
 
 
-async def _predict_known_rows(
-    protocol: PredictionService,
-    me: Party,
-    part: GuestTrees | RegressionPart,
-    card: ScorecardPart | None,
-    x: Array,
-    rows: Array,
-    round: int,
-) -> PredictionAnswer:
-    """Return the predictions for ``rows`` of ``x``, with NaN where a row is -1. If all are, the answer is empty."""
-    is_known = rows >= 0
-    if not is_known.any():
-        return PredictionAnswer(round, Tensor(np.zeros(0)))
+def _describe_ids(request: PredictionRequest, mask: Array, fault: str) -> str:
+    """Say how many ids of a request have a fault, and name the first; empty if none has."""
+    count = int(mask.sum())
+    if not count:
+        return ""
 
-    queried = rows[is_known]
-    partials = await _query_hosts(protocol, me, ServiceQuestion(round, Tensor(queried)))
-    values = _spread(combine_partials(part, x[queried], partials), is_known)
-    if card is None:
-        return PredictionAnswer(round, values)
-
-    log_odds = sum_partial_scores(card.model, x[queried], partials)
-    scored = await reasons.score_rows(me, card, x[queried], log_odds, protocol.share_reasons, protocol.deadline, round)
-    reasons_by_row: list[list[str]] = [[] for _ in rows]
-    for row, names in zip(np.flatnonzero(is_known).tolist(), scored.reasons.tolist(), strict=True):
-        reasons_by_row[row] = [name for name in names if name]
-    return ScorecardAnswer(round, values, points=_spread(scored.points, is_known), reasons=reasons_by_row)
-
-
-def _spread(values: Array, is_known: Array) -> Tensor:
-    """Return the values of the known rows among all requested rows, with NaN for the others."""
-    spread = np.full((len(is_known), *values.shape[1:]), np.nan)
-    spread[is_known] = values
-    return Tensor(spread)
-
-
-async def _query_hosts(protocol: PredictionService, me: Party, query: ServiceQuestion) -> dict[str, Array]:
-    """Return each host's partial result for some aligned rows, after one round trip.
-
-    Raises:
-        QuorumNotReached: a host timed out.
-        DataError: the query exceeds a host's quota.
-    """
-    hosts = me.roster["host"]
-    n_rows = len(query.rows.array)
-    await broadcast(me, hosts, query)
-
-    responses = await expect_from_each(me, ServedRows, hosts, protocol.deadline, query.round)
-    for host, response in responses.items():
-        is_refused = not response.values.shape[0] and response.left < n_rows
-        if is_refused:
-            raise DataError(
-                f"daily quota exceeded: '{host}' has {response.left:,} rows left, but the request has {n_rows:,}"
-            )
-
-    return {host: response.values.array for host, response in responses.items()}
+    first = " ".join(request.ids[int(mask.argmax())])
+    return f"{count} of {len(mask)} ids {'has' if count == 1 else 'have'} {fault}: {first[:100]!r}"

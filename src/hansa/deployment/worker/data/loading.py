@@ -120,7 +120,14 @@ def _align(
             raise
         raise fingerprints.DataChangedError(str(error), version) from None
 
-    if check is not None and version is not None and not is_reviewed and not schema_sharing.applies_to(data, entries):
+    if check is None or version is None or is_reviewed:
+        return aligned
+
+    # A vertical prediction encodes the rows as its model says, so it needs only the columns of the plan's definitions.
+    if site.request.form == "source":
+        if check.shape is not None and site.list_unapplied() != (check.shape.absent or ()):
+            raise fingerprints.DataChangedError("it has other columns for the plan's cohort than before", version)
+    elif not schema_sharing.applies_to(data, entries):
         fingerprints.require_reported_shape(check, version, shape_of(aligned))
     return aligned
 

@@ -12,11 +12,10 @@ from msgspec import UNSET, UnsetType, structs
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.examples import LocalData, Shard
-from hansa.core.study import list_unapplied
 from hansa.core.study.definitions import fold_name
-from hansa.core.table import Reading, Table
+from hansa.core.table import Reading
 from hansa.core.table.reading import classify_numeric_columns
-from hansa.data import Columns, FederatedData
+from hansa.data import FederatedData
 from hansa.data.folds import hold_out
 from hansa.data.forms import Tables, convert_form
 from hansa.data.neighbours import find_dependence, format_declarations
@@ -122,7 +121,7 @@ def _add_absent_columns(measured: Measured, site: PreparedSite) -> Measured:
     A vertical party reports the definitions whose columns it lacks instead.
     """
     if site.request.study.is_vertical:
-        unapplied = list_unapplied(site.request.study, _find_party_table(site))
+        unapplied = site.list_unapplied()
         return structs.replace(measured, shape=structs.replace(measured.shape, absent=unapplied or UNSET))
 
     tables = site.divided.origin.tables
@@ -135,15 +134,10 @@ def _add_absent_columns(measured: Measured, site: PreparedSite) -> Measured:
     return structs.replace(measured, shape=structs.replace(measured.shape, absent=absent or UNSET))
 
 
-def _find_party_table(site: PreparedSite) -> Table | None:
-    """Return all rows of a vertical party's source; None if it is no table."""
-    return site.divided.table(0).raw.find_table() if isinstance(site.divided, Columns) else None
-
-
 def _review_study(site: PreparedSite) -> DefinitionFindings:
     """Return what the plan's definitions do to this party's rows."""
     if site.request.study.is_vertical:
-        return review_vertical_definitions(site.request.study, _find_party_table(site))
+        return review_vertical_definitions(site.request.study, site.find_party_table())
 
     tables = convert_form(site.divided, "table")
     assert isinstance(tables, Tables)  # reading has rejected a study on any other data
