@@ -231,6 +231,8 @@ LABELS: Final = {
     "deployment/psi/million/memory": "KKRT-PSI memory, 1,000,000 IDs",
     "deployment/prediction": "Prediction latency, 1 row",
     "deployment/prediction/hundred": "Prediction latency, 100 rows",
+    "deployment/prediction/applicant": "Prediction latency, a new applicant",
+    "deployment/prediction/applicant_open": "Prediction latency, a new applicant, against an open connection",
     "deployment/recovery": "Hub restart",
     "deployment/tunnel": "Round with a 1 kB model, through nginx",
     "deployment/tunnel/large": "Round with a 100 MB model, through nginx",

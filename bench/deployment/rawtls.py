@@ -43,9 +43,9 @@ def connect_raw_nodes(nodes: int, size: int, *, synced: bool = False) -> Iterato
     """
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         folder = Path(name)
-        _write_identity(folder)
+        write_identity(folder)
 
-        server = _context(folder, ssl.PROTOCOL_TLS_SERVER)
+        server = make_context(folder, ssl.PROTOCOL_TLS_SERVER)
         with socket.create_server(("127.0.0.1", 0), backlog=nodes) as listener:
             command = [*COMMAND, str(listener.getsockname()[1]), name, str(size)]
             for number in range(nodes):
@@ -81,7 +81,7 @@ def _time_round(links: list[ssl.SSLSocket], size: int, files: list[Path | None])
 
 
 def _run_node(port: int, folder: Path, size: int, file: Path | None) -> None:
-    context = _context(folder, ssl.PROTOCOL_TLS_CLIENT)
+    context = make_context(folder, ssl.PROTOCOL_TLS_CLIENT)
     with context.wrap_socket(socket.create_connection(("127.0.0.1", port)), server_hostname="localhost") as link:
         link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         link.sendall(b"!")
@@ -127,7 +127,7 @@ def _receive_to_disk(link: ssl.SSLSocket, size: int, path: Path) -> None:
         os.fsync(file.fileno())
 
 
-def _write_identity(folder: Path) -> None:
+def write_identity(folder: Path) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "localhost")])
     now = dt.datetime.now(dt.UTC)
@@ -151,7 +151,7 @@ def _write_identity(folder: Path) -> None:
         file.write(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain))
 
 
-def _context(folder: Path, protocol: ssl._SSLMethod) -> ssl.SSLContext:
+def make_context(folder: Path, protocol: ssl._SSLMethod) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_cert_chain(folder / "certificate.pem", folder / "key.pem")

@@ -1,27 +1,31 @@
 """deployment/prediction: request latency of a vertical prediction service between two nodes.
 
-Latency is measured at the guest's owner. The baseline, interleaved with it, is a gRPC echo between two processes
-without TLS, identities, disk or model.
+Latency is measured at the guest's owner. The baseline, interleaved with it, is an HTTPS POST between two processes, with
+certificates on both sides, but without a disk or a model. Like a request to the service, each call opens a connection.
+One figure compares with a connection that stays open.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import http.client
+import http.server
+import socket
+import ssl
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from concurrent import futures
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-import grpc
 import numpy as np
 
 import hansa as hs
+from bench.deployment.rawtls import make_context, write_identity
 from bench.federation import DATA, ROOT, Federation, federation
 from bench.figure import Figure, Figures, Size, Unavailable
 from hansa.deployment import predict
@@ -29,14 +33,13 @@ from hansa.deployment.transport import hub_client
 from hansa.deployment.wire import api
 from hansa.vertical import PredictionService, SecureBoost
 
-_ECHO: Final = "/bench.Echo/Call"
 _BYTES: Final = 96
 """The size of a request and of a response for one row."""
 
 
 def measure(size: Size) -> Figures:
-    """Time requests for one row and for 100."""
-    return asyncio.run(_measure_service(size.of(2000, 100), size.of(300, 5)))
+    """Time requests for one row and for 100 of the guest's table, and for an applicant whom it lacks."""
+    return asyncio.run(_measure_service(size.of(2000, 101), size.of(300, 5)))
 
 
 async def _measure_service(rows: int, requests: int) -> Figures:
@@ -51,14 +54,16 @@ async def _measure_service(rows: int, requests: int) -> Figures:
                 f"{row},{int(x[row].sum() > 0)},{','.join(map('{:.4f}'.format, values))}"
                 for row, values in enumerate(features)
             ]
+            if not index:  # the guest does not know the last customer
+                lines.pop()
             path.write_text("\n".join([f"customer,y,{header}", *lines]))
             sources.append(f"csv:{path}?ids=customer&" + ("drop=y" if index else "target=y"))
 
         async with federation(folder) as deployed:
             await deployed.start_nodes(2, sources)
             run = await _start_service(deployed, requests)
-            with _echo() as echo:
-                return await asyncio.to_thread(_time_requests, folder / "node-0", run, requests, echo)
+            with _echo(folder) as baselines:
+                return await asyncio.to_thread(_time_requests, folder / "node-0", run, requests, rows - 1, baselines)
 
 
 async def _start_service(deployed: Federation, requests: int) -> str:
@@ -81,15 +86,23 @@ async def _start_service(deployed: Federation, requests: int) -> str:
     raise Unavailable("the service ended by itself")
 
 
-def _time_requests(home: Path, run: str, requests: int, echo: Callable[[], Any]) -> Figures:
-    """Time requests, interleaved with the baseline."""
+def _time_requests(
+    home: Path, run: str, requests: int, applicant: int, baselines: dict[str, Callable[[], Any]]
+) -> Figures:
+    """Time requests, interleaved with the baselines."""
 
-    def request(count: int) -> None:
-        answer = predict(home, run, [str(row) for row in range(count)])
+    def request(ids: Iterable[int], rows: list[dict[str, float]] | None = None) -> None:
+        answer = predict(home, run, list(map(str, ids)), rows=rows)
         if answer.problem:
             raise Unavailable(answer.problem)
 
-    calls: dict[str, Callable[[], Any]] = {"one": lambda: request(1), "hundred": lambda: request(100), "echo": echo}
+    row = {f"c{column}": 0.1 * column for column in range(10)}
+    calls: dict[str, Callable[[], Any]] = {
+        "one": lambda: request([0]),
+        "hundred": lambda: request(range(100)),
+        "applicant": lambda: request([applicant], [row]),
+        **baselines,
+    }
     seconds: dict[str, list[float]] = {name: [] for name in calls}
     for number in range(requests + 5):
         for name, call in calls.items():
@@ -98,38 +111,66 @@ def _time_requests(home: Path, run: str, requests: int, echo: Callable[[], Any])
             if number >= 5:
                 seconds[name].append(time.perf_counter() - start)
 
-    bare = median(seconds["echo"]) * 1e3
+    ms = {name: median(times) * 1e3 for name, times in seconds.items()}
     name = "deployment/prediction"
-
     return [
-        Figure(name, median(seconds["one"]) * 1e3, "ms", "bare gRPC round trip", bare),
-        Figure(f"{name}/hundred", median(seconds["hundred"]) * 1e3, "ms", "bare gRPC round trip", bare),
+        Figure(name, ms["one"], "ms", "HTTPS call", ms["new"]),
+        Figure(f"{name}/hundred", ms["hundred"], "ms", "HTTPS call", ms["new"]),
+        Figure(f"{name}/applicant", ms["applicant"], "ms", "HTTPS call", ms["new"]),
+        Figure(f"{name}/applicant_open", ms["applicant"], "ms", "HTTPS call on an open connection", ms["open"]),
     ]
 
 
 @contextlib.contextmanager
-def _echo() -> Iterator[Callable[[], Any]]:
-    """Start an echo process, and yield a function that calls it."""
-    command = [sys.executable, "-m", "bench.vertical.prediction"]
+def _echo(folder: Path) -> Iterator[dict[str, Callable[[], Any]]]:
+    """Start an HTTPS echo process, and yield the functions that call it on a ``new`` and on an ``open`` connection."""
+    write_identity(folder)
+    context = make_context(folder, ssl.PROTOCOL_TLS_CLIENT)
+    command = [sys.executable, "-m", "bench.vertical.prediction", str(folder)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT) as process:
         try:
             assert process.stdout is not None
-            with grpc.insecure_channel(f"127.0.0.1:{int(process.stdout.readline())}") as channel:
-                call: Any = channel.unary_unary(_ECHO)
-                yield lambda: call(bytes(_BYTES))
+            port = int(process.stdout.readline())
+
+            def connect() -> contextlib.closing[http.client.HTTPSConnection]:
+                return contextlib.closing(http.client.HTTPSConnection("localhost", port, context=context))
+
+            def call_anew() -> None:
+                with connect() as connection:
+                    _post(connection)
+
+            with connect() as kept:
+                yield {"new": call_anew, "open": lambda: _post(kept)}
         finally:
             process.kill()
 
 
-def _serve_echo() -> None:
-    """Serve gRPC echo until killed."""
-    server = grpc.server(futures.ThreadPoolExecutor(1))
-    method: Any = grpc.unary_unary_rpc_method_handler(lambda request, _: request)
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("bench.Echo", {"Call": method}),))
-    print(server.add_insecure_port("127.0.0.1:0"), flush=True)
-    server.start()
-    server.wait_for_termination()
+def _post(connection: http.client.HTTPSConnection) -> None:
+    connection.request("POST", "/", bytes(_BYTES))
+    connection.getresponse().read()
+
+
+class _EchoHandler(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(_BYTES)
+        self.send_response_only(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+def _serve_echo(folder: Path) -> None:
+    """Serve HTTPS echo until killed."""
+    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), _EchoHandler)
+
+    # Connections inherit this, so that not even their handshake waits for a delayed acknowledgement.
+    server.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    server.socket = make_context(folder, ssl.PROTOCOL_TLS_SERVER).wrap_socket(server.socket, server_side=True)
+    print(server.server_port, flush=True)
+    server.serve_forever()
 
 
 if __name__ == "__main__":
-    _serve_echo()
+    _serve_echo(Path(sys.argv[1]))

@@ -5,7 +5,9 @@ import pandas as pd
 import pytest
 
 import hansa as hs
+from hansa.core.protocol import Protocol
 from hansa.errors import DataError, PlanError
+from hansa.plan.preparation import is_vertical
 from hansa.privacy.statement import statement
 
 COHORT = {"earning": "income > -0.5", "contract": "tariff = 'post'"}
@@ -75,6 +77,14 @@ def test_training_and_prediction_equal_those_on_prepared_tables(name):
 def test_a_definition_that_no_party_can_apply_is_an_error(kind, expression):
     with pytest.raises(DataError, match=r"no party holds all columns of the \w+ 'odd'"):
         hs.simulate(hs.Plan(PROTOCOLS["psi"], **{kind: {"odd": expression}}), load(*make_people(20)))
+
+
+@pytest.mark.slow
+def test_every_vertical_protocol_takes_the_cohort_as_vertical():
+    exported = [getattr(hs.vertical, name) for name in hs.vertical.__all__]
+    protocols = [kind for kind in exported if isinstance(kind, type) and issubclass(kind, Protocol)]
+    assert len(protocols) > 10
+    assert [kind for kind in protocols if not is_vertical(kind())] == []
 
 
 def test_a_party_with_arrays_may_leave_the_cohort_to_another():

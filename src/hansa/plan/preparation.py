@@ -40,7 +40,8 @@ PlanParts: TypeAlias = Any
 
 def is_vertical(protocol: Protocol) -> bool:
     """Return whether a protocol's parties hold different columns of the same rows."""
-    return protocol.terms().common is not None or getattr(protocol, "reads_source", False)
+    terms = protocol.terms()
+    return terms.common is not None or terms.rows_a_day is not None or getattr(protocol, "reads_source", False)
 
 
 def prepares_examples(protocol: Protocol) -> bool:

@@ -26,6 +26,7 @@ from hansa.vertical import (
     OnlinePrediction,
     PredictionRequest,
     PredictionService,
+    RowRequest,
     Scorecard,
     Split,
 )
@@ -176,6 +177,45 @@ def test_every_kind_of_prediction_gives_the_largest_shortfalls(sharing, monkeypa
     assert first.reasons == [expected[3], []] and last.reasons == [expected[4]]
     np.testing.assert_allclose(first.points.array, [points[503], np.nan], atol=1e-6)
     assert "quota" in refused.problem and not hasattr(refused, "points")
+
+
+def test_service_gives_new_applicants_the_points_and_reasons_of_a_batch():
+    sharing = ("bureau",)
+    batch = simulate(JointPrediction(share_reasons=sharing), load(NEW[:3]), model=get_card())
+    expected = batch.results["guest"].to_pandas()
+
+    rows = NEW[:4][COLUMNS["guest"]].to_dict("records")
+    request = RowRequest(1, [["500"], ["501"], ["502"], ["9999"]], rows)
+    service = PredictionService(share_reasons=sharing)
+    (answer,) = simulate(service, load(HISTORY), {"guest": [request]}, model=get_card()).answers["guest"]
+
+    np.testing.assert_allclose(answer.points.array, [*expected.points, np.nan], atol=1e-6)
+    assert answer.reasons == [*([*filter(None, row)] for row in expected.filter(like="reason").to_numpy()), []]
+    assert answer.missing_at == [[], [], [], ["bureau", "shop"]]
+
+
+def test_a_scorecard_follows_the_cohort_and_variables_of_its_plans():
+    study = {"cohort": {"young": "age < 70", "north": "region <> 'west'"}, "variables": {"ratio": "income / age"}}
+
+    def run_chain(data, new, **study):
+        def run(protocol, data, study, **inputs):
+            plan = hs.Plan(protocol, inputs=dict.fromkeys(inputs, "run:earlier"), **study)
+            return hs.simulate(plan, data, inputs=inputs).raise_if_failed()
+
+        columns = run(FeatureSelection(woe_encode=True, bins=4, **KEYS), data, study)
+        card = run(Scorecard(), data, study, model=run(MPCRegression(), data, study, columns=columns))
+        return run(JointPrediction(), new, {}, model=card).results["guest"].to_pandas().points
+
+    def load_tables(guest, bureau, extra=(), **options):
+        return {
+            "guest": hs.data.load(guest[["id", *COLUMNS["guest"], *extra, *options.values()]], ids="id", **options),
+            "host": hs.data.load(bureau[["id", *COLUMNS["bureau"]]], ids="id"),
+        }
+
+    planned = run_chain(load_tables(HISTORY, TABLE, target="bad"), load_tables(NEW, TABLE), **study)
+    table = TABLE.assign(ratio=TABLE.income / TABLE.age)
+    prepared = load_tables(table[:500].query("age < 70"), table.query("region != 'west'"), ["ratio"], target="bad")
+    np.testing.assert_allclose(planned, run_chain(prepared, load_tables(table[500:], table, ["ratio"])), atol=0.01)
 
 
 def test_new_categories_and_gaps_get_their_own_bins(monkeypatch):

@@ -131,6 +131,7 @@ class NewRows:
         positions = parsed.find_usable_rows()
         study = restrict_study(dataset.raw.study, dataset.raw.find_table()) if own_source else Study()
         if study.cohort:
+            parsed.encode(positions, standardized=True)  # a criterion would take a mistyped number for a missing one
             positions = positions[
                 _is_in_cohort(table, study, replace(options, spelling=parsed.options.spelling))[positions]
             ]
