@@ -19,6 +19,7 @@ import json
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
+from functools import lru_cache
 from typing import Any, Final, cast, final
 
 import numpy as np
@@ -219,7 +220,8 @@ class NewRows:
         sorted_positions, row_order = np.unique(self.positions[rows], return_inverse=True)
         encoded = parsed.encode(sorted_positions, standardized=fitted.moments is not None)
         if self._is_unscaled:
-            encoded /= json.loads(fitted.recipe).get("scale", 1.0)
+            recipe, _ = _read_recipe(fitted.recipe)
+            encoded /= recipe.get("scale", 1.0)
 
         # A service encodes rows for every query, and must not flood its log.
         if not self._has_warned and (unknown := self.describe_unknown(rows)):
@@ -263,9 +265,10 @@ def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
     if dataset is None or fitted is None:
         return None
 
+    _, options = _read_recipe(fitted.recipe)
     columns = _list_columns(fitted, trained_on)
     if source is None:
-        if not _needs_encoding(dataset, fitted, parse_options(json.loads(fitted.recipe)), columns):
+        if not _needs_encoding(dataset, fitted, options, columns):
             return None
         source = _to_table(dataset)
     elif fitted.from_arrays:
@@ -278,6 +281,13 @@ def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
     return _parse_source(source, trained_on, dataset.name)
 
 
+@lru_cache(maxsize=8)
+def _read_recipe(text: str) -> tuple[Mapping[str, Any], TableOptions]:
+    """Return a stored recipe and its options. A service needs them for every request."""
+    recipe = json.loads(text)
+    return recipe, parse_options(recipe)
+
+
 def _list_columns(fitted: PartyPreprocessor, trained_on: TrainedOn) -> list[str]:
     """Return the columns and variables that the model reads."""
     features = sorted(_find_features(fitted, trained_on))
@@ -288,10 +298,10 @@ def _parse_source(source: SourceTable, trained_on: TrainedOn, name: str) -> Pars
     """Compute the variables of a model that has a preprocessor, and parse the columns that it reads."""
     fitted = trained_on.preprocessor
     assert fitted is not None
-    recipe = json.loads(fitted.recipe)
+    recipe, trained_options = _read_recipe(fitted.recipe)
     columns = _list_columns(fitted, trained_on)
 
-    options = recall_formats(_merge_options(parse_options(recipe), source), recipe)
+    options = recall_formats(_merge_options(trained_options, source), recipe)
     if trained_on.bins and options.missing == "error":  # every feature has a bin for missing values
         options = replace(options, missing="keep")
 

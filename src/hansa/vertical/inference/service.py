@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar, final
 
 import numpy as np
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from hansa.config import validation
@@ -153,7 +154,7 @@ class ServiceState(Message, frozen=True):
         round: the sequence number of the last query.
         keys: a host's pairwise mask key with each other host, and whether this host subtracts that mask.
         served: the number of rows that a host served in each hour of its clock, up to a day back.
-        aligned_ids: the digest of each aligned row's id, by which the party finds it after its table has changed. None in
+        aligned_ids: the digest of each aligned row's id, by which the party finds it after its table has changed. Unset in
             a checkpoint of 0.4.0 or earlier.
         lists: at the guest, its copy of each host's list for lookups.
     """
@@ -166,8 +167,8 @@ class ServiceState(Message, frozen=True):
     round: int
     keys: list[tuple[bytes, bool]] = []
     served: list[tuple[int, int]] = []
-    aligned_ids: Tensor | None = None
-    lists: dict[str, TagList] = {}
+    aligned_ids: Tensor | UnsetType = UNSET
+    lists: dict[str, TagList] | UnsetType = UNSET
 
     def table(self) -> dict[str, Array]:
         """Return the number of rows that the host served in each hour of its clock."""
@@ -306,7 +307,7 @@ async def _start_service(protocol: PredictionService, me: Party, table: _Table) 
     """Align the party's rows, or recover the alignment. Return the state, and whether this is a new attempt."""
     saved = me.saved if isinstance(me.saved, ServiceState) else None
     if saved is not None and saved.agreement == me.agreement:
-        if saved.aligned_ids is not None:
+        if saved.aligned_ids is not UNSET:
             return saved, False
         aligned = await table.rows.align(protocol.align, saved.alignment)
         return replace(saved, aligned_ids=Tensor(table.id_digests[aligned.rows])), False
@@ -476,7 +477,7 @@ def _validate_query(query: ServiceQuestion | IdQuestion | IdLookup, state: Servi
     if isinstance(query, IdQuestion):
         return validate_digests(query.ids)
 
-    assert state.aligned_ids is not None
+    assert state.aligned_ids is not UNSET
     aligned_ids = state.aligned_ids.array
     rows = query.rows.array
     is_index_vector = rows.dtype == np.int64 and rows.ndim == 1 and len(rows) <= BATCH
@@ -552,7 +553,7 @@ class _Guest:
     state: ServiceState
 
     def __post_init__(self) -> None:
-        assert self.state.aligned_ids is not None
+        assert self.state.aligned_ids is not UNSET
         self._aligned = IdIndex(self.state.aligned_ids.array)
 
     async def answer(self, request: PredictionRequest) -> PredictionAnswer:
@@ -639,7 +640,7 @@ class _Guest:
         secret = self.me.secret("lookup/mask", self.state.round)
         points = Tensor(hash_and_blind(distinct_ids, self.me.agreement, secret))
 
-        lists = dict(self.state.lists)
+        lists = dict(self.state.lists or {})
         lookups = {
             host: IdLookup(self.state.round, points, lists[host].version if host in lists else b"")
             for host in is_missing
