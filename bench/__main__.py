@@ -31,7 +31,16 @@ from bench.learners import boosting, dp_sgd, horizontal_boosting, hugging_face, 
 from bench.peers import cifar10, flower_app, robust_rules
 from bench.peers.deployed import suite as deployed_peers
 from bench.progress import report_progress
-from bench.protection import averaging, dp_noise, encrypted_aggregation, merkle_log, proofs, robust, secure_aggregation
+from bench.protection import (
+    averaging,
+    dp_noise,
+    encrypted_aggregation,
+    merkle_log,
+    paillier_aggregation,
+    proofs,
+    robust,
+    secure_aggregation,
+)
 from bench.quality import boosting as boosting_quality
 from bench.quality import (
     bucketing,
@@ -90,6 +99,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "aggregation/robust": robust.measure,
     "aggregation/secure_sum": secure_aggregation.measure,
     "aggregation/encrypted_sum": encrypted_aggregation.measure,
+    "aggregation/paillier_sum": paillier_aggregation.measure,
     "crypto/log": merkle_log.measure,
     "crypto/committed_sum": proofs.measure_commitments,
     "crypto/norm_proof": proofs.measure_proofs,

@@ -13,7 +13,8 @@ import numpy as np
 from bench.clock import time_interleaved
 from bench.figure import Disagreement, Figure, Figures, Size
 from hansa.aggregation.secure.fixed_point import unpack
-from hansa.aggregation.secure.homomorphic import EncryptedSum, Secrets, decrypt_sum, encrypt_input
+from hansa.aggregation.secure.homomorphic import EncryptedSum
+from hansa.aggregation.secure.rlwe_sum import Secrets, decrypt_sum, encrypt_input, get_dimension, get_plain_bits
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Bounded, Update
 from hansa.crypto.primitives.key_agreement import public_key
@@ -48,12 +49,12 @@ def measure(size: Size) -> Figures:
     key_shares = {holder: {name: box[holder] for name, (_, box) in zip(names, sent, strict=True)} for holder in names}
 
     def collect() -> Array:
-        total = np.zeros(sent[0][0].array.nbytes * 8 // (stage.plain_bits + 16), np.uint64)
+        total = np.zeros(sent[0][0].array.nbytes * 8 // (get_plain_bits(stage) + 16), np.uint64)
         for vector, _ in sent:
-            total += unpack(vector.array, stage.plain_bits + 16, 8)
+            total += unpack(vector.array, get_plain_bits(stage) + 16, 8)
 
         sums = {
-            name: holders.add(name, secrets[name].sealing, key_shares[name], stage.dimension)
+            name: holders.add(name, secrets[name].sealing, key_shares[name], get_dimension(stage))
             for name in names[: holders.threshold]
         }
         return decrypt_sum(stage, holders, sums, total, length).codes

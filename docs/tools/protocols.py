@@ -210,10 +210,10 @@ SUMS: Final = ("secure_sum", "two_server_sum", "encrypted_sum", "verifiable_sum"
 """The secure aggregation stages."""
 
 
-def show_sum(name: str) -> Shown:
+def show_sum(name: str, **settings: Any) -> Shown:
     """Run one round of FedAvg with the secure aggregation stage ``name``."""
     protocol = hs.FedAvg(rounds=1, cohort=PARTIES, evaluation=hs.Evaluation(parties=0))
-    return _run(name, hs.Plan(protocol, SOFTMAX, hs.clip(1.0) | registry.find("stages", name)(), name=name))
+    return _run(name, hs.Plan(protocol, SOFTMAX, hs.clip(1.0) | registry.find("stages", name)(**settings), name=name))
 
 
 def is_vertical(name: str) -> bool:
@@ -570,8 +570,9 @@ def sums(all_shown: Sequence[Shown]) -> str:
         (stage,) = (
             candidate for candidate in pipeline.stages(shown.plan.aggregation) if stage_name(candidate) == shown.name
         )
+        scheme = getattr(stage, "scheme", None)
         sections += [
-            f"## `{shown.name}`",
+            f'## `{shown.name}` with `scheme = "{scheme}"`' if scheme else f"## `{shown.name}`",
             _markdown(threat_model(type(stage).__module__)[-1]),
             _disclosures(shown),
             f'<div style="overflow-x:auto">\n{picture(shown)}\n</div>',
@@ -584,7 +585,7 @@ def pages() -> dict[str, str]:
     all_shown = [show(name) for name in names()]
     overview = {
         "reference/protocols/index.md": index(all_shown),
-        "reference/protocols/sums.md": sums([show_sum(name) for name in SUMS]),
+        "reference/protocols/sums.md": sums([*map(show_sum, SUMS), show_sum("encrypted_sum", scheme="paillier")]),
     }
     return overview | {f"reference/protocols/{shown.name}.md": page(shown) for shown in all_shown}
 

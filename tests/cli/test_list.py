@@ -76,7 +76,7 @@ def test_kind_has_one_line_per_standard_name_under_its_family(kind, listed):
 
 def test_single_name_and_json_state_the_maturity(listed):
     assert "Maturity: stable." in listed("fedavg")
-    assert "Maturity: experimental. Its RLWE masking" in listed("encrypted_sum")
+    assert "Maturity: experimental. Its zero-knowledge" in listed("verifiable_sum")
     assert "only against a second implementation" in " ".join(listed("scaffold").split())
     assert [listed(name, "--json")[0]["maturity"] for name in ("fedavg", "psi", "ditto")] == [
         "stable",

@@ -141,7 +141,7 @@ def test_published_only_selects_complete_graph():
             'set scheme = "textbook-paillier"',
         ),
         (lambda: hs.Plan(VerticalRegression(family="poisson"), published_only=True), 'set family = "linear"'),
-        (lambda: fedavg(encrypted_sum(), published_only=True), "replace encrypted_sum"),
+        (lambda: fedavg(encrypted_sum(scheme="rlwe"), published_only=True), 'set scheme = "paillier"'),
         (lambda: fedavg(hs.discrete_gaussian(1.0) | hs.secure_sum(), published_only=True), "use skellam"),
     ],
 )

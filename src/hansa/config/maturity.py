@@ -95,7 +95,7 @@ def describe_unpublished(constructions: Iterable[Construction], parties: int) ->
 def select_published(component: Any) -> Any:
     """Return a protocol or stage whose default settings are changed to select published constructions.
 
-    Only alternatives under the same threat model are selected. A setting that differs from its default is kept,
+    The alternatives have the same threat model, except that ``encrypted_sum`` gets a trusted dealer. A setting that differs from its default is kept,
     except that Paillier gets full-length randomizers.
     """
     protocol_name = _find_builtin_name(component, "protocols")
@@ -106,6 +106,8 @@ def select_published(component: Any) -> Any:
         changes["complete_graph"] = True
     if stage_name == "skellam":
         changes["rdp_only"] = True
+    if stage_name == "encrypted_sum" and component.scheme is None:
+        changes["scheme"] = "paillier"
     if protocol_name == "psi" and component.method is None:
         changes["method"] = "ecdh"
     if protocol_name and hasattr(component, "align"):
@@ -150,6 +152,8 @@ def _list_for_stage(stage: Any) -> Iterator[Construction]:
         yield from stage.constructions
     elif name == "skellam" and stage.rdp_only:
         yield from (c.DISCRETE_NOISE, c.SKELLAM_RDP)
+    elif name == "encrypted_sum" and stage.scheme == "paillier":
+        yield from (c.PAILLIER_SUM, c.RANDOM_CARRIES)
     elif registered := _list_registered("stages", name):
         yield from registered
     elif isinstance(stage, Mechanism) or getattr(stage, "is_secure", False):

@@ -124,6 +124,8 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             # Queries, alone or in a study. Statisticians compare a median survival time with R's.
             Default("protocol", ("analysis",), {"query.median_method": "midpoint"}),
             Default("protocol", ("analysis",), {"query.analyses.*.median_method": "midpoint"}),
+            # New nodes allow only the published scheme of homomorphic aggregation.
+            Default("aggregation", ("encrypted_sum",), {"scheme": "paillier"}),
             # Evaluation
             Default("protocol", (), {"evaluation.compare.early_stopping": True}),
             Default("learner", ("boosted_trees", "xgboost", "lightgbm"), {"metrics": [AUTO]}, when=_is_evaluated),

@@ -21,6 +21,7 @@ from typing import Final
 from hansa.core.message import Message
 from hansa.core.party import SecureSumEmulation
 from hansa.core.pipeline import stages
+from hansa.core.privacy.construction import PAILLIER_SUM
 from hansa.core.protocol import Role
 from hansa.errors import ConfigError
 from hansa.plan import Plan
@@ -75,12 +76,13 @@ def suggest_emulation(plan: Plan, parties: int) -> str:
         return ""
 
     cohort = min(plan.protocol.terms().cohort or parties, parties)
-    if cohort < _MIN_SLOW_COHORT:
+    if PAILLIER_SUM in plan.constructions:
+        cause = "Paillier encryption is slow"
+    elif cohort >= _MIN_SLOW_COHORT:
+        cause = f"the cryptography of secure aggregation is slow with {cohort:,} parties in a round"
+    else:
         return ""
-    return (
-        f"the cryptography of secure aggregation is slow with {cohort:,} parties in a round; the simulation setting"
-        " emulate_secure_sums gives the identical result without it"
-    )
+    return f"{cause}; the simulation setting emulate_secure_sums gives the identical result without it"
 
 
 def accept_plaintext(roles: Mapping[str, Role]) -> dict[str, Role]:

@@ -6,7 +6,7 @@ import pytest
 
 import hansa as hs
 from hansa.aggregation.dp.distributed import Skellam
-from hansa.aggregation.secure import homomorphic, secagg, two_server, verifiable
+from hansa.aggregation.secure import rlwe_sum, secagg, two_server, verifiable
 from hansa.aggregation.secure.messages import Masked
 from hansa.crypto.secagg import key_committee, pairwise_masks, thresholds
 from hansa.errors import QuorumNotReached, SealError
@@ -15,7 +15,7 @@ from hansa.testing import Intercepted, LeastSquares, regression
 
 SUMS = {
     "secure_sum": (secagg, Masked),
-    "encrypted_sum": (homomorphic, homomorphic.Encrypted),
+    "encrypted_sum": (rlwe_sum, rlwe_sum.Encrypted),
     "two_server_sum": (two_server, two_server.MaskSum),
     "verifiable_sum": (verifiable, verifiable.Proven),
 }

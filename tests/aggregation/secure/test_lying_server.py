@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.aggregation.secure import homomorphic, messages, secagg, two_server, verifiable
+from hansa.aggregation.secure import messages, rlwe_sum, secagg, two_server, verifiable
 from hansa.aggregation.secure.groups import split_names
 from hansa.core.params import Params
 from hansa.core.protocol import RoundContext
@@ -192,7 +192,7 @@ def test_encrypted_sum(cohort, fraction, key_holders):
         # The server orders the roster, and thereby chooses the key holders.
         for holders in combinations(roster, min(len(roster), key_holders or cohort)):
             ordered = [*holders, *(name for name in roster if name not in holders)]
-            keys = round.list_keys(homomorphic.KeyList, ordered, "sealing", "signature")
+            keys = round.list_keys(rlwe_sum.KeyList, ordered, "sealing", "signature")
             if not (members := round.find_accepting(roster, keys)):
                 continue
             client = round.start(members[0])
@@ -200,7 +200,7 @@ def test_encrypted_sum(cohort, fraction, key_holders):
             assert client.arguments["encrypt_input"][1].threshold > len(round.corrupt & {*holders})
             views = []
             for survivors in list_subsets(roster):
-                received = keys, homomorphic.KeyShares(1, dict.fromkeys(survivors, b""))
+                received = keys, rlwe_sum.KeyShares(1, dict.fromkeys(survivors, b""))
                 signers = round.find_accepting(holders, *received)
                 if (needed := round.count_needed(signers, *received)) is not None:
                     assert len({*survivors} - round.corrupt) >= min_honest

@@ -8,6 +8,7 @@ import pytest
 import hansa as hs
 from hansa.aggregation import Contribution
 from hansa.analytics import Analysis, Quantiles
+from hansa.crypto.he import threshold_paillier
 from hansa.horizontal import Hierarchical
 from hansa.simulation.engine.network import FaultPlan
 from hansa.testing import LeastSquares, regression
@@ -18,6 +19,7 @@ ROWS = hs.data.arrays(np.arange(60.0)[:, None], np.arange(60) % 2, features=["x"
 SUMS = {
     "secure_sum": hs.secure_sum(),
     "encrypted_sum": hs.encrypted_sum(),
+    "paillier": hs.encrypted_sum(scheme="paillier"),
     "key_holders": hs.encrypted_sum(key_holders=3),
     "two_server_sum": hs.two_server_sum(),
     "verifiable_sum": hs.verifiable_sum(),
@@ -30,7 +32,8 @@ def simulate_both(plan, data):
 
 @pytest.mark.rotating(2)
 @pytest.mark.parametrize("name", SUMS)
-def test_every_round_has_all_clients(name):
+def test_every_round_has_all_clients(name, monkeypatch):
+    monkeypatch.setitem(threshold_paillier.MODULUS_BITS, "128-bit", 512)
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=6, quorum=1.0), LeastSquares(), hs.clip(1.0) | SUMS[name])
     expected, run = simulate_both(plan, DATA)
     np.testing.assert_allclose(run.params.flat, expected.params.flat, atol=1e-6)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.aggregation.secure import homomorphic, secagg, two_server
+from hansa.aggregation.secure import rlwe_sum, secagg, two_server
 from hansa.crypto.primitives.key_agreement import public_key
 from hansa.horizontal import Fixed
 from hansa.testing import laws
@@ -21,7 +21,7 @@ from tests.aggregation.secure_sums import DATA, PLAIN, ROUNDING_ATOL, plan, trai
     ("module", "secure_sum"),
     [
         (secagg, hs.secure_sum()),
-        (homomorphic, hs.encrypted_sum()),
+        (rlwe_sum, hs.encrypted_sum()),
         (two_server, hs.two_server_sum()),
     ],
     ids=["secure", "encrypted", "two servers"],

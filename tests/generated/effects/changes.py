@@ -303,6 +303,7 @@ STAGES = {
     "stages:*_sum:weights": Change("examples", INVALID),
     "stages:*_sum:max_weight": Change(20.0, given=_set_together("stage", weights="examples", max_weight=40.0)),
     "stages:encrypted_sum:key_holders": Change(5, "messages"),
+    "stages:encrypted_sum:scheme": Change("paillier", "messages"),
     "stages:encrypted_sum:security": Change(aspect="messages"),
     "stages:proven_sum:linf_bound": Change(0.01),
     "stages:secure_groups:rule": Change(build("stages", "meamed")),

@@ -104,7 +104,8 @@ SPECIAL = {
 }
 VARIANTS = {
     "secure_sum": _sum("secure_sum"),
-    "encrypted_sum": _sum("encrypted_sum"),
+    "encrypted_sum": _sum("encrypted_sum", {"scheme": "paillier"}),
+    "rlwe_sum": _sum("encrypted_sum", {"scheme": "rlwe"}),
     "verifiable_sum": _sum("verifiable_sum"),
     "two_server_sum": _sum(
         "two_server_sum", deployment={"roles": {"client": {"nodes": list(NODES)}, "second_server": {"nodes": ["west"]}}}

@@ -13,6 +13,7 @@ import pytest
 
 import hansa as hs
 from hansa.config import registry
+from hansa.crypto.he import threshold_paillier
 from hansa.crypto.secagg import pairwise_masks
 from hansa.privacy.dp_sgd import DPSGDConfig
 from hansa.testing import loopback
@@ -66,7 +67,8 @@ def folder(tmp_path_factory):
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("name", [*recipes.NAMES, *recipes.OPTIONS])
-def test_protocol(name, folder):
+def test_protocol(name, folder, monkeypatch):
+    monkeypatch.setitem(threshold_paillier.MODULUS_BITS, "128-bit", 512)  # full keys would make this test slow
     plan, data = recipes.load_plan(folder, name, recipes.get_recipe(name).model)
     settings = {"inputs": recipes.simulate_inputs(folder, name)}
     if name == "prediction_service":

@@ -770,6 +770,10 @@ class ServerRound:
         """Return the time on the server's clock at which the fraction ``end`` of the round has passed."""
         return self._start_time + end * (self.request.deadline - self._start_time)
 
+    def get_elapsed_fraction(self) -> float:
+        """Return the fraction of the round that has passed."""
+        return (self.me.now() - self._start_time) / (self.request.deadline - self._start_time)
+
     async def _excuse(self, name: str, round: int) -> None:
         """Release a client that a repeated invitation left waiting in an earlier round, so that it can join this one."""
         await self.me.send(name, Excused(round))

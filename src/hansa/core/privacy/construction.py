@@ -69,8 +69,15 @@ RLWE_SUM: Final = Construction(
     "RLWE key-homomorphic masking",
     "own",
     "an own instance of OPA (2025), with an informal Hint-RLWE argument",
-    "replace encrypted_sum with secure_sum or two_server_sum",
+    'set scheme = "paillier" in encrypted_sum, or use secure_sum',
     specification="specs/rlwe-masking.md",
+)
+PAILLIER_SUM: Final = Construction(
+    "packed threshold Paillier",
+    "adapted",
+    "Fouque et al. 2000, Damgård et al. 2010, with the integer shares of Friedman et al. 2024; a client deals the key, and"
+    " holders check the sum by signed commitments instead of proofs",
+    specification="specs/paillier-sum.md",
 )
 TWO_SERVER_SUM: Final = Construction("two-server secret sharing", "adapted", "Prio (2017) without its validity proofs")
 HELPER_SUM: Final = Construction(

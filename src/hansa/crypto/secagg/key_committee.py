@@ -13,7 +13,7 @@ CRYPTO 2025.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import final
@@ -34,6 +34,11 @@ def signature_quorum(holders: int, cohort: int, corrupt: float) -> int:
     [3, 4, 61, 4]
     """
     return (holders + count_corrupt(cohort, corrupt)) // 2 + 1
+
+
+def decryption_threshold(cohort: int, corrupt: float) -> int:
+    """Return the reconstruction threshold of a shared key: one more than the number of corrupt clients, and at least 2."""
+    return max(2, count_corrupt(cohort, corrupt) + 1)
 
 
 @final
@@ -69,8 +74,8 @@ class KeyHolders:
 
     @property
     def threshold(self) -> int:
-        """The reconstruction threshold: one more than the number of corrupt clients, and at least 2."""
-        return max(2, count_corrupt(self.cohort, self.corrupt) + 1)
+        """The number of holders that decrypt together."""
+        return decryption_threshold(self.cohort, self.corrupt)
 
     @cached_property
     def _indices(self) -> Mapping[str, int]:
@@ -86,13 +91,29 @@ class KeyHolders:
             coins: 32 secret random bytes, never reused for another sharing.
         """
         shares = share_vector(key, self.threshold, self.count, coins)
+        return self.seal_shares(me, sealing, (share.astype("<u4").tobytes() for share in shares))
+
+    def seal_shares(self, me: str, sealing: bytes, shares: Iterable[bytes]) -> dict[str, bytes]:
+        """Encrypt one share for each holder, in their order. A client may do this only once per round."""
         private_key = PrivateKey(sealing)
 
         sealed = {}
         for holder, share in zip(self.names, shares, strict=True):
             channel_key = self._derive_share_key(private_key, peer=holder, dealer=me, holder=holder)
-            sealed[holder] = seal(channel_key, share.astype("<u4").tobytes(), self.binding)
+            sealed[holder] = seal(channel_key, share, self.binding)
         return sealed
+
+    def open_share(self, me: str, private_key: PrivateKey, dealer: str, sealed: bytes) -> bytes:
+        """Decrypt the share that ``dealer`` sealed for the holder ``me``.
+
+        Raises:
+            SealError: it fails to decrypt.
+        """
+        try:
+            channel_key = self._derive_share_key(private_key, peer=dealer, dealer=dealer, holder=me)
+            return unseal(channel_key, sealed, self.binding)
+        except SealError:
+            raise SealError(f"the key share of '{dealer}' cannot be opened") from None
 
     def add(self, me: str, sealing: bytes, sealed: Mapping[str, bytes], size: int) -> Array:
         """Decrypt the shares addressed to a holder and return their sum, ``uint32`` of shape (size,).
@@ -103,12 +124,7 @@ class KeyHolders:
         total = np.zeros(size, np.uint64)
         private_key = PrivateKey(sealing)
         for name, ciphertext in sealed.items():
-            try:
-                channel_key = self._derive_share_key(private_key, peer=name, dealer=name, holder=me)
-                share = unseal(channel_key, ciphertext, self.binding)
-            except SealError:
-                raise SealError(f"the key share of '{name}' cannot be opened") from None
-
+            share = self.open_share(me, private_key, name, ciphertext)
             if len(share) != 4 * size:
                 raise SealError(f"the key share of '{name}' has {len(share)} bytes, not {4 * size}")
             total += np.frombuffer(share, "<u4")

@@ -205,6 +205,8 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
     if required == _PROTOCOL_OF_0_5 and plan.summary.definitions is not None:
         return "a plan with linked tables", "0.5.0"
+    if "hansa.encrypted-sum.paillier-key/1" in plan.classes:
+        return "encrypted_sum with Paillier encryption", "0.5.0"
     if plan.summary.terms.has_devices:
         return "a fleet of devices", "0.4.0"
     if plan.driver:

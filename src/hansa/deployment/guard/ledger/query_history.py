@@ -39,6 +39,8 @@ _DATA_FREE_TAGS: Final = frozenset(
         "hansa.secure-sum.keys/1",
         "hansa.secure-sum.shares/1",
         "hansa.encrypted-sum.key/1",
+        "hansa.encrypted-sum.paillier-key/1",
+        "hansa.encrypted-sum.commitment/1",
         "hansa.two-server-sum.key/1",
     )
 )

@@ -1,4 +1,4 @@
-"""Encrypted aggregation computes the mean, hides each update, and detects wrong shares and ciphertexts."""
+"""The RLWE scheme of encrypted_sum computes the mean, hides each update, and detects wrong shares and ciphertexts."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 import hansa as hs
-from hansa.aggregation.secure import homomorphic
+from hansa.aggregation.secure import rlwe_sum
+from hansa.aggregation.secure.committee_round import KeyList, SealingKey
 from hansa.aggregation.secure.fixed_point import FixedPoint, pack_slots, unpack, unpack_slots
-from hansa.aggregation.secure.homomorphic import Encrypted, KeyList, KeyShares, KeySum, SealingKey, Secrets
 from hansa.aggregation.secure.messages import Witnessed, Witnesses
+from hansa.aggregation.secure.rlwe_sum import Encrypted, KeyShares, KeySum, Secrets
 from hansa.artifacts.records import mean_message_sizes
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
@@ -76,10 +77,10 @@ def test_limb_sums_give_the_exact_sum_of_the_words(bits: int, parties: int, same
     words = np.random.default_rng(0).integers(0, 2**64, (parties, 2000), np.uint64)
     words[:, :1000] = 2**64 - 1
     limbs = sum(
-        homomorphic._split_words(row, bits, parties, bytes([0 if same_carries else index] * 32))
+        rlwe_sum._split_words(row, bits, parties, bytes([0 if same_carries else index] * 32))
         for index, row in enumerate(words)
     )
-    assert (homomorphic._join_words(limbs & np.uint64(2**bits - 1), bits) == words.sum(axis=0)).all()
+    assert (rlwe_sum._join_words(limbs & np.uint64(2**bits - 1), bits) == words.sum(axis=0)).all()
 
 
 def test_limb_sums_do_not_show_the_carries_of_the_addition() -> None:
@@ -87,7 +88,7 @@ def test_limb_sums_do_not_show_the_carries_of_the_addition() -> None:
 
     def draw_carries(pair: tuple[int, int], seed: int) -> Any:
         first, second = (
-            homomorphic._split_words(np.full(4000, word, np.uint64), 32, 3, bytes([seed + index] * 32))
+            rlwe_sum._split_words(np.full(4000, word, np.uint64), 32, 3, bytes([seed + index] * 32))
             for index, word in enumerate(pair)
         )
         return (first + second).view(np.int64)[::4] >> 16
@@ -148,7 +149,7 @@ def test_views_hold_only_what_is_declared() -> None:
 
 def test_ciphertexts_do_not_reveal_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     assert exposed_clients(hs.simulate(plan(rounds=1), DATA, record=("server", "client-0"))) == []
-    for file in (homomorphic, rlwe):
+    for file in (rlwe_sum, rlwe):
         monkeypatch.setattr(file, "draw_key", lambda secret, size: np.zeros(size, np.int64))
     assert sorted(exposed_clients(hs.simulate(plan(rounds=1), DATA, record=("server", "client-0")))) == [*DATA.names]
 
