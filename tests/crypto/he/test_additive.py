@@ -17,7 +17,6 @@ from hansa.crypto.he.modular_arithmetic import (
     FixedBaseTable,
     derive_safe_prime,
     power,
-    sample_below,
     to_mpz,
     write_residues,
 )
@@ -191,22 +190,6 @@ def test_okamoto_uchiyama_decrypts_a_ciphertext_of_0_2() -> None:
     )
     key = secret_key("okamoto-uchiyama", bytes(32), "toy")
     assert key.decrypt(np.frombuffer(stored, np.uint8)[None], 16) == [-1234]
-
-
-def test_textbook_paillier_uses_full_length_randomizers() -> None:
-    key, plain = toy_key("textbook-paillier"), [0, 1, -1, 2**100]
-    (n,) = (int.from_bytes(number, "little") for number in key.public.numbers)
-    roots = [int(r) for r in sample_below(COINS, 4, n)]
-    expected = write_residues(
-        [pow(1 + n, m, n * n) * pow(r, n, n * n) % (n * n) for m, r in zip(plain, roots, strict=True)], n * n
-    )
-    assert min(roots).bit_length() > n.bit_length() - 16
-    np.testing.assert_array_equal(key.public.encrypt(plain, COINS), expected)
-    without_randomizer = write_residues([pow(1 + n, m, n * n) for m in plain], n * n)
-    np.testing.assert_array_equal(key.public.hide(without_randomizer, COINS), expected)
-    # The owner's randomizer is the n-th residue that equals r modulo n.
-    zeros = [int.from_bytes(row.tobytes(), "little") for row in key.zeros(4, COINS)]
-    assert [zero % n for zero in zeros] == roots and key.decrypt(key.zeros(4, COINS), 8) == [0] * 4
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)

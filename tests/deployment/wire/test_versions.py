@@ -64,6 +64,12 @@ def test_vertical_logistic_regression_needs_protocol_3(name):
     assert versions.required_protocol(describe(f'[protocol]\nname = "{name}"\n')) == 3
 
 
+def test_secureboost_under_textbook_paillier_needs_protocol_4():
+    described = describe('published_constructions_only = true\n[protocol]\nname = "secureboost"\n')
+    reason = versions.explain_outdated(described, versions.Peer("0.4.0", 3), "bank", "the hub")
+    assert "textbook Paillier" in reason and "0.5.0" in reason
+
+
 def test_plain_aggregation_needs_protocol_1():
     described = describe(f'{FEDAVG}[[aggregation]]\nname = "mean"\n')
     assert versions.required_protocol(described) == 1

@@ -14,6 +14,7 @@ from hansa.core.tensor import Array
 from hansa.crypto.he.schemes import Scheme, secret_key
 from hansa.errors import MessageError
 from hansa.learners.boosting.grower import build_histograms, quantization_step, quantize
+from hansa.vertical.secureboost.he_backend import SPLIT_SCHEME
 from hansa.vertical.secureboost.he_histograms import HistogramCipher, select_sent_bins
 
 SECRET, COINS = b"s" * 32, b"c" * 32
@@ -24,7 +25,7 @@ def leaf_sums(
     codes: Array, grad_hess: Array, leaves: list[Array], coins: bytes = COINS, scheme: Scheme = "okamoto-uchiyama"
 ) -> tuple[HistogramCipher, Array, Array, Array]:
     """Return the cipher, the host's counts and encrypted histograms, and the leaf totals that the guest knows."""
-    encryption = HistogramCipher(scheme, "toy", len(grad_hess), BINS)
+    encryption = HistogramCipher(scheme, "toy", len(grad_hess), BINS, is_split=scheme == SPLIT_SCHEME)
     key, ciphertexts = encryption.encrypt_gradients(
         SECRET, grad_hess, quantization_step(grad_hess), encryption.encrypt_zeros(SECRET, COINS)
     )
@@ -43,6 +44,25 @@ def test_decrypted_histograms_match_plaintext(seed: int, skew: float, scheme: Sc
     encryption, counts, packed, totals = leaf_sums(codes, grad_hess, leaves, scheme=scheme)
     actual = encryption.decrypt_histograms(SECRET, counts, packed, totals, quantization_step(grad_hess))
     assert (actual == build_histograms(codes, leaves, grad_hess, BINS)).all()
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+@pytest.mark.parametrize("sign", [1, -1])
+def test_largest_sums_fit_their_slots(is_split: bool, sign: int) -> None:
+    """Every gradient and Hessian is the largest possible, in bins whose sizes lie around the powers of 2."""
+    sizes = [1, 2, 3, 4, 7, 8, 9, 15, 16, 17, 31, 32, 33]
+    codes = np.tile(np.repeat(np.arange(len(sizes), dtype=np.uint8), sizes), (3, 1))
+    grad_hess = np.tile([sign, 1.0], (codes.shape[1], 1))
+    step = quantization_step(grad_hess)
+    leaves = [np.arange(len(grad_hess))]
+    cipher = HistogramCipher("textbook-paillier", "toy", len(grad_hess), len(sizes), is_split=is_split)
+
+    key, ciphertexts = cipher.encrypt_gradients(SECRET, grad_hess, step, cipher.encrypt_zeros(SECRET, COINS))
+    counts, packed = cipher.build_histograms(key, ciphertexts, codes, leaves, COINS)
+    totals = np.append(grad_hess.sum(axis=0), len(grad_hess))[None]
+
+    actual = cipher.decrypt_histograms(SECRET, counts, packed, totals, step)
+    assert (actual == build_histograms(codes, leaves, grad_hess, len(sizes))).all()
 
 
 def test_ciphertexts_are_randomized() -> None:

@@ -92,6 +92,8 @@ def joined(run: hs.Run, config: GradientBoosting, target: str) -> tuple[Trees, A
     ("two classes", {"leaves": 4, "depth": 5, "top": 0.3, "other": 0.4}),
     ("three classes", {"held_out": 0.3, "patience": 1, "rounds": 5}),
     ("numbers", {"l2": 0.0}),
+    ("three classes", {"scheme": "textbook-paillier"}),
+    ("numbers", {"scheme": "textbook-paillier", "top": 0.3, "other": 0.4}),
 ])  # fmt: skip
 def test_trees_match_centralized_training(
     target: str, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch

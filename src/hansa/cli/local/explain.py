@@ -12,8 +12,9 @@ from hansa.cli.needs import local_plan_needs, read_tables
 from hansa.cli.output import Json, emit, show
 from hansa.cli.plan_file import load_plan
 from hansa.cli.plan_summary import explanation
-from hansa.errors import MissingExtra
-from hansa.plan import load
+from hansa.core.durations import EstimatesDuration
+from hansa.errors import HansaError, MissingExtra
+from hansa.plan import Plan, load
 from hansa.simulation.settings import TABLES, build_settings
 
 
@@ -22,7 +23,8 @@ def explain(
     json: Json = False,
 ) -> None:
     """Show a plan's data flows, threat model and privacy guarantee."""
-    summary = explanation(load_plan(file, TABLES))
+    plan = load_plan(file, TABLES)
+    summary = explanation(plan)
     attacks = _explain_attacks(file)
     if json:
         emit(summary.data() | {"attacks": attacks})
@@ -30,6 +32,8 @@ def explain(
         show(summary.text())
         if attacks:
             show("\n  ".join(["\nSimulated attacks:", *attacks]))
+        if rehearsal := _rehearse(file, plan):
+            show("\n".join(["", *rehearsal]))
 
     if _emulates_secure_sums(file):
         hint(
@@ -41,6 +45,24 @@ def explain(
     missing = [need.extra for need in needs if not (need.optional or need.met)]
     if missing:
         hint(str(MissingExtra(f"hansa simulate {file}", *dict.fromkeys(missing))))
+
+
+def _rehearse(file: Path, plan: Plan) -> tuple[str, ...]:
+    """Return what nodes would make of a protocol that may take long, if the plan names tables that are at hand."""
+    if not isinstance(plan.protocol, EstimatesDuration) or plan.data is None:
+        return ()
+
+    from hansa.simulation.parties import assign_for_plan
+    from hansa.simulation.plan_data import load_role_data
+    from hansa.simulation.rehearsal import Rehearsal, open_given_node
+
+    _, tables = load(file, TABLES)
+    try:
+        role_data = assign_for_plan(plan, load_role_data(plan))
+        node = open_given_node(plan, build_settings(tables))
+        return Rehearsal(plan, role_data, node, follows_rules=False, losses=(), has_failed=False)()
+    except HansaError as error:  # a plan is also explained on machines that lack its data
+        return (f"no estimate of the duration: {error}",)
 
 
 def _emulates_secure_sums(file: Path) -> bool:

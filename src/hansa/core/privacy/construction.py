@@ -160,7 +160,11 @@ SHORT_EXPONENT_PAILLIER: Final = Construction(
     'set scheme = "textbook-paillier"',
     specification="specs/short-exponent-paillier.md",
 )
-PAILLIER: Final = Construction("Paillier", "standard", "Paillier 1999, with full-length randomizers")
+PAILLIER: Final = Construction(
+    "Paillier",
+    "standard",
+    "Paillier 1999, with full-length randomizers; tables draw them within a statistical distance of 2^-63 (Boyko et al. 1998)",
+)
 SECUREBOOST: Final = Construction("SecureBoost", "standard", "Cheng et al. 2021")
 HE_REGRESSION: Final = Construction(
     "HE regression with a coordinator",

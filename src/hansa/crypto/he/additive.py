@@ -13,16 +13,17 @@ scheme                 use it when                            module
 =====================  =====================================  ==========================================
 
 *Not protected*: both schemes assume honest key generation. Exponentiation is constant-time only in decryption.
-Encryption indexes tables with secret digits, so a process on the same CPU may learn them through a cache side channel.
+Encryption indexes tables with secret digits under every scheme, so a process on the same CPU may learn them through a
+cache side channel.
 """
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import pairwise
 from typing import Any, Final, Literal, NoReturn, TypeAlias, final
 
 import numpy as np
@@ -30,7 +31,6 @@ import numpy as np
 from hansa.core.tensor import Array
 from hansa.crypto.he.histogram_products import bucket_products
 from hansa.crypto.he.modular_arithmetic import (
-    ONE,
     FixedBaseTable,
     byte_length,
     check_layout,
@@ -43,7 +43,7 @@ from hansa.crypto.he.modular_arithmetic import (
     read_residues,
     write_residues,
 )
-from hansa.crypto.he.multi_exponentiation import multiexp_fixed_base, multiexp_pippenger
+from hansa.crypto.he.multi_exponentiation import multiexp_fixed_base, multiexp_horner, multiexp_pippenger
 from hansa.crypto.parallel import compute_in_forks
 from hansa.errors import ConfigError, MessageError
 
@@ -169,21 +169,25 @@ class PublicKey(ABC):
 
     def pack(self, ciphertexts: Array, bits: int, together: int) -> Array:
         """Pack every ``together`` ciphertexts into one, in slots of ``bits``; :meth:`Packing.split` unpacks them."""
+        starts = range(0, len(ciphertexts), together)
+        return self.pack_slots(ciphertexts, [bits] * len(ciphertexts), starts)
+
+    def pack_slots(self, ciphertexts: Array, widths: Sequence[int], starts: Sequence[int]) -> Array:
+        """Pack runs of consecutive ciphertexts into one each, with the first of a run in the lowest slot.
+
+        Args:
+            ciphertexts: the ciphertexts of all runs.
+            widths: the bits of each ciphertext's slot, by which the next one is shifted further.
+            starts: the index of each run's first ciphertext.
+        """
         modulus = self.modulus
         residues = read_residues(ciphertexts, modulus)
-        count = math.ceil(len(residues) / together)
-
-        def pack_one(index: int) -> int:
-            # Horner's rule: raising a ciphertext to the power 2^bits shifts its plaintext up by one slot.
-            total = ONE
-            for c in reversed(residues[index * together : (index + 1) * together]):
-                total = power(total, 1 << bits, modulus) * c % modulus
-            return total
+        runs = [slice(start, stop) for start, stop in pairwise([*starts, len(residues)])]
 
         def pack_rows(rows: slice) -> list[int]:
-            return [pack_one(index) for index in range(count)[rows]]
+            return [multiexp_horner(residues[run], widths[run], modulus) for run in runs[rows]]
 
-        return compute_residues(pack_rows, count, modulus, cost=bits * (together - 1))
+        return compute_residues(pack_rows, len(runs), modulus, cost=sum(widths) / max(1, len(runs)))
 
 
 class FixedBasePublicKey(PublicKey):

@@ -316,15 +316,16 @@ class PrimeSquareTable:
     True
 
     Args:
-        base: an integer not divisible by p.
-        prime: p.
+        base: an integer that is coprime to p; or a function that returns a base for each window, in place of
+            ``base ** (1 << (window * digit))``.
+        prime: p. A composite number works as well.
         digit: the window width, as for :class:`FixedBaseTable`.
         windows: the number of digits of an exponent.
     """
 
     __slots__ = ("_a", "_b", "_prime", "digit")
 
-    def __init__(self, base: int, prime: int, digit: int, windows: int) -> None:
+    def __init__(self, base: int | Callable[[int], int], prime: int, digit: int, windows: int) -> None:
         self._prime = prime
         self.digit = digit
         width = 4 * math.ceil(byte_length(prime) / 4)  # the bytes of an a or b, in whole 32-bit limbs
@@ -335,7 +336,7 @@ class PrimeSquareTable:
             """Return the tables of some windows, each as one row of bytes."""
             tables = []
             for window in range(windows)[rows]:
-                window_base = power(base, 1 << (digit * window), prime * prime)
+                window_base = base(window) if callable(base) else power(base, 1 << (digit * window), prime * prime)
                 tables.append(write_residues(self._list_powers(window_base), max_value).ravel())
             return np.stack(tables)
 

@@ -13,6 +13,7 @@ from hansa.crypto.he.modular_arithmetic import (
     FixedBaseTable,
     multiply_by_bucket,
     power,
+    to_mpz,
 )
 
 
@@ -61,3 +62,34 @@ def multiexp_pippenger(bases: Sequence[int], weights: Array, modulus: int) -> in
         total = power(total, radix, modulus) * window_product % modulus
 
     return total
+
+
+def multiexp_horner(bases: Sequence[int], widths: Sequence[int], modulus: int) -> int:
+    """Return ``prod_j bases[j] ** (1 << sum(widths[:j]))`` by Horner's rule.
+
+    >>> int(multiexp_horner([2, 3], [4, 4], 49)) == 2 * 3**16 % 49
+    True
+    """
+    n = to_mpz(math.isqrt(modulus))
+    is_square = n * n == modulus  # as under Paillier encryption
+
+    total = bases[-1]
+    for base, width in zip(bases[-2::-1], widths[-2::-1], strict=True):
+        shifted = _square_repeatedly(total, width, n) if is_square else power(total, 1 << width, modulus)
+        total = shifted * base % modulus
+
+    return total
+
+
+def _square_repeatedly(number: int, times: int, n: int) -> int:
+    """Return ``number ** (1 << times)`` modulo n^2.
+
+    Since (a + b n)^2 = a^2 + 2 a b n modulo n^2, each step needs only numbers of half the modulus's length.
+    """
+    b, a = divmod(number, n)
+    for _ in range(times):
+        carry, a_squared = divmod(a * a, n)
+        b = (2 * a * b + carry) % n
+        a = a_squared
+
+    return a + b * n

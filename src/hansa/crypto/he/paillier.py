@@ -6,7 +6,8 @@ With g = 1 + n and r uniform modulo n, the scheme ``textbook-paillier`` is
     Dec(c) = L(c^(p-1) mod p^2) / L(g^(p-1) mod p^2) mod p,    L(x) = (x - 1) / p
 
 and likewise modulo q, combined by the Chinese remainder theorem (CRT). Its security rests on decisional composite
-residuosity alone. The scheme ``paillier`` encrypts much faster, with a fixed n-th residue h_s as in [2]:
+residuosity alone. :mod:`hansa.crypto.he.randomizers` draws r^n from tables, with a statistically equal
+distribution. The scheme ``paillier`` encrypts faster still, with a fixed n-th residue h_s as in [2]:
 
     Enc(m) = (1 + m n) h_s^r mod n^2
 
@@ -53,11 +54,12 @@ from hansa.crypto.he.modular_arithmetic import (
     power,
     read_integers,
     read_residues,
-    sample_below,
     sample_bits,
     to_bytes,
     to_mpz,
 )
+from hansa.crypto.he.randomizers import RandomizerTable
+from hansa.crypto.primitives.prg import subkey
 from hansa.errors import MessageError
 
 _WINDOW_BITS: Final[Mapping[Level, int]] = {"112-bit": 10, "128-bit": 10, "toy": 6}
@@ -85,17 +87,24 @@ class TextbookPublicKey(PublicKey):
         check_plaintexts(numbers, self.plaintext_bits)
         n = self.n
         modulus = self.modulus
-        roots = sample_below(coins, len(numbers), n)
+        table = _build_public_table(n)
+        exponents = table.sample_exponents(len(numbers), coins)
 
         def encrypt(rows: slice) -> list[int]:
-            pairs = zip(numbers[rows], roots[rows], strict=True)
-            return [(1 + n * m) * power(r, n, modulus) % modulus for m, r in pairs]
+            pairs = zip(numbers[rows], table.evaluate(exponents[rows]), strict=True)
+            return [(1 + n * m) * randomizer % modulus for m, randomizer in pairs]
 
-        return compute_residues(encrypt, len(numbers), modulus, cost=n.bit_length())
+        return compute_residues(encrypt, len(numbers), modulus, cost=table.windows / 2)
 
     def hide(self, ciphertexts: Array, coins: bytes) -> Array:
         """Multiply by a uniform n-th residue, which makes the result independent of the old randomizer."""
         return self.refresh(ciphertexts, coins)
+
+
+@lru_cache(maxsize=4)
+def _build_public_table(n: int) -> RandomizerTable:
+    """Return the randomizers of a textbook public key, which is parsed anew from each message."""
+    return RandomizerTable(n, power)
 
 
 @final
@@ -205,20 +214,24 @@ class TextbookSecretKey(_CRTSecretKey):
         super().__init__(p, q)
         self.public: TextbookPublicKey = TextbookPublicKey(p * q)
 
-    def zeros(self, count: int, coins: bytes) -> Array:
-        """Return fresh encryptions of 0, distributed exactly as r^n.
+    @cached_property
+    def _tables(self) -> list[RandomizerTable]:
+        return [RandomizerTable(crt.prime, constant_time_power) for crt in self._components]
 
-        Modulo p^2, r^n = (r^q mod p)^p, and r^q mod p is as uniform as r because q does not divide p - 1.
+    def zeros(self, count: int, coins: bytes) -> Array:
+        """Return fresh encryptions of 0, distributed as r^n.
+
+        Modulo p^2, r^n = (r^q mod p)^p, and r^q mod p is as uniform as r because q does not divide p - 1. So r^n is a
+        uniform p-th residue modulo p^2, and an independent, uniform q-th residue modulo q^2.
         """
-        crt_p, crt_q = self._components
-        roots = sample_below(coins, count, self.public.n)
+        table_p, table_q = self._tables
+        exponents_p = table_p.sample_exponents(count, subkey(coins, "p"))
+        exponents_q = table_q.sample_exponents(count, subkey(coins, "q"))
 
         def encrypt(rows: slice) -> list[int]:
-            residues_p2 = [constant_time_power(r % crt_p.prime, crt_p.prime, crt_p.square) for r in roots[rows]]
-            residues_q2 = [constant_time_power(r % crt_q.prime, crt_q.prime, crt_q.square) for r in roots[rows]]
-            return self._combine(residues_p2, residues_q2)
+            return self._combine(table_p.evaluate(exponents_p[rows]), table_q.evaluate(exponents_q[rows]))
 
-        return compute_residues(encrypt, count, self.public.modulus, cost=self.public.n.bit_length() / 4)
+        return compute_residues(encrypt, count, self.public.modulus, cost=table_p.windows / 3)
 
 
 @final

@@ -46,6 +46,8 @@ _BINNING_TAGS: Final = (
     "hansa.label-sums/1",
 )
 """Mark boosting, SecureBoost and the information value, in which a party of 0.2.0 would merge distinct values."""
+_SPLIT_LAYOUT_TAG: Final = "hansa.split-derivatives/1"
+"""Marks SecureBoost under textbook Paillier, whose plaintexts 0.4.0 packs in another way."""
 _VERTICAL_TAG: Final = "hansa.same-rows/1"
 _FIRST_RELEASE_FIELDS: Final = {
     api.Submit.tag: {"plan", "name", "data", "parties", "least", "server", "seconds"},
@@ -184,6 +186,9 @@ def required_protocol(plan: Described) -> int:
 
     The aggregation declares it. The tags cover descriptions stored by 0.2.0, and third-party code that wraps a secure sum.
     """
+    if _SPLIT_LAYOUT_TAG in plan.classes:
+        return max(plan.summary.min_protocol, _PROTOCOL_OF_0_5)
+
     rules_changed = _uses_tags(plan, _SECURE_TAGS + _LABEL_PROTECTION_TAGS + _BINNING_TAGS)
     is_analytics = bool(plan.summary.question)
     if rules_changed or is_analytics:
@@ -203,6 +208,8 @@ def _uses_tags(plan: Described, prefixes: tuple[str, ...]) -> bool:
 
 def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
+    if _SPLIT_LAYOUT_TAG in plan.classes:
+        return "SecureBoost with textbook Paillier encryption", "0.5.0"
     if required == _PROTOCOL_OF_0_5 and plan.summary.definitions is not None:
         return "a plan with linked tables", "0.5.0"
     if "hansa.encrypted-sum.paillier-key/1" in plan.classes:

@@ -6,9 +6,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import ClassVar, final
+from typing import ClassVar, Final, final
 
 from hansa.core.party import Party, broadcast
 from hansa.core.tensor import Array, Tensor
@@ -17,7 +17,10 @@ from hansa.crypto.he.schemes import Scheme
 from hansa.errors import MessageError
 from hansa.learners.boosting.grower import Growth, quantization_step
 from hansa.vertical.secureboost.he_histograms import HistogramCipher
-from hansa.vertical.secureboost.messages import BinSums, Derivatives
+from hansa.vertical.secureboost.messages import BinSums, Derivatives, SplitBinSums, SplitDerivatives
+
+SPLIT_SCHEME: Final = "textbook-paillier"
+"""The scheme that uses the split layout. The others keep the adjacent one, so that nodes of 0.4.0 can still take part."""
 
 
 @final
@@ -56,7 +59,8 @@ class HEGuest:
         key, ciphertexts = await me.compute(
             _encrypt_gradients, self._cipher, secret, coins, growth.grad_hess[sampled], step
         )
-        await broadcast(me, self.hosts, Derivatives(sequence, key, Tensor(sampled), Tensor(ciphertexts)))
+        kind = SplitDerivatives if self._cipher.is_split else Derivatives
+        await broadcast(me, self.hosts, kind(sequence, key, Tensor(sampled), Tensor(ciphertexts)))
 
         if tree + 1 < self.trees:  # Every tree samples the same number of rows.
             await me.compute(_precompute_zeros, self._cipher, secret, me.secret("derivatives", tree + 1))
@@ -66,11 +70,14 @@ class HEGuest:
         counts = message.counts.array
         sums = message.values.array
         step = quantization_step(growth.grad_hess)
-        return await self.me.compute(self._cipher.decrypt_histograms, self.me.secret("key"), counts, sums, totals, step)
+
+        # A tree that began before an upgrade from 0.4.0 has the adjacent layout under every scheme.
+        cipher = replace(self._cipher, is_split=isinstance(message, SplitBinSums))
+        return await self.me.compute(cipher.decrypt_histograms, self.me.secret("key"), counts, sums, totals, step)
 
     @property
     def _cipher(self) -> HistogramCipher:
-        return HistogramCipher(self.scheme, self.level, self._rows, self.bins)
+        return HistogramCipher(self.scheme, self.level, self._rows, self.bins, is_split=self.scheme == SPLIT_SCHEME)
 
 
 @final
@@ -105,14 +112,16 @@ class HEHost:
         """Return the encrypted histograms of the leaves, whose rows are given as indices into the tree's sample."""
         gradients = self._gradients
         me = self.me
-        cipher = HistogramCipher(self.scheme, self.level, len(gradients.rows.array), self.bins)
+        is_split = isinstance(gradients, SplitDerivatives)
+        cipher = HistogramCipher(self.scheme, self.level, len(gradients.rows.array), self.bins, is_split=is_split)
         codes = self.codes[:, gradients.rows.array]
         coins = me.secret("sums", sequence)
         counts, sums = await me.compute(
             cipher.build_histograms, gradients.key, gradients.values.array, codes, leaves, coins
         )
 
-        return BinSums(sequence, Tensor(counts), Tensor(sums))
+        kind = SplitBinSums if is_split else BinSums
+        return kind(sequence, Tensor(counts), Tensor(sums))
 
 
 @lru_cache(maxsize=1)

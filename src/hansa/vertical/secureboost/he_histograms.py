@@ -8,13 +8,22 @@ an encryption under the guest's key, and b_i for the bin of row i in one of the 
 
 The host packs many sums into one ciphertext and rerandomizes it. It omits the empty bins, and the fullest bin of each
 feature, which the guest recovers by subtraction from the leaf's total.
+
+Packing is the host's largest cost, because it takes one modular squaring for each bit by which a sum is shifted. There
+are two layouts, shown here from the lowest bit:
+
+    adjacent   G_1 H_1 G_2 H_2 ...        every slot could hold the sum over all rows
+    split      G_1 G_2 ... | H_1 H_2 ...  the Hessians start in the middle, and a slot fits the n_b rows of its bin
+
+In the split layout, one shift moves a gradient and a Hessian at once, so packing takes less than half the squarings.
+Both layouts decrypt to the same sums and nothing else.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
 from typing import final
 
 import numpy as np
@@ -35,16 +44,18 @@ class HistogramCipher:
         scheme, level: the encryption scheme and security level of the guest's key.
         rows: the number of encrypted rows.
         bins: the number of bins per feature.
+        is_split: whether plaintexts have the split layout, and not the adjacent one.
     """
 
     scheme: Scheme
     level: Level
     rows: int
     bins: int
+    is_split: bool = field(default=False, kw_only=True)
 
     @property
     def lanes(self) -> Packing:
-        """The two plaintext slots of a (gradient, Hessian) pair, wide enough for the sum over all rows."""
+        """The two slots of a (gradient, Hessian) pair in the adjacent layout."""
         return Packing.for_sums(1 << GRADIENT_BITS, self.rows, 2)
 
     def encrypt_zeros(self, secret: bytes, coins: bytes) -> Array:
@@ -64,7 +75,9 @@ class HistogramCipher:
         """
         key = secret_key(self.scheme, secret, self.level)
         fixed_point = np.rint(grad_hess / step).astype(np.int64)
-        return list(key.public.numbers), key.plus(zeros, self.lanes.join(fixed_point))
+        hessian_shift = self._find_hessian_shift(key.public)
+        plaintexts = [gradient + (hessian << hessian_shift) for gradient, hessian in fixed_point.tolist()]
+        return list(key.public.numbers), key.plus(zeros, plaintexts)
 
     def build_histograms(
         self, key: Sequence[bytes], ciphertexts: Array, codes: Array, leaves: Sequence[Array], coins: bytes
@@ -102,7 +115,8 @@ class HistogramCipher:
 
         # The sums are ordered by column and bucket, but the guest reads them by leaf, column and bin.
         order = (buckets.swapaxes(0, 1) + n_buckets * columns)[sent]
-        packed = public.pack(sums[order], self.lanes.total, self._sums_per_ciphertext(public))
+        slots = self._lay_out(public, counts[sent])
+        packed = public.pack_slots(sums[order], slots.strides, slots.starts)
         return counts.astype(np.int32), public.hide(packed, coins)
 
     def decrypt_histograms(self, secret: bytes, counts: Array, packed: Array, totals: Array, step: Array) -> Array:
@@ -118,21 +132,19 @@ class HistogramCipher:
             MessageError: the histograms are inconsistent with the leaves.
         """
         key = secret_key(self.scheme, secret, self.level)
-        per_ciphertext = self._sums_per_ciphertext(key.public)
         if counts.min(initial=0) < 0 or (counts.sum(axis=2) != totals[:, None, 2]).any():
             raise MessageError("inconsistent histogram: bin counts are negative or do not add up to the leaf's size")
 
         sent = select_sent_bins(counts)
-        n_sums = int(sent.sum())
-        n_ciphertexts = math.ceil(n_sums / per_ciphertext)
-        if len(packed) != n_ciphertexts:
-            raise MessageError(f"ciphertext count mismatch: {n_sums} sums need {n_ciphertexts}, got {len(packed)}")
+        slots = self._lay_out(key.public, counts[sent])
+        if len(packed) != len(slots.starts):
+            raise MessageError(
+                f"ciphertext count mismatch: {sent.sum()} sums need {len(slots.starts)}, got {len(packed)}"
+            )
 
-        plaintexts = key.decrypt(packed, self.lanes.total * per_ciphertext)
-        slots = Packing(self.lanes.bits, 2 * per_ciphertext)
         histograms = np.zeros((*counts.shape, 3))
         histograms[..., 2] = counts
-        histograms[sent, :2] = slots.split(plaintexts).reshape(-1, 2)[:n_sums] * step
+        histograms[sent, :2] = slots.unpack(key.decrypt(packed, slots.plaintext_bits)) * step
 
         # The fullest bin of each feature was not sent. It holds what the other bins lack of the leaf's total.
         fullest = counts.argmax(axis=2)[:, :, None, None]
@@ -144,8 +156,69 @@ class HistogramCipher:
 
         return histograms
 
-    def _sums_per_ciphertext(self, key: PublicKey) -> int:
-        return key.plaintext_bits // self.lanes.total
+    def _find_hessian_shift(self, key: PublicKey) -> int:
+        """Return the distance in bits from a gradient's slot to that of its Hessian."""
+        return key.plaintext_bits // 2 if self.is_split else self.lanes.bits
+
+    def _lay_out(self, key: PublicKey, counts: Array) -> _Slots:
+        """Return the slots for the sums of bins with these row counts, filling one plaintext after another."""
+        hessian_shift = self._find_hessian_shift(key)
+        if self.is_split:
+            widths = [GRADIENT_BITS + count.bit_length() + 1 for count in counts.tolist()]  # one bit is the sign
+            strides = widths
+            capacity = hessian_shift
+            plaintext_bits = 2 * hessian_shift
+        else:
+            widths = [self.lanes.bits] * len(counts)
+            strides = [self.lanes.total] * len(counts)
+            capacity = plaintext_bits = key.plaintext_bits // self.lanes.total * self.lanes.total
+
+        starts = []
+        free = 0
+        for index, stride in enumerate(strides):
+            if stride > free:
+                starts.append(index)
+                free = capacity
+            free -= stride
+
+        return _Slots(widths, strides, starts, hessian_shift, plaintext_bits)
+
+
+@final
+@dataclass(frozen=True)
+class _Slots:
+    """The positions of a host's sums in its packed plaintexts.
+
+    Args:
+        widths: for each bin, the bits of its gradient's slot, and of its Hessian's.
+        strides: for each bin, the distance in bits from its gradient's slot to the next bin's.
+        starts: the index of the first bin of each plaintext.
+        hessian_shift: the distance in bits from a gradient's slot to that of its Hessian.
+        plaintext_bits: the bit length of the largest plaintext, sign included.
+    """
+
+    widths: Sequence[int]
+    strides: Sequence[int]
+    starts: Sequence[int]
+    hessian_shift: int
+    plaintext_bits: int
+
+    def unpack(self, plaintexts: Sequence[int]) -> Array:
+        """Return the gradient sum and the Hessian sum of each bin, shape (bins, 2)."""
+        values = []
+        for plaintext, (start, stop) in zip(plaintexts, pairwise([*self.starts, len(self.widths)]), strict=True):
+            offsets = accumulate(self.strides[start : stop - 1], initial=0)
+            slots = [
+                (offset + shift, 1 << (width - 1))
+                for offset, width in zip(offsets, self.widths[start:stop], strict=True)
+                for shift in (0, self.hessian_shift)
+            ]
+
+            # Adding half of each slot's range makes every slot non-negative, so that none borrows from the next.
+            unsigned = int(plaintext) + sum(half << offset for offset, half in slots)
+            values += [((unsigned >> offset) & (2 * half - 1)) - half for offset, half in slots]
+
+        return np.array(values, np.int64).reshape(-1, 2)
 
 
 def select_sent_bins(counts: Array) -> Array:

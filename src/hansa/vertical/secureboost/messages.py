@@ -43,6 +43,12 @@ class Derivatives(Next, frozen=True):
     values: Tensor
 
 
+class SplitDerivatives(Derivatives, frozen=True):
+    """Encrypted :class:`Derivatives` in the split layout of :mod:`hansa.vertical.secureboost.he_histograms`."""
+
+    tag = "hansa.split-derivatives/1"
+
+
 class Trained(Next, frozen=True):
     """The end of training.
 
@@ -118,6 +124,12 @@ class BinSums(Numbered, frozen=True):
 
     counts: Tensor
     values: Tensor
+
+
+class SplitBinSums(BinSums, frozen=True):
+    """The :class:`BinSums` of :class:`SplitDerivatives`, in the same layout."""
+
+    tag = "hansa.split-bin-sums/1"
 
 
 class Sides(Numbered, frozen=True):

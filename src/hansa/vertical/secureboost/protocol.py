@@ -10,8 +10,9 @@ The guest holds the labels and computes the gradient g_i and Hessian h_i of the 
     guest -> hosts   TreeDone
 
 Gradients are encrypted homomorphically as in the papers (:mod:`hansa.vertical.secureboost.he_backend`), or masked with
-punctured PRFs (:mod:`hansa.vertical.secureboost.ot_backend`). Ciphertext packing, histogram subtraction and
-gradient-based one-side sampling (GOSS) follow [2]. To leak less about the labels, [1] also grows the first tree from
+punctured PRFs (:mod:`hansa.vertical.secureboost.ot_backend`). From [2] come the packing of g_i and h_i into one
+ciphertext, the compression of many sums into one, histogram subtraction, the omission of each feature's fullest bin and,
+on request, gradient-based one-side sampling (GOSS). Its multi-output trees are omitted, since they are another model. To leak less about the labels, [1] also grows the first tree from
 the guest's features alone. This is omitted: a host that knows some labels infers the rest as well from later trees.
 
 The programs are in :mod:`hansa.vertical.secureboost.guest` and :mod:`hansa.vertical.secureboost.host`. The guest numbers
@@ -35,6 +36,7 @@ from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
+from hansa.core.durations import Workload
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -51,7 +53,9 @@ from hansa.vertical.engine.receive import needed
 from hansa.vertical.engine.split import check_split
 from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.protocol import PSI
+from hansa.vertical.secureboost import duration
 from hansa.vertical.secureboost.guest import run_guest
+from hansa.vertical.secureboost.he_backend import SPLIT_SCHEME
 from hansa.vertical.secureboost.host import run_host
 from hansa.vertical.secureboost.messages import (
     BinSums,
@@ -60,6 +64,8 @@ from hansa.vertical.secureboost.messages import (
     HostSplits,
     Leaves,
     Sides,
+    SplitBinSums,
+    SplitDerivatives,
     Trained,
     TreeDone,
 )
@@ -127,7 +133,8 @@ class SecureBoost(Protocol):
             also secure only against semi-honest hosts; it takes a fraction of the time, but its traffic and memory grow
             with a host's features. None picks it for hosts with at most 16 features and 640 non-empty bins in total,
             as long as the masks for all hosts fit in 2 GiB, and Okamoto-Uchiyama for the others.
-            ``"textbook-paillier"`` uses full-length randomizers, and is much slower than ``"paillier"``.
+            ``"textbook-paillier"`` has full-length randomizers. It is the slowest, but the only one that new nodes
+            allow, and the hub selects it for them. A rehearsal estimates the duration of each.
         security_level: the security level of the guest's key.
         deadline: the timeout for each message, in seconds.
     """
@@ -184,6 +191,10 @@ class SecureBoost(Protocol):
         small = len(bins.filled) <= _OT_MAX_FEATURES and bins.trees.leaves <= _OT_MAX_BINS
         return small and hosts * mask_memory_bytes(rows, bins) <= _OT_MAX_BYTES
 
+    def estimate_seconds(self, workload: Workload) -> float:
+        """Return the expected CPU time of the training on this machine, summed over all parties."""
+        return duration.estimate_seconds(self, workload)
+
     @property
     def encryption(self) -> Scheme:
         """The encryption scheme for the hosts that use the HE backend."""
@@ -234,6 +245,9 @@ class SecureBoost(Protocol):
         if self.scheme in (None, "oblivious_transfer"):
             to_guest += TO_GUEST
             to_host += TO_HOST
+        if self.scheme == SPLIT_SCHEME:
+            to_guest.append(SplitBinSums)
+            to_host.append(SplitDerivatives)
         from_hosts = sent_by("host", kinds=to_guest) | checkpoint.GUEST
         from_guest = sent_by("guest", kinds=to_host) | checkpoint.HOST
 
