@@ -121,4 +121,4 @@ def _read_states(folder: Path, roles: Iterable[Role]) -> Mapping[str, Message]:
     """Return the parties' saved states; none if the folder has none, or no role could build a model from them."""
     if not (folder / party_states.FILE).is_file() or all(role.personal is None for role in roles):
         return {}
-    return party_states.read(folder, [role.saves for role in roles if role.saves is not None]).states
+    return party_states.read(folder, [kind for role in roles for kind in role.state_kinds]).states

@@ -32,6 +32,10 @@ ASIDE: Final = "aside"
 ONCE_REQUIRED: Final = "once required"
 """The key in the metadata of a field that has gained a default. It is always written, so that plans keep their digests."""
 
+FILE_DEFAULT: Final = "file default"
+"""The key in the metadata of a field whose default has changed. Its value is the former one, which a file that omits the
+setting still means, so that stored plans keep their digests and their meaning."""
+
 SHARED: Final = "shared"
 """The key in a field's metadata that marks a setting of a base class, which is listed after the component's own."""
 
@@ -232,6 +236,8 @@ def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
         if is_required and name not in values:
             note(place, f"{_describe_target(kind, place)} needs the setting '{renames.standard(name)}'")
             valid = False
+        if FILE_DEFAULT in field.metadata:
+            values.setdefault(name, field.metadata[FILE_DEFAULT])
 
     if not valid:
         return MISSING
@@ -399,6 +405,8 @@ def _read_tuple(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
 
 def _is_default(field: dataclasses.Field[Any], value: Any, renames: spellings.Renames) -> bool:
     """Return whether ``value``, in its former spelling, is the field's default. A plain default must match in type too."""
+    if FILE_DEFAULT in field.metadata:
+        return bool(field.metadata[FILE_DEFAULT] == value)
     if field.default is not dataclasses.MISSING:
         default = renames.former_value(field.name, field.default)
         return bool(type(default) is type(value) and default == value)

@@ -21,13 +21,13 @@ from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party
+from hansa.core.patterns.nested_party import NestedParty
 from hansa.core.protocol import Role, Withdraw, sent_by
 from hansa.core.update import Update
 from hansa.driver.limits import DEFAULT_CLIP_NORM, Limits
 from hansa.driver.local_settings import LocalSettings, decode_settings
 from hansa.driver.messages import ClientState, EvaluateCall, HeldMetrics, MetricNames, PartyMetrics, SumMetrics
 from hansa.driver.metric_sums import bind_to_call, contribute_metrics
-from hansa.driver.nested_party import NestedParty
 from hansa.errors import ConfigError, MessageRefused
 from hansa.horizontal.engine import client as engine
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, fedavg_step

@@ -1,6 +1,6 @@
-"""Per-round contribution valuation: the plan's ``attribution`` setting and its cooperative game.
+"""The plan's ``attribution`` setting, and the per-round diagnostics. :mod:`hansa.incentives.retraining` has the valuation.
 
-*Threat model*: the aggregator is trusted. It computes the credits from updates that it sees anyway, so clients reveal
+*Threat model* of the diagnostics: the aggregator is trusted. It computes the credits from updates that it sees anyway, so clients reveal
 nothing more to it. The run's owner receives the credits. A client that sends noise or copies another's update is scored
 by the effect on the model, not by intent.
 """
@@ -8,7 +8,7 @@ by the effect on the model, not by intent.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Any, Final, Literal, final
 
@@ -16,12 +16,15 @@ import numpy as np
 
 from hansa.aggregation.robust import Vectors
 from hansa.config import validation
+from hansa.config.schema import FILE_DEFAULT
 from hansa.config.settings import coerce_fields
 from hansa.core.params import Params
 from hansa.core.pipeline import Adaptive, Projection, adds_aggregate_noise, stages
 from hansa.core.protocol import Aggregation
+from hansa.core.protocol.coalitions import Coalitions
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
+from hansa.core.terms import PartyCount, PartyShare
 from hansa.core.update import Credit, Seen
 from hansa.errors import ConfigError, NonFinite, nearest
 from hansa.incentives.comfedsv import MAX_COMFEDSV_PARTIES, Valuation, update_valuation
@@ -32,7 +35,22 @@ from hansa.incentives.gradient_shapley import cosines, inner_products, linear_sh
 from hansa.incentives.gtg import gtg_shapley
 from hansa.learners.metrics import Metric, direction
 
-Method = Literal["shapley", "comfedsv", "gtg_shapley", "tmc_shapley", "leave_one_out", "inner_product", "cosine"]
+Method = Literal[
+    "auto",
+    "retraining",
+    "shapley",
+    "comfedsv",
+    "gtg_shapley",
+    "tmc_shapley",
+    "leave_one_out",
+    "inner_product",
+    "cosine",
+]
+MAX_RETRAINED_PARTIES: Final = 50
+"""The largest number of parties that are valued by retraining, which then takes 3,627 trainings for each seed."""
+MAX_AUTO_PARTIES: Final = 10
+"""The largest number of parties for which the method ``"auto"`` retrains."""
+_DEFAULT_SEEDS: Final = 3
 _GRAM_METHODS: Final = ("inner_product", "cosine")
 """The methods that need only the Gram matrix of the updates, and evaluate no model."""
 _MAX_PLAYERS_FOR_EXACT: Final = 7
@@ -59,8 +77,16 @@ class Evaluator:
 @final
 @dataclass(frozen=True)
 class Attribution:
-    """Contribution valuation: each party's credit for the model's progress, round by round.
+    """Contribution valuation: each party's credit for the model, by which :func:`payouts` divides a budget.
 
+    ``"retraining"`` gives each party its Shapley value in the game where a coalition is worth the score of the model that
+    it trains with this plan. The run first trains every coalition of up to 6 parties, or about ``1.5 n ** 2``
+    sampled ones of more, once for each seed. It reports the values in round 0, and then trains its own model. The players are the
+    clients of a horizontal run, or the hosts of a vertical one. With ``min_coalition`` above 1 the result is the truncated
+    Shapley value, in which smaller coalitions are worth nothing. A privacy budget covers all trainings together.
+
+    The other methods score each round's updates, and train nothing again. They are diagnostics, which find a party that
+    harms the model. They are no basis for payouts, because every round starts from a model that already holds all data.
     The players of a round's game are the parties whose updates the server sees. A coalition's model results from the
     plain mean of its updates, weighted as in the plan's mean, or equally if the plan uses a robust aggregator. Its
     utility is a metric on the server's test set or, without a test set, the inner product of the coalition's mean and
@@ -94,21 +120,70 @@ class Attribution:
     'shapley'
 
     Args:
-        method: see the table.
-        metric: one of the learner's metrics; empty for the loss.
+        method: ``"retraining"``, or a diagnostic from the table. ``"auto"`` retrains for up to 10 parties if the plan
+            allows it, and is otherwise ``"gtg_shapley"``. In a plan file, the default is ``"retraining"`` under
+            ``defaults = "0.5"``, and otherwise ``"gtg_shapley"``.
+        metric: one of the learner's metrics. By default a diagnostic uses the loss, and retraining the first of
+            ``roc_auc``, ``accuracy``, ``r2``, ``c_index`` and the loss that the run reports.
+        seeds: for retraining, how often each coalition is trained. The standard error needs at least 2.
+        min_coalition: for retraining, the smallest number of parties that train together, which must meet each node's
+            ``min_parties``. By default it is the smallest that the aggregation accepts: 1 for a plain mean, and 3 for a
+            secure sum of four parties or more.
+        parties: for retraining, the largest number of parties for which the plan accounts. A horizontal plan sets it
+            to that of its run.
 
     Raises:
         ConfigError: the method is unknown, or a metric is set for a method that evaluates no model.
     """
 
-    method: Method = "gtg_shapley"
+    method: Method = field(default="auto", metadata={FILE_DEFAULT: "gtg_shapley"})
     metric: str = ""
+    seeds: int = field(default=_DEFAULT_SEEDS, kw_only=True)
+    min_coalition: int | None = field(default=None, kw_only=True)
+    parties: PartyCount = field(default=0, kw_only=True)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.choice("Attribution.method", self.method, Method.__args__)  # type: ignore[attr-defined]
         if self.metric and self.method in _GRAM_METHODS:
             raise ConfigError(f"Attribution: {self.method!r} evaluates no model, so remove the metric")
+
+        validation.count("Attribution.seeds", self.seeds)
+        validation.count("Attribution.parties", self.parties, least=0)
+        if self.min_coalition is not None:
+            validation.count("Attribution.min_coalition", self.min_coalition)
+        if self.method == "auto" and self.has_retraining_settings:
+            object.__setattr__(self, "method", "retraining")
+        if self.retrains and self.parties > MAX_RETRAINED_PARTIES:
+            raise ConfigError(
+                f"Attribution: retraining values at most {MAX_RETRAINED_PARTIES} parties, not {self.parties}; for a"
+                ' diagnostic of each round, set method = "gtg_shapley"'
+            )
+
+    @property
+    def retrains(self) -> bool:
+        """Whether the parties are valued by retraining. A plan resolves ``"auto"`` once it knows their number."""
+        return self.method == "retraining"
+
+    @property
+    def has_retraining_settings(self) -> bool:
+        """Whether a setting is given that only retraining uses."""
+        return self.seeds != _DEFAULT_SEEDS or self.min_coalition is not None
+
+    @property
+    def coalitions(self) -> Coalitions:
+        """The coalitions that retraining trains."""
+        return Coalitions(self.min_coalition or 1, self.seeds)
+
+    def count_trainings(self) -> int:
+        """Return the largest number of trainings in which one client takes part, including the final one."""
+        return 1 + self.coalitions.count_memberships(self.parties) if self.retrains else 1
+
+    def for_all_parties(self) -> Attribution:
+        """Return the setting for a horizontal protocol, whose plan needs the number of parties to account for retraining."""
+        if self.method in ("auto", "retraining") and not self.parties:
+            return replace(self, parties=PartyShare())
+        return self
 
     @property
     def invites_all(self) -> bool:
@@ -135,10 +210,12 @@ class Attribution:
         Raises:
             ConfigError: the aggregation is incompatible with the method.
         """
+        if self.has_retraining_settings:
+            raise ConfigError('attribution: seeds and min_coalition apply only to method = "retraining"; set that')
         if aggregation.is_secure and aggregation.group_size is None:
             raise ConfigError(
-                "attribution needs individual updates, but this aggregation hides them; end with 'mean' or a robust rule, or use 'secure_groups'"
-                " for the credit of groups"
+                f"attribution: {self.method!r} needs individual updates, but this aggregation hides them; set method ="
+                " \"retraining\", end with 'mean' or a robust rule, or use 'secure_groups' for the credit of groups"
             )
         if self.method == "shapley" and cohort > MOST_PLAYERS and aggregation.group_size is None:
             raise ConfigError(

@@ -130,6 +130,8 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             Default("protocol", (), {"evaluation.compare.early_stopping": True}),
             Default("learner", ("boosted_trees", "xgboost", "lightgbm"), {"metrics": [AUTO]}, when=_is_evaluated),
             Default("learner", ("softmax", "linear", "mlp"), {"metrics": [AUTO]}, when=_evaluates_tables),
+            # Contribution valuation. The scores of single rounds do not follow the worth of the data.
+            Default("protocol", (), {"attribution.method": "retraining"}),
             # Boosted trees. Each level separates only one category of a column, so the trees are deep, and sampling the
             # features offsets their variance. Private trees split at random, and need larger leaves and steps.
             Default("learner", ("boosted_trees",), {"max_depth": 8, "colsample_bynode": 0.5}, is_private=False),

@@ -286,6 +286,8 @@ class Plan:
         if (len(terms.named) if terms.named else terms.cohort) == 2:
             self._set(aggregation=allow_two_parties(self.aggregation))
 
+        self._set(protocol=self.protocol.adapt_to(self.learner, self.aggregation))
+
         if self.published_constructions_only:  # before the budget, which depends on the accounting
             self._select_published()
 

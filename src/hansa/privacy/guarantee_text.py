@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 from hansa.core.learner import uses_dp_sgd
+from hansa.core.plurals import format_count
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.events import Event, Mechanism
@@ -17,6 +18,7 @@ from hansa.privacy.accountant import account
 from hansa.privacy.claims import estimate_exposure, has_central_noise, list_example_events
 from hansa.privacy.noise_to_signal import describe_excess_noise
 
+_TRAINS_COALITIONS: Final = "To value the parties, this plan also trains on coalitions"
 _NO_NOISE: Final = f"No noise is added, so {phrases.NO_DP} holds"
 _SEES_UPDATES: Final = f"the aggregating party {phrases.SEES_UPDATES}"
 _SEES_NOISY_UPDATES: Final = f"{_SEES_UPDATES}, {phrases.SENDER_ADDS_NOISE}"
@@ -127,6 +129,46 @@ def _describe_protocol_without_learner(plan: Plan) -> str:
     return f"{view}. {_NO_NOISE}"
 
 
+def describe_coalitions(plan: Plan) -> str:
+    """Describe the trainings by which a plan values its parties, and what they reveal; empty if it has none."""
+    coalitions = plan.protocol.coalitions
+    if coalitions is None:
+        return ""
+
+    terms = plan.protocol.terms()
+    published = "Each coalition's score and each party's value go into the run's record and the hub's log."
+    if terms.common is not None:
+        labels = (
+            " All trainings use the same randomized labels, so epsilon stays the same."
+            if plan.protocol.dp_claims
+            else ""
+        )
+        return (
+            f"{_TRAINS_COALITIONS} of the hosts, {format_count(coalitions.seeds, 'time')} each, and always on the"
+            " same rows. Every training discloses what a run of its own would, and a host that is a coalition by itself"
+            f" is not hidden among the others.{labels} {published}"
+        )
+
+    n_trainings = (terms.rounds or 1) // (terms.last or 1)
+    sentences = [
+        f"{_TRAINS_COALITIONS} of {coalitions.min_size} or more, with up to {n_trainings} trainings per party."
+    ]
+    if plan.aggregation.is_secure:
+        extent = "up to the noise" if plan.dp_unit else "exactly"
+        sentences.append(
+            f"Secure aggregation hides each sum's terms, but {phrases.COALITIONS_DIFFER}: the server can work out a party's"
+            f" first update, or its column statistics and first histograms, {extent}."
+        )
+        if coalitions.min_size == 2:
+            sentences.append("In a coalition of two, each member can also work out the other's contribution.")
+    if plan.dp_unit:
+        sentences.append("The stated epsilon covers all these trainings together, so each gets only a part of it.")
+    sentences.append(
+        "Unless the server has test rows, every party receives each coalition's model, in order to score it."
+    )
+    return " ".join([*sentences, published])
+
+
 def _describe_aggregator_view(plan: Plan, stages: Sequence[Any]) -> str:
     """Describe what the aggregating party sees of single updates."""
     if plan.protocol.exposes:  # the protocol reveals something about single parties, whatever the aggregation
@@ -139,6 +181,8 @@ def _describe_aggregator_view(plan: Plan, stages: Sequence[Any]) -> str:
     if stages and plan.aggregation.group_size is not None:
         group_size = plan.aggregation.group_size
         view += f", but the aggregating party sees the mean of each group of at least {group_size} parties"
+    if plan.protocol.coalitions is not None and plan.aggregation.is_secure:
+        view += f", but {phrases.COALITIONS_DIFFER}"
     if plan.protocol.scaling_request.reads_rows:
         whose = "the pooled" if plan.aggregation.is_secure else "each party's"
         view += f"; it also learns {whose} count, mean and variance of a table's numeric columns"

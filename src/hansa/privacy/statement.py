@@ -44,7 +44,7 @@ from hansa.privacy.budget import accounting_terms
 from hansa.privacy.claims import list_claims, needs_client_metrics
 from hansa.privacy.data_versions import is_data_version
 from hansa.privacy.extra_tensors import describe_extras, describe_message, find_payload
-from hansa.privacy.guarantee_text import describe_guarantee, describe_visibility, qualify_claims
+from hansa.privacy.guarantee_text import describe_coalitions, describe_guarantee, describe_visibility, qualify_claims
 from hansa.privacy.lineage import (
     Ancestor,
     ModelGuarantee,
@@ -457,6 +457,8 @@ def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[s
     warnings = []
     if plan.bundles_learner:
         warnings.append(_BUNDLED_CODE.format(plan.code))
+    if plan.protocol.coalitions is not None:
+        warnings.append(describe_coalitions(plan))
     for component in (plan.protocol, *_list_query_components(plan), *pipeline):
         warnings.extend(getattr(component, "privacy_warnings", ()))
     warnings.extend(list_accuracy_warnings(plan.aggregation))

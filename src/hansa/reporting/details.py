@@ -13,7 +13,7 @@ from typing import Any, Final, final
 from markupsafe import Markup
 
 from hansa.artifacts import emulation_labels, metric_series
-from hansa.artifacts.credit import total_credits
+from hansa.artifacts.credit import describe_credits, total_credits
 from hansa.artifacts.manifest import flatten
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
@@ -172,10 +172,7 @@ def _render_credits(run: SavedRun) -> Markup:
         [total.party, f"{total.rounds:,}", number(total.value), number(total.error) if total.error else "none"]
         for total in totals[:MAX_ROWS]
     ]
-    caption = (
-        "A party's credit is summed over its rounds, using the plan's attribution method. The standard error covers "
-        "only the sampling of party permutations; compare runs with other seeds for the remaining variance."
-    )
+    caption = describe_credits(run.records)
     html = table(["party", "rounds", "credit", "standard error"], rows)
     return paragraph(caption, "faint") + html + _truncation_note(len(totals), len(rows), "metrics.jsonl")
 

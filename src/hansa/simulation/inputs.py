@@ -230,4 +230,4 @@ def _read_saved_states(folder: Path) -> SavedStates:
     """Read the parties' final states from a run folder, whose own plan says which classes they have."""
     earlier_plan = Plan.load(folder / "plan.toml")
     roles = earlier_plan.protocol.roles(earlier_plan.learner, earlier_plan.aggregation).values()
-    return party_states.read(folder, [role.saves for role in roles if role.saves is not None])
+    return party_states.read(folder, [kind for role in roles for kind in role.state_kinds])

@@ -132,7 +132,10 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
             bundle=bundle,
         )
         yield Sites(
-            root=root, checkpoint_every=max(1, settings.checkpoint_every), rounds=plan.protocol.terms().rounds, run=run
+            root=root,
+            checkpoint_every=max(1, settings.checkpoint_every),
+            rounds=plan.protocol.final_training.terms().rounds,
+            run=run,
         )
 
 

@@ -102,6 +102,9 @@ class Intercepted(Protocol):
             defaults["protocol"] = replace(self, protocol=defaults["protocol"])
         return defaults
 
+    def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Intercepted:
+        return replace(self, protocol=self.protocol.adapt_to(learner, aggregation))
+
     def within(self, allowance: Allowance | None) -> Intercepted:
         """Return a copy that enforces this privacy budget."""
         return replace(self, protocol=self.protocol.within(allowance))

@@ -407,7 +407,7 @@ class _FolderSnapshots:
 
     def round(self, record: RoundRecord) -> None:
         if (self.folder / "whole" / "checkpoint.bin").exists():
-            copy = self.folder / str(record.round)
+            copy = self.folder / f"{record.round} (snapshot {len(self.copies) + 1})"  # a round may have several reports
             self.copies.append(copy)
             shutil.copytree(self.folder / "whole", copy)
 

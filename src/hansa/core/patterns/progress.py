@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import MAX_FRAME, Frame, decode
 from hansa.core.protocol import VERDICT_CODES, Progress
+from hansa.core.protocol.coalitions import Training
 
 
 class PooledProgress(Progress, frozen=True):
@@ -105,6 +106,26 @@ def unpack_sums(entries: dict[str, float]) -> tuple[dict[str, float], dict[str, 
             parts.append(entries[f"{stem}:{len(parts)}"])
 
     return metrics, sums
+
+
+def describe_coalition(training: Training, score: float, remaining: int) -> Progress:
+    """Return the report of a coalition's score, after which ``remaining`` coalitions are still to be trained."""
+    metrics = {"coalition_score": score, "coalition_seed": float(training.seed), "coalitions_left": float(remaining)}
+    return Progress(0, metrics, invited=dict.fromkeys(training.members, ""))
+
+
+def read_coalition(metrics: Mapping[str, float], invited: Mapping[str, str]) -> tuple[Training, float] | None:
+    """Return the training and the score in these fields of a report; None if it is not that of a coalition.
+
+    >>> report = describe_coalition(Training(1, ("north",)), 0.9, remaining=0)
+    >>> read_coalition(report.metrics, report.invited)
+    (Training(seed=1, members=('north',)), 0.9)
+    """
+    score = metrics.get("coalition_score", math.nan)
+    seed = metrics.get("coalition_seed", math.nan)
+    if not (math.isfinite(score) and math.isfinite(seed)):
+        return None
+    return Training(int(seed), tuple(sorted(invited))), score
 
 
 def decode_progress(frame: Frame, max_bytes: int = MAX_FRAME) -> Progress:

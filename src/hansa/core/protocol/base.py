@@ -18,6 +18,7 @@ from hansa.core.params import Layout
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.protocol.aggregation import Aggregation
+from hansa.core.protocol.coalitions import Coalitions
 from hansa.core.protocol.role import Role
 from hansa.core.protocol.round_context import (
     LocalStep,
@@ -52,6 +53,24 @@ class Protocol(ABC):
     def builds_model(self) -> bool:
         """Whether the driver builds the initial model, so that the learner and the plan's inputs need not."""
         return False
+
+    @property
+    def coalitions(self) -> Coalitions | None:
+        """The coalitions of parties on which the run trains before its final model; None if it trains only that."""
+        return None
+
+    @property
+    def final_training(self) -> Protocol:
+        """The protocol without the trainings on :attr:`coalitions`, whose rounds its own terms may include."""
+        return self
+
+    def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Protocol:
+        """Return the protocol with the settings that it leaves to the plan's other parts. This is idempotent.
+
+        Raises:
+            ConfigError: no value of such a setting suits them.
+        """
+        return self
 
     def list_analyses(self, aggregation: Aggregation[Any, Any]) -> Sequence[tuple[Protocol, Aggregation[Any, Any]]]:
         """Return the analytics protocols that a driver may run beside training, each once, with their aggregations."""

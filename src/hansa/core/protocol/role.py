@@ -48,6 +48,7 @@ class Role:
         payload: what the role's parties contribute to a round, if it includes extra tensors.
         anonymous: whether the role's parties are devices. Only a simulation runs its program. In a deployment the role has
             no parties, and the roles that receive its messages get :attr:`hansa.core.party.Party.device_intake` instead.
+        also_saves: further classes of saved state, for a program that runs other steps before its own.
     """
 
     program: Callable[[Party], Coroutine[Any, Any, Any]]
@@ -68,6 +69,12 @@ class Role:
     tuned: Callable[[Any, Examples, Key], Params] | None = None
     payload: Payload | None = field(default=None, kw_only=True)
     anonymous: bool = field(default=False, kw_only=True)
+    also_saves: tuple[type[Message], ...] = field(default=(), kw_only=True)
+
+    @property
+    def state_kinds(self) -> tuple[type[Message], ...]:
+        """Every class that the program's saved state may have."""
+        return self.also_saves if self.saves is None else (self.saves, *self.also_saves)
 
 
 def list_result_messages(roles: Iterable[Role]) -> list[type[Message]]:

@@ -16,6 +16,7 @@ from typing import Final, final
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from hansa.core.protocol.coalitions import Training
 from hansa.crypto.transparency.update_log import UpdateLog
 from hansa.deployment.audit_log.reader import Record, entries
 from hansa.deployment.process.http_client import ResponseTooLarge, check_url, join_url, request
@@ -136,6 +137,31 @@ def find_commitments(lines: Sequence[bytes], run: str, node_log: Path, key: Ed25
                 )
 
 
+def find_valuation(lines: Sequence[bytes], run: str) -> tuple[dict[Training, float], dict[str, float | None]]:
+    """Return the coalitions' scores and the parties' values in the hub's records of a run. A later record replaces an earlier one.
+
+    Raises:
+        AuditError: an entry is not an audit log record.
+    """
+    scores = {}
+    values = {}
+    for _, record in _read_rounds(lines):
+        if record.run == run and record.coalition is not None:
+            scores[Training(record.coalition.seed, record.coalition.members)] = record.coalition.score
+            values |= {party: entry.value for party, entry in record.values.items()}
+    return scores, values
+
+
+class _CoalitionFields(msgspec.Struct):
+    seed: int
+    members: tuple[str, ...]
+    score: float
+
+
+class _ValueFields(msgspec.Struct):
+    value: float | None
+
+
 class _PartyFields(msgspec.Struct):
     sent: str  # the SHA-256 of the party's commitment
 
@@ -144,6 +170,8 @@ class _RoundFields(msgspec.Struct):
     run: str
     round: int
     parties: dict[str, _PartyFields]
+    coalition: _CoalitionFields | None = None
+    values: dict[str, _ValueFields] = {}
 
 
 def _read_rounds(lines: Sequence[bytes]) -> Iterator[tuple[int, _RoundFields]]:

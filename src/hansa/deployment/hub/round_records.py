@@ -11,11 +11,12 @@ from __future__ import annotations
 import math
 import secrets
 from collections.abc import Callable, Sequence
-from typing import Final, final
+from typing import Any, Final, final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from hansa.core.message import decode
+from hansa.core.patterns.progress import read_coalition
 from hansa.core.protocol import Progress
 from hansa.crypto.transparency.update_log import Commitment, hash_checkpoint
 from hansa.deployment.audit_log.result_digests import record_result
@@ -92,6 +93,7 @@ class RoundRecords:
         """
         heads = self._table.take(record.run)
         plan = record.described.summary
+        valuation = _describe_valuation(progress)
         parts = max(1, math.ceil(len(parties) / MAX_PARTIES_PER_RECORD))
         for part in range(parts):
             names = parties[part * MAX_PARTIES_PER_RECORD : (part + 1) * MAX_PARTIES_PER_RECORD]
@@ -108,7 +110,29 @@ class RoundRecords:
                 model=progress.model or None,
                 epsilon=_finite_or_none(progress.metrics.get("epsilon")),
                 parties=entries,
+                **valuation,
             )
+
+
+def _describe_valuation(progress: Progress) -> dict[str, Any]:
+    """Return the fields of a coalition's record: its score and, after the last one, the values and shares of a payout."""
+    coalition = read_coalition(progress.metrics, progress.invited)
+    if coalition is None:
+        return {}
+
+    training, score = coalition
+    fields: dict[str, Any] = {"coalition": {"seed": training.seed, "members": list(training.members), "score": score}}
+    total = sum(max(credit.value, 0.0) for credit in progress.credits.values())
+    if progress.credits:
+        fields["values"] = {
+            party: {
+                "value": _finite_or_none(credit.value),
+                "error": _finite_or_none(credit.error),
+                "share": _finite_or_none(max(credit.value, 0.0) / total if total else 0.0),
+            }
+            for party, credit in progress.credits.items()
+        }
+    return fields
 
 
 def _party_entry(party: str, head: str | None, progress: Progress, secret: bool) -> dict[str, object]:

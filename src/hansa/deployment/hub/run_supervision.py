@@ -28,7 +28,7 @@ import msgspec
 from hansa.artifacts.round_timing import RoundClock
 from hansa.core.codes import decode_code
 from hansa.core.message import encode
-from hansa.core.patterns.progress import MAX_SUMS, decode_progress, unpack_sums
+from hansa.core.patterns.progress import MAX_SUMS, decode_progress, read_coalition, unpack_sums
 from hansa.core.protocol import OWNER, Progress, Release, Withdraw
 from hansa.deployment.hub import data_lineage
 from hansa.deployment.hub.lifecycle import causes
@@ -636,7 +636,7 @@ class Running:
         record = self._run_events.get(run)
         is_new_round = record.round is None or progress.round > record.round  # several peers may report the same one
         self._run_events.record_round(run, party, progress, frame, timing)
-        if is_new_round:
+        if is_new_round or read_coalition(progress.metrics, progress.invited):  # coalitions all belong to round 0
             parties = [name for name, seat in state.seats.items() if seat.host != HUB]
             self._rounds.write(record, parties, progress, party)
         self._table.set(run, round=progress.round)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hansa.aggregation.statistics.exact_sum import make_summation
 from hansa.analytics.disclosure.near_sums import add_to_path
 from hansa.analytics.query import Answer
+from hansa.core.patterns.nested_party import NestedParty
 from hansa.driver.coordinator import Coordinator
 from hansa.driver.messages import pack_memory
-from hansa.driver.nested_party import NestedParty
 from hansa.errors import ConfigError, nearest
 
 

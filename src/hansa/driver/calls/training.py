@@ -12,6 +12,7 @@ from hansa.config import validation
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.message import Message
 from hansa.core.params import Params
+from hansa.core.patterns.nested_party import NestedParty
 from hansa.core.protocol import MAX_LISTED_PARTIES, Collected, CollectRequest, RoundContext
 from hansa.core.terms import share_of
 from hansa.core.update import Seen
@@ -20,7 +21,6 @@ from hansa.driver.client import SETTINGS, make_algorithm
 from hansa.driver.coordinator import Coordinator
 from hansa.driver.messages import pack_memory, wrap_bytes
 from hansa.driver.metric_sums import bind_to_call, collect_metrics
-from hansa.driver.nested_party import NestedParty
 from hansa.driver.replies import describe_failures, list_failures
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal.engine.algorithm import unwrap_mean

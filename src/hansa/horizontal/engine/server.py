@@ -70,8 +70,9 @@ from hansa.horizontal.engine.model_consistency import make_origin
 from hansa.horizontal.engine.output_model import switch_to_iterate, switch_to_output
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
 from hansa.horizontal.engine.sampling import Fixed, Sampling, Uniform, Weighted
+from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
 from hansa.horizontal.engine.waffle import embed_watermark
-from hansa.incentives.attribution import Attribution
+from hansa.incentives.attribution import MAX_AUTO_PARTIES, Attribution
 from hansa.privacy import spent
 from hansa.privacy.noise_to_signal import describe_excess_noise
 
@@ -86,7 +87,7 @@ _WEAKENED_SAMPLING: Mapping[Drawing, Drawing] = {"uniform": "other", "turns": "o
 
 
 @dataclass(frozen=True, kw_only=True)
-class Synchronous(Protocol):
+class Synchronous(ValuesClients):
     """The settings common to all synchronous, round-based algorithms.
 
     Args:
@@ -110,8 +111,8 @@ class Synchronous(Protocol):
             server, as they must if the plan's inputs include a model.
         retrain: after each round the server trains the model until it has memorized the server's own examples, such as
             a :class:`~hansa.export.protection.TriggerSet`.
-        attribution: the contribution valuation method, which credits each round's progress to the clients whose updates
-            the server sees; None disables it. The server then holds all of a round's updates in memory.
+        attribution: the contribution valuation method, which gives each client a credit; None disables it. For a
+            per-round diagnostic, the server holds all of a round's updates in memory.
         allowance: the privacy budget. It is set from the plan's budget and never appears here in a plan file.
     """
 
@@ -150,6 +151,7 @@ class Synchronous(Protocol):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
+        self._share_attribution()
         name = type(self).__name__
         for setting in ("rounds", "cohort"):
             value = getattr(self, setting)
@@ -203,6 +205,10 @@ class Synchronous(Protocol):
         return self.init_seed is None  # with it, clients accept nothing that they cannot rebuild
 
     def terms(self) -> Terms:
+        return add_trainings(self._make_training_terms(), self.attribution)
+
+    def _make_training_terms(self) -> Terms:
+        """Return the terms of one training."""
         skips = self.missed_quorum == "skip"
         allowance = self.allowance
         rounds = self.most_rounds
@@ -235,9 +241,49 @@ class Synchronous(Protocol):
                 "privacy: the DP guarantee does not cover the metrics that clients report on their test rows;"
                 " remove evaluation.parties_every and evaluation.held_out_clients"
             )
-        if self.attribution is not None:
-            raise ConfigError("privacy: the DP guarantee does not cover the clients' credits; remove the attribution")
+        if self.attribution is not None and not self.attribution.retrains:
+            raise ConfigError(
+                "privacy: the DP guarantee does not cover the clients' credits of each round; remove the attribution, or"
+                ' set its method to "retraining"'
+            )
+        if self.attribution is not None and allowance.rounds < self.rounds * self.attribution.count_trainings():
+            raise ConfigError(
+                "privacy: the budget does not cover the trainings of all coalitions at this noise level; remove the noise"
+                " stage to have it calibrated, or lower rounds or attribution.seeds"
+            )
         return replace(self, allowance=allowance, evaluation=replace(self.evaluation, parties=0))
+
+    def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Protocol:
+        attribution = self.attribution
+        if attribution is None or attribution.method not in ("auto", "retraining"):
+            return self
+
+        try:
+            self._check_retraining(attribution, learner)
+            return replace(self, attribution=choose_coalitions(self, aggregation))
+        except ConfigError:
+            hides_updates = aggregation.is_secure and aggregation.group_size is None
+            if attribution.retrains or hides_updates:
+                raise
+        return replace(self, attribution=Attribution("gtg_shapley", attribution.metric))
+
+    def _check_retraining(self, attribution: Attribution, learner: Learner) -> None:
+        """Reject the settings under which a coalition cannot train one model that all parties can score."""
+        if not attribution.retrains and attribution.parties > MAX_AUTO_PARTIES:
+            raise ConfigError(
+                f'attribution: {attribution.parties} parties take long to value; set method = "retraining"'
+            )
+        if isinstance(self.sampling, Fixed | Weighted):
+            raise ConfigError(
+                f"attribution: retraining chooses the parties itself; remove {type(self.sampling).__name__} sampling"
+            )
+
+        check_components(self, learner)
+        algorithm = add_local_tensors(self.algorithm(learner), learner)
+        if algorithm.may_personalize or not algorithm.sends_model or getattr(learner, "keeps_statistics", False):
+            raise ConfigError(
+                "attribution: retraining scores one global model, but here each party has its own; use FedAvg, and no local tensors"
+            )
 
     def check_inputs(self, names: Collection[str]) -> None:
         """Reject an input model together with ``init_seed``."""
@@ -281,7 +327,7 @@ class Synchronous(Protocol):
                 " remove the noise, or use FedAvg"
             )
 
-        if self.attribution is not None:
+        if self.attribution is not None and self.attribution.method != "auto":  # the plan will resolve and check that
             self._check_attribution(self.attribution, algorithm, aggregation)
 
     def _check_attribution(
@@ -307,6 +353,9 @@ class Synchronous(Protocol):
                 raise ConfigError(f"{type(self).__name__} trains no global model, which {setting} needs; remove it")
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        if self.coalitions is not None:
+            return add_valuation(self, learner, aggregation, Synchronous.roles)
+
         check_components(self, learner)  # a protocol that wraps this one may not pass its requirements on
         algorithm = add_local_tensors(self.algorithm(learner), learner)
         self._check_combination(algorithm, learner, aggregation)
@@ -445,7 +494,8 @@ async def serve(
 
         last = round == protocol.most_rounds
         if allowance is not None:
-            epsilon = await me.compute(spent, allowance, round)
+            earlier_rounds = protocol.rounds * (protocol.n_trainings - 1)
+            epsilon = await me.compute(spent, allowance, earlier_rounds + round)
             metrics |= {"epsilon": epsilon, "epsilon_limit": allowance.epsilon}
             if last and round < protocol.rounds:
                 round_notes["privacy"] = f"the budget ends the run after {round} of {protocol.rounds} rounds"

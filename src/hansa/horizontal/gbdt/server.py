@@ -51,6 +51,7 @@ from hansa.horizontal.engine.evaluation import (
     make_best_model_getter,
     report,
 )
+from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
 from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, gather_trees
 from hansa.horizontal.gbdt.client import RowScores, run_histogram_client, run_tree_client
@@ -67,6 +68,7 @@ from hansa.horizontal.gbdt.random_trees import RandomTrees
 from hansa.horizontal.gbdt.setup import TIME_BINS, BinSearch
 from hansa.horizontal.gbdt.summation import CHANCES_KEY, GroveState, Summation
 from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RangeTask, RiskTask
+from hansa.incentives.attribution import Attribution
 from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.covers import estimate_cover
 from hansa.learners.boosting.encoding import append_trees, encode_trees, encode_without_covers
@@ -112,7 +114,7 @@ _LOSS_TASKS: Final[Mapping[str, tuple[type[Message], ...]]] = {"cox": (RiskTask,
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
-class FederatedGBDT(Protocol):
+class FederatedGBDT(ValuesClients):
     """Gradient-boosted decision trees (GBDT), grown from gradient histograms aggregated over the clients.
 
     The clients get the kind of model that XGBoost, LightGBM and CatBoost train on the pooled data.
@@ -162,6 +164,7 @@ class FederatedGBDT(Protocol):
         quorum: the minimum fraction of clients that must answer, in (0, 1].
         evaluation: when and on which data the model is evaluated.
         stop: the early stopping rule.
+        attribution: values each client by retraining on coalitions; None disables it.
         public_ranges: the codebook's ranges under a privacy budget. The plan sets this, and it never appears in a plan file.
     """
 
@@ -178,10 +181,12 @@ class FederatedGBDT(Protocol):
     quorum: float = 1.0
     evaluation: Evaluation = field(default_factory=Evaluation)
     stop: EarlyStopping = field(default_factory=EarlyStopping)
+    attribution: Attribution | None = None
     public_ranges: PublicRanges | None = field(default=None, compare=False, repr=False, metadata={ASIDE: True})
 
     def __post_init__(self) -> None:
         coerce_fields(self)
+        self._share_attribution()
         validation.count("FederatedGBDT.rounds", self.rounds)
         validation.positive("FederatedGBDT.deadline", self.deadline)
         validation.in_unit("FederatedGBDT.quorum", self.quorum, zero=False)
@@ -219,9 +224,20 @@ class FederatedGBDT(Protocol):
         """Return the run's DP mechanism, if it has one."""
         if self.record_level_dp is None or not isinstance(learner, GrowsTrees):
             return None
+
+        # Each further training of a valuation needs its setup too.
+        n_trainings = self.n_trainings if self.attribution is None else self.attribution.count_trainings()
+        rounds = self.rounds + (n_trainings - 1) * (self.rounds + 1)
         if self.public_ranges is not None:
-            return RandomTrees(self.record_level_dp, self.public_ranges, learner.form, self.rounds)
-        return HistogramNoise(self.record_level_dp, self.ranges, learner.form, self.rounds)
+            return RandomTrees(self.record_level_dp, self.public_ranges, learner.form, rounds)
+        return HistogramNoise(self.record_level_dp, self.ranges, learner.form, rounds)
+
+    def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Protocol:
+        if self.attribution is None:
+            return self
+        if self.attribution.method not in ("auto", "retraining"):
+            raise ConfigError('attribution: trees have no updates to score in a round; set method = "retraining"')
+        return replace(self, attribution=choose_coalitions(self, aggregation))
 
     def requirements(self) -> Requirements:
         return Requirements(data_options=(*TRAINING_OPTIONS, "test"))
@@ -231,7 +247,7 @@ class FederatedGBDT(Protocol):
 
     def terms(self) -> Terms:
         n_held_out = self.evaluation.n_held_out
-        return Terms(
+        terms = Terms(
             self.rounds,
             self.deadline,
             cohort=None,
@@ -239,6 +255,7 @@ class FederatedGBDT(Protocol):
             min_parties=1 + n_held_out,
             held_out=n_held_out or UNSET,
         )
+        return add_trainings(terms, self.attribution)
 
     @property
     def apart(self) -> bool:
@@ -284,12 +301,16 @@ class FederatedGBDT(Protocol):
             ranges=(),
             evaluation=Evaluation(parties=0, keep_best=False),
             stop=EarlyStopping(),
+            attribution=None,
         )
 
     def check(self, learner: Learner, metrics: Collection[str], tested: Callable[[], bool]) -> None:
         check_stop(self, learner, metrics, tested)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        if self.coalitions is not None:
+            return add_valuation(self, learner, aggregation, FederatedGBDT.roles)
+
         if not isinstance(learner, GrowsTrees):
             raise ConfigError(f"FederatedGBDT grows trees, and {type(learner).__name__} has none; use 'boosted_trees'")
 

@@ -67,7 +67,7 @@ def form_coalitions(plan: Plan, data: FederatedData, attacks: Sequence[Attack]) 
 
 
 def _form_coalition(plan: Plan, data: FederatedData, attack: Attack, index: int) -> Coalition:
-    rounds = plan.protocol.terms().rounds
+    rounds = plan.protocol.final_training.terms().rounds
     if rounds is not None and attack.start_round > rounds:
         raise ConfigError(
             f"{type(attack).__name__}: start_round={attack.start_round} is after the plan's last round, {rounds}"

@@ -194,7 +194,7 @@ class LearnerBaselines:
             return Trained(failure=describe_failure(error))
 
     def _make_trainer(self, learner: Learner, initial: Params) -> SoloTrainer:
-        rounds = self.plan.protocol.terms().rounds or 1
+        rounds = self.plan.protocol.final_training.terms().rounds or 1
         return SoloTrainer(remove_dp_sgd(learner), self.plan.protocol, initial, rounds, self.on_round)
 
     def _derive_key(self, index: int) -> Key:
@@ -364,7 +364,7 @@ class ProtocolBaselines:
 
     def _train_party(self, index: int, is_tested_centrally: bool) -> Trained:
         shard = self.data.shard(index)
-        rounds = self.plan.protocol.terms().rounds or 1
+        rounds = self.plan.protocol.final_training.terms().rounds or 1
         key = Key.root(self.plan.seed).child("baselines").child("alone", index)
 
         split = split_validation(shard.train, key.child("validation"), _get_origin(self.data))

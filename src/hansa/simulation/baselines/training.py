@@ -157,7 +157,7 @@ def _count_affordable_parties(plan: Plan, data: FederatedData, initial: Params) 
     It is as many as are cheap to train, and at least as many as train in a round of the run. The cost is estimated and not
     timed, so that the result does not depend on the machine.
     """
-    terms = plan.protocol.terms()
+    terms = plan.protocol.final_training.terms()
     learner = plan.learner
     at_least = max(_MIN_PARTIES, terms.cohort or len(data))
     if isinstance(plan.protocol, TrainsAlone):

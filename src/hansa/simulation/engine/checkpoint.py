@@ -521,9 +521,7 @@ def _restore_pending(
 
 def _load_state(scheduler: Scheduler, name: str, index: int, messages: _TableReader) -> Message:
     """Decode a party's saved state from the table."""
-    kind = _get_role(scheduler, name).saves
-    assert kind is not None
-    return messages.get(index, [kind])
+    return messages.get(index, _get_role(scheduler, name).state_kinds)
 
 
 def _get_role(scheduler: Scheduler, party: str) -> Role:

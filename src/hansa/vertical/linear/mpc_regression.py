@@ -48,7 +48,7 @@ from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.crypto.he.additive import Level
@@ -61,6 +61,7 @@ from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, s
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.split import check_split
+from hansa.vertical.engine.valuation import ValuesHosts
 from hansa.vertical.linear import conclusion
 from hansa.vertical.linear.conclusion import Outcome, conclude, find_anchor_epoch
 from hansa.vertical.linear.design import (
@@ -151,7 +152,7 @@ _ONLINE_MESSAGES = (
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
-class MPCRegression(Protocol):
+class MPCRegression(ValuesHosts):
     """Vertical linear, logistic or Poisson regression on additive secret shares (SecureML). Gradients stay secret-shared,
     and each party receives only the final weights of its own features.
 
@@ -327,7 +328,7 @@ class MPCRegression(Protocol):
             roles["dealer"] = Role(
                 needed(dealer), sent_by("guest", kinds=tasks), invitations=tasks, separate_from=("guest", "host")
             )
-        return roles
+        return self.add_valuation(roles)
 
 
 async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:

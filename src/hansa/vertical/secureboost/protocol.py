@@ -42,7 +42,7 @@ from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import Aggregation, Role, Withdraw, sent_by
 from hansa.core.terms import Terms
 from hansa.crypto.he.schemes import Scheme
 from hansa.errors import ConfigError
@@ -51,6 +51,7 @@ from hansa.vertical.engine import checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.receive import needed
 from hansa.vertical.engine.split import check_split
+from hansa.vertical.engine.valuation import ValuesHosts
 from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost import duration
@@ -99,7 +100,7 @@ _OT_MAX_BYTES: Final = 1 << 31
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
-class SecureBoost(Protocol):
+class SecureBoost(ValuesHosts):
     """SecureBoost: gradient-boosted trees over all parties' features; each party keeps its features and its splits.
 
     *Guarantees*: without noise, the trees are bit-identical to those that
@@ -251,7 +252,7 @@ class SecureBoost(Protocol):
         from_hosts = sent_by("host", kinds=to_guest) | checkpoint.GUEST
         from_guest = sent_by("guest", kinds=to_host) | checkpoint.HOST
 
-        return {
+        roles = {
             "guest": Role(
                 guest,
                 alignment_messages.GUEST | from_hosts,
@@ -271,3 +272,4 @@ class SecureBoost(Protocol):
                 result=OwnSplits,
             ),
         }
+        return self.add_valuation(roles)

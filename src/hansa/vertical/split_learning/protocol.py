@@ -38,7 +38,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, sent_by
+from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role, sent_by
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
@@ -59,6 +59,7 @@ from hansa.vertical.engine.receive import expect_from_each, needed
 from hansa.vertical.engine.row_weights import compute_moments, normalize_weights
 from hansa.vertical.engine.split import check_split
 from hansa.vertical.engine.training_schema import TrainedOn
+from hansa.vertical.engine.valuation import ValuesHosts
 from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
@@ -155,7 +156,7 @@ class NetworkPart(Resumable, frozen=True):
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
-class SplitLearning(Protocol):
+class SplitLearning(ValuesHosts):
     """Split learning (SplitNN): each party runs a bottom model on its own features, and the guest runs the top model on
     their embeddings.
 
@@ -306,7 +307,7 @@ class SplitLearning(Protocol):
             guest_receives |= sent_by("host", kinds=(Representation,))
         host_receives |= sent_by("guest", kinds=(Slopes,))
 
-        return {
+        roles = {
             "guest": Role(
                 program,
                 guest_receives,
@@ -326,6 +327,7 @@ class SplitLearning(Protocol):
                 result=NetworkPart,
             ),
         }
+        return self.add_valuation(roles)
 
 
 async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:

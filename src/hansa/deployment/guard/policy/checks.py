@@ -33,6 +33,7 @@ from hansa.plan import Plan
 from hansa.privacy.claims import list_claims
 
 _ASK_TO_ADD: Final = "ask the owner to add it"
+_SECURE_STAGES: Final = frozenset(("secure_sum", "secure_groups", "two_server_sum", "encrypted_sum", "verifiable_sum"))
 
 
 @final
@@ -164,6 +165,7 @@ def _check_terms(policy: Policy, plan: PlanSummary, request: RunRequest, claims:
     violations = [
         *_check_stages(policy, plan),
         *_check_group_sizes(policy, plan, request),
+        *_check_coalitions(policy, plan, request),
         *(() if needs_noise else _check_row_counts(policy, plan, claims)),
         *_check_disclosure_rules(policy, plan),
         *_check_workload(policy, plan, request.data),
@@ -343,6 +345,31 @@ def _check_group_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -
         else:
             remedy = "raise the cohort and the quorum, or ask the owner to lower it"
         yield "min_parties", f"= {minimum} does not allow an aggregate of {min_aggregate}; {remedy}"
+
+
+def _check_coalitions(policy: Policy, plan: PlanSummary, request: RunRequest) -> Violations:
+    """Check the trainings on coalitions, by which a plan values its parties."""
+    coalitions = plan.safeguards.coalitions if plan.safeguards else None
+    if coalitions is None:
+        return
+
+    is_vertical = plan.terms.common is not None
+    if is_vertical:  # its terms cannot count the trainings, because its plan does not know the hosts
+        rounds = (plan.terms.rounds or 1) * (1 + len(coalitions.list_trainings(request.parties[1:])))
+        if policy.max_rounds and rounds > policy.max_rounds:
+            remedy = "plan fewer, or lower attribution.seeds"
+            yield "max_rounds", f"= {policy.max_rounds} does not allow {rounds} rounds over all coalitions; {remedy}"
+        return
+
+    if coalitions.min_size < policy.min_parties:
+        remedy = f"set attribution.min_coalition = {policy.min_parties}, or ask the owner to lower it"
+        yield "min_parties", f"= {policy.min_parties} does not allow a coalition of {coalitions.min_size}; {remedy}"
+
+    # Differences between the coalitions' sums undo what a required secure aggregation is for, so a person must agree.
+    required = _standard_names("stages", [requirement.stage for requirement in policy.require_stages])
+    if _SECURE_STAGES.intersection(required) and policy.approval == "automatic" and plan.expense is None:
+        remedy = "add a [privacy] table, or ask the owner to approve the run manually"
+        yield "require_stages", f"requires secure aggregation, which differences between coalitions undo; {remedy}"
 
 
 def _check_row_counts(policy: Policy, plan: PlanSummary, claims: Sequence[DPClaim]) -> Violations:

@@ -12,6 +12,8 @@ def has_open_sums(described: Described) -> bool:
     statement = described.statement
     if statement is None or phrases.SENDER_ADDS_NOISE in statement.visibility:
         return False
+    if phrases.COALITIONS_DIFFER in statement.visibility and not statement.dp:
+        return True
     return statement.shows_updates or described.summary.group_size == 1
 
 

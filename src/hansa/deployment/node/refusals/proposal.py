@@ -124,8 +124,10 @@ def _list_planned_values(offer: Offer, plan: Described) -> Mapping[str, Iterable
 
     owners = [party for role, parties in offer.roles.items() if plan.roles[role].owns for party in parties]
     parties = frozenset((*owners, *make_placeholders(offer)))
+    coalitions = safeguards.coalitions
+    smallest_coalition = coalitions.min_size if coalitions is not None and terms.common is None else None
     return {
-        "min_parties": (summary.group_size, terms.min_contributions(parties)),
+        "min_parties": (summary.group_size, terms.min_contributions(parties), smallest_coalition),
         "min_rows": [each.rests_on for each in (summary, *summary.driver_queries)],
         "min_intersection": (terms.common,),
         "min_quorum": (safeguards.quorum,),

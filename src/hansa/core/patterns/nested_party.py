@@ -1,4 +1,4 @@
-"""A view of a party through which another protocol's program runs as one step of a driver's run."""
+"""A view of a party through which another protocol's program runs as one step of a larger run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from hansa.core.message import Message
 from hansa.core.party import Party, SecureSumEmulation, Senders, get_secure_sum_emulation
-from hansa.core.protocol import OBSERVER
+from hansa.core.protocol import GONE, OBSERVER, Withdraw
 from hansa.core.rng import Key
 
 R = TypeVar("R")
@@ -27,6 +27,10 @@ class NestedParty(Party):
         invitation: a sender and a message that the outer program has already received, and the nested one receives first.
         saved, on_save: the nested program's state, and what stores a new one; None discards it.
         on_receive: called with the sender and the message whenever the nested program receives one.
+        on_report: gets the nested program's progress reports; None discards them.
+        span: the number of round numbers, from ``offset`` on, that belong to this step. Messages of earlier steps are then
+            dropped, and those of later ones stay queued. None passes all messages on.
+        seed: selects other public randomness than the real party's, unless it is 0.
     """
 
     def __init__(
@@ -38,12 +42,18 @@ class NestedParty(Party):
         saved: Message | None = None,
         on_save: Callable[[Any], Awaitable[None]] | None = None,
         on_receive: Callable[[str, Message], None] | None = None,
+        on_report: Callable[[Any], Awaitable[None]] | None = None,
+        span: int | None = None,
+        seed: int = 0,
     ) -> None:
         self._outer = outer
         self._offset = offset
         self._invitation = invitation
         self._on_save = on_save
         self._on_receive = on_receive
+        self._on_report = on_report
+        self._span = span
+        self._seed = seed
 
         self.name = outer.name
         self.data = outer.data
@@ -68,22 +78,51 @@ class NestedParty(Party):
     def secure_sum_emulation(self) -> SecureSumEmulation | None:
         return get_secure_sum_emulation(self._outer)
 
+    def has_lost_messages_since(self, agreement: bytes) -> bool:
+        return agreement != self.agreement and self._outer.has_lost_messages_since(b"")
+
+    def is_invited_by(self, kind: type[Message]) -> bool:
+        """Return whether the nested program will first receive an invitation of this class."""
+        return self._invitation is not None and isinstance(self._invitation[1], kind)
+
     async def send(self, to: str, message: Message) -> None:
         if to != OBSERVER:
             await self._outer.send(to, _shift_round(message, self._offset))
+        elif self._on_report is not None:
+            await self._on_report(message)
 
     async def recv(self, kind: Any, *, within: float | None, sender: Senders = None, until: int | None = None) -> Any:
-        incoming = self._invitation
-        self._invitation = None
-        if incoming is None:
-            latest = None if until is None else until + self._offset
-            incoming = await self._outer.recv(kind, within=within, sender=sender, until=latest)
+        if self._invitation is not None and self.is_invited_by(kind):
+            source, message = self._invitation
+            self._invitation = None
+        else:
+            source, message = await self._receive_from_outer(kind, within, sender, until)
 
-        source, message = incoming
         message = _shift_round(message, -self._offset)
         if self._on_receive is not None:
             self._on_receive(source, message)
         return source, message
+
+    async def _receive_from_outer(
+        self, kind: Any, within: float | None, sender: Senders, until: int | None
+    ) -> tuple[str, Message]:
+        """Return the next matching message of this step, with its round as on the wire."""
+        latest = None if until is None else until + self._offset
+        if self._span is None:
+            return await self._outer.recv(kind, within=within, sender=sender, until=latest)
+
+        rounds = range(self._offset, self._offset + self._span)
+        if latest is None and self._offset:  # the step without an offset comes last, so no later one can follow
+            latest = rounds[-1]
+
+        expiry = None if within is None else self.now() + within
+        while True:
+            source, message = await self._outer.recv(kind, within=within, sender=sender, until=latest)
+            if getattr(message, "round", self._offset) in rounds:
+                return source, message
+            if isinstance(message, Withdraw) and message.reason == GONE:  # a runtime says this only once
+                return source, replace(message, round=self._offset + message.round % self._span)
+            within = None if expiry is None else expiry - self.now()
 
     async def save(self, state: Message) -> None:
         self.saved = state
@@ -100,7 +139,7 @@ class NestedParty(Party):
         return self._outer.sleep(seconds)
 
     def rng(self, label: str, *indices: int) -> Key:
-        return self._outer.rng(label, *indices)
+        return self._outer.rng(f"seed {self._seed}/{label}" if self._seed else label, *indices)
 
     def secret(self, label: str, *indices: int) -> bytes:
         return self._outer.secret(label, self._offset, *indices)
@@ -113,5 +152,6 @@ class NestedParty(Party):
 
 
 def _shift_round(message: Any, offset: int) -> Message:
-    shifted: Message = replace(message, round=message.round + offset) if offset else message
+    is_shifted = offset and "round" in message.__struct_fields__
+    shifted: Message = replace(message, round=message.round + offset) if is_shifted else message
     return shifted
