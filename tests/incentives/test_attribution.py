@@ -198,5 +198,5 @@ def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(ConfigError, match="'comfedsv' takes at most 12 parties, and this run has 13"):
         hs.simulate(make_plan("comfedsv"), regression((3,) * 13)).raise_if_failed()
     with pytest.raises(ConfigError, match="FedNova cannot step on the mean of a subset"):
-        settings: Any = {"rounds": 1, "cohort": 4, "attribution": Attribution()}
+        settings: Any = {"rounds": 1, "cohort": 4, "attribution": Attribution("gtg_shapley")}
         hs.simulate(hs.Plan(hs.FedNova(**settings), LeastSquares(), hs.mean()), DATA).raise_if_failed()

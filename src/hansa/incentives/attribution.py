@@ -55,6 +55,8 @@ _GRAM_METHODS: Final = ("inner_product", "cosine")
 """The methods that need only the Gram matrix of the updates, and evaluate no model."""
 _MAX_PLAYERS_FOR_EXACT: Final = 7
 """Up to this many players, the exact Shapley value needs no more evaluations than an estimate."""
+_UNSTATED_METHOD: Final[Any] = "GTG_SHAPLEY".lower()
+"""It equals the released default, but is another object than any that a caller passes. A protocol reads it as ``"auto"``."""
 
 
 @dataclass(frozen=True)
@@ -120,9 +122,9 @@ class Attribution:
     'shapley'
 
     Args:
-        method: ``"retraining"``, or a diagnostic from the table. ``"auto"`` retrains for up to 10 parties if the plan
-            allows it, and is otherwise ``"gtg_shapley"``. In a plan file, the default is ``"retraining"`` under
-            ``defaults = "0.5"``, and otherwise ``"gtg_shapley"``.
+        method: ``"retraining"``, or a diagnostic from the table. ``"auto"``, which applies if you name none,
+            retrains for up to 10 parties if the plan allows it, and is otherwise ``"gtg_shapley"``. A plan file that names
+            none means ``"retraining"`` under ``defaults = "0.5"``, and otherwise ``"gtg_shapley"``.
         metric: one of the learner's metrics. By default a diagnostic uses the loss, and retraining the first of
             ``roc_auc``, ``accuracy``, ``r2``, ``c_index`` and the loss that the run reports.
         seeds: for retraining, how often each coalition is trained. The standard error needs at least 2.
@@ -136,7 +138,7 @@ class Attribution:
         ConfigError: the method is unknown, or a metric is set for a method that evaluates no model.
     """
 
-    method: Method = field(default="auto", metadata={FILE_DEFAULT: "gtg_shapley"})
+    method: Method = field(default=_UNSTATED_METHOD, metadata={FILE_DEFAULT: "gtg_shapley"})
     metric: str = ""
     seeds: int = field(default=_DEFAULT_SEEDS, kw_only=True)
     min_coalition: int | None = field(default=None, kw_only=True)
@@ -152,7 +154,7 @@ class Attribution:
         validation.count("Attribution.parties", self.parties, least=0)
         if self.min_coalition is not None:
             validation.count("Attribution.min_coalition", self.min_coalition)
-        if self.method == "auto" and self.has_retraining_settings:
+        if self.is_automatic and self.has_retraining_settings:
             object.__setattr__(self, "method", "retraining")
         if self.retrains and self.parties > MAX_RETRAINED_PARTIES:
             raise ConfigError(
@@ -164,6 +166,11 @@ class Attribution:
     def retrains(self) -> bool:
         """Whether the parties are valued by retraining. A plan resolves ``"auto"`` once it knows their number."""
         return self.method == "retraining"
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether the plan is to choose the method."""
+        return self.method == "auto" or self.method is _UNSTATED_METHOD
 
     @property
     def has_retraining_settings(self) -> bool:
@@ -181,8 +188,10 @@ class Attribution:
 
     def for_all_parties(self) -> Attribution:
         """Return the setting for a horizontal protocol, whose plan needs the number of parties to account for retraining."""
-        if self.method in ("auto", "retraining") and not self.parties:
-            return replace(self, parties=PartyShare())
+        if self.is_automatic or self.retrains:
+            return replace(
+                self, method="auto" if self.is_automatic else self.method, parties=self.parties or PartyShare()
+            )
         return self
 
     @property

@@ -255,7 +255,7 @@ class Synchronous(ValuesClients):
 
     def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Protocol:
         attribution = self.attribution
-        if attribution is None or attribution.method not in ("auto", "retraining"):
+        if attribution is None or not (attribution.retrains or attribution.is_automatic):
             return self
 
         try:
@@ -327,7 +327,7 @@ class Synchronous(ValuesClients):
                 " remove the noise, or use FedAvg"
             )
 
-        if self.attribution is not None and self.attribution.method != "auto":  # the plan will resolve and check that
+        if self.attribution is not None and not self.attribution.is_automatic:  # the plan will resolve and check that
             self._check_attribution(self.attribution, algorithm, aggregation)
 
     def _check_attribution(

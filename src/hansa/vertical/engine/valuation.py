@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, Final, final
+from typing import Any, ClassVar, final
 
 import numpy as np
 from msgspec import structs
@@ -28,8 +28,6 @@ from hansa.errors import ConfigError
 from hansa.incentives.attribution import MAX_RETRAINED_PARTIES, Attribution
 from hansa.incentives.retraining import Game, Retraining
 from hansa.vertical.engine.aligned_rows import Alignment
-
-_METHODS: Final = ("auto", "retraining")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +47,7 @@ class ValuesHosts(Protocol):
     def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Protocol:
         if self.attribution is None:
             return self
-        if self.attribution.method not in _METHODS:
+        if not (self.attribution.retrains or self.attribution.is_automatic):
             raise ConfigError(
                 'attribution: a vertical run has no updates to score in a round; set method = "retraining"'
             )
