@@ -118,6 +118,10 @@ VARIANTS = {
     "top_k": _set("fedavg", aggregation=({"name": "top_k", "share": 0.5}, {"name": "mean"})),
     "median": _set("fedavg", aggregation=({"name": "median"},), nodes=3),
     "shapley": _set("fedavg", {"attribution": {"method": "shapley"}}),
+    "retraining": _set("fedavg", {"attribution": {"method": "retraining", "seeds": 1, "min_coalition": 2}}, nodes=3),
+    "secureboost_retraining": _set(
+        "secureboost", {"trees": TREES, "attribution": {"method": "retraining", "seeds": 1}}
+    ),
     "server_on_node": _set("fedavg", deployment={"server": "north"}),
     "analysis_on_node": dataclasses.replace(SPECIAL["analysis"], deployment={"server": "north"}),
     "psi_ecdh": _set("psi", {"method": "ecdh"}, nodes=3),
