@@ -47,7 +47,7 @@ Method = Literal[
     "cosine",
 ]
 MAX_RETRAINED_PARTIES: Final = 50
-"""The largest number of parties that are valued by retraining, which then takes 3,627 trainings for each seed."""
+"""The largest number of parties that are valued by retraining, which then takes 3,626 trainings for each seed."""
 MAX_AUTO_PARTIES: Final = 10
 """The largest number of parties for which the method ``"auto"`` retrains."""
 _DEFAULT_SEEDS: Final = 3

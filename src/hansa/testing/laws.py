@@ -395,7 +395,7 @@ def _strip_wall_clock(record: RoundRecord) -> RoundRecord:
 class _FolderSnapshots:
     """A tracker that snapshots the run folder at each round report, while it still holds the previous checkpoint.
 
-    The run must write to ``folder / "whole"``. Each copy is a sibling of that folder, named after the reported round.
+    The run must write to ``folder / "whole"``. Each copy is named after the reported round.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -407,7 +407,7 @@ class _FolderSnapshots:
 
     def round(self, record: RoundRecord) -> None:
         if (self.folder / "whole" / "checkpoint.bin").exists():
-            copy = self.folder / f"{record.round} (snapshot {len(self.copies) + 1})"  # a round may have several reports
+            copy = self.folder / f"copy-{len(self.copies)}" / str(record.round)  # a round may have several reports
             self.copies.append(copy)
             shutil.copytree(self.folder / "whole", copy)
 
