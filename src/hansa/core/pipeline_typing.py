@@ -91,6 +91,7 @@ def compose(parts: Sequence[Any], names: Sequence[str] = ()) -> Aggregation[Any,
         input_type, output_type = _get_stage_types(part.__class__)
         bindings: dict[Any, Any] = {}
         if not _unify(input_type, value_type, bindings):
+            _check_accepts_noise(parts, names, part, value_type)
             hint = _suggest_generic_base(type(part), value_type) or part.ordering_hint
             raise ConfigError(
                 f"'{name}' cannot follow {producer}: it takes {_describe(input_type)}, but {producer} gives"
@@ -108,6 +109,24 @@ def compose(parts: Sequence[Any], names: Sequence[str] = ()) -> Aggregation[Any,
     if aggregation is None:
         raise ConfigError("no stage aggregates the parties' updates; end with 'mean' or another aggregation")
     return reduce(or_, parts)
+
+
+def _check_accepts_noise(parts: Sequence[Any], names: Sequence[str], misfit: Any, input_type: Any) -> None:
+    """If the stage ``misfit`` rejects its input because the aggregation has a ``noise_hint``, raise that as the cause.
+
+    Raises:
+        ConfigError: the aggregation takes neither distributed nor central noise.
+    """
+    is_central_noise = isinstance(misfit, Mechanism) and isinstance(misfit, ServerStage)
+    if not is_central_noise and input_type is not Discretized:
+        return
+
+    for part, name in zip(parts, names, strict=True):
+        if hasattr(part, "noise_hint"):
+            raise ConfigError(
+                f"'{name}' does not support client-level DP: {part.noise_hint}; use 'secure_sum' in its place, or keep it"
+                " and protect each example by DP-SGD, with unit = 'example' in the budget"
+            )
 
 
 def _check_central_noise(name: str, aggregation: Aggregation[Any, Any], producer: str) -> None:

@@ -1,7 +1,7 @@
 """A plan's digest: the SHA-256 of its canonical table.
 
-A D-PSGD plan has two digests, because 0.1.0 included its unused aggregation in that table. Policies and programs may have
-recorded either.
+A D-PSGD plan has two digests, because 0.1.0 included its unused aggregation in that table. So has a plan whose
+privacy budget adds the clipping, which had a fixed norm up to 0.4.0. Policies and programs may have recorded either.
 """
 
 from __future__ import annotations

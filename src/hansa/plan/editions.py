@@ -95,6 +95,15 @@ def _has_few_parties(fields: Mapping[str, Any]) -> bool:
     return parties < _MANY_PARTIES and not any(map(is_mechanism, stages(fields["aggregation"])))
 
 
+def _samples_clients(fields: Mapping[str, Any]) -> bool:
+    """Return whether a client-level budget covers cohorts that may be a sample of the roster."""
+    protocol = fields["protocol"]
+    terms = protocol.terms()
+    is_everyone = getattr(getattr(protocol, "cohort", None), "fraction", None) == 1
+    is_sampled = terms.sampling in ("uniform", "turns", "poisson") and not is_everyone
+    return fields["privacy"].unit == "client" and is_sampled and not (terms.has_devices or protocol.driver)
+
+
 def _anneal(name: str, learning_rate: float, weight_decay: float = 0.0) -> dict[str, Any]:
     """Return an optimizer whose rate decays over the default 30 rounds, so that the last ones average out the noise."""
     schedule = {"name": "cosine", "total": 30, "floor": 0.02}
@@ -156,6 +165,7 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             # Differential privacy. With d standardized columns, an example's gradient has a norm near sqrt(d), and a far
             # smaller clip norm would silence a rare class. Large batches divide the noise, and their few steps need a high rate.
             Default("privacy", (), {"unit": "example"}, when=_has_few_parties),
+            Default("privacy", (), {"population": "all"}, when=_samples_clients),
             Default(
                 "learner",
                 ("linear", "softmax", "mlp"),

@@ -19,7 +19,7 @@ from hansa.config.maturity import describe_unpublished, list_constructions, sele
 from hansa.config.respell import to_canonical, to_standard
 from hansa.config.settings import coerce_fields
 from hansa.config.spellings import Spelling
-from hansa.config.toml import read_toml_text, to_toml
+from hansa.config.toml import read_toml_text, tables_of, to_toml
 from hansa.config.validation import choice
 from hansa.core.capabilities import check_components, get_client_weights, list_requirements
 from hansa.core.held_out import HeldOut
@@ -63,6 +63,19 @@ class Budget(ABC):
         Raises:
             ConfigError: the plan cannot meet the budget.
         """
+
+    @property
+    def awaits_roster(self) -> bool:
+        """Whether the budget takes its population from the run's roster, and has not got it yet."""
+        return False
+
+    def with_population(self, parties: int) -> Budget:
+        """Return the budget for a roster of this many parties. Requires :attr:`awaits_roster`."""
+        return self
+
+    def list_former_stages(self, plan: Plan) -> Sequence[Any] | None:
+        """Return the stages that releases up to 0.4.0 gave ``plan`` for this budget; None if they are the same."""
+        return None
 
 
 @final
@@ -389,6 +402,9 @@ class Plan:
             table["study"] = self.study.digest
 
         former = digests.former_table(table)
+        former_stages = None if self.privacy is None else self.privacy.list_former_stages(self)
+        if former_stages is not None:
+            former = {**table, "aggregation": [schema.write(stage) for stage in former_stages]}
         if former == table:
             return (digests.digest_table(table),)
         return digests.digest_table(table), digests.digest_table(former)
@@ -456,7 +472,7 @@ class Plan:
     def for_parties(self, parties: int | None = None) -> Plan:
         """Return the plan of a run with this many parties, in which each share is a number. Its parties agree on that plan.
 
-        If only two of them contribute, its secure sum has ``two_parties``.
+        If only two of them contribute, its secure sum has ``two_parties``. A budget with ``population="all"`` counts them.
 
         Args:
             parties: the number of parties; None for the number that the plan's ``data`` states.
@@ -467,7 +483,8 @@ class Plan:
         if not self.shares:
             is_pair = parties is not None and parties - (self.protocol.terms().held_out or 0) == 2
             aggregation = allow_two_parties(self.aggregation) if is_pair else self.aggregation
-            return self if aggregation is self.aggregation else replace(self, aggregation=aggregation)
+            plan = self if aggregation is self.aggregation else replace(self, aggregation=aggregation)
+            return plan if parties is None else count_population(plan, parties)
 
         if parties is None and self.data is not None:
             parties = self.data.population
@@ -476,11 +493,32 @@ class Plan:
                 f"{self.shares[0]} is a share of the parties, whose number is not known; add a [data] table, such as"
                 ' source = "site:" with parties = 10, or call plan.for_parties(10)'
             )
-        return replace(self, protocol=resolve_shares(self.protocol, parties))
+        return count_population(replace(self, protocol=resolve_shares(self.protocol, parties)), parties)
 
     def with_seed(self, seed: int) -> Plan:
         """Return the same plan with another seed."""
         return replace(self, seed=seed)
+
+
+def count_population(plan: Plan, parties: int) -> Plan:
+    """Return the plan with noise for a roster of ``parties``, if its budget awaits one and that exceeds the cohort."""
+    if plan.privacy is None or not plan.privacy.awaits_roster or parties <= (plan.protocol.terms().cohort or parties):
+        return plan
+
+    originals = {name: plan.get_original(name) for name in ("protocol", "aggregation")}
+    return replace(plan, **originals, privacy=plan.privacy.with_population(parties))
+
+
+def restore_former_stages(plan: Plan, stored_text: str) -> Plan:
+    """Return the plan with which a stored run resumes: with the former stages of its budget, if it began with those."""
+    former_stages = None if plan.privacy is None else plan.privacy.list_former_stages(plan)
+    if former_stages is None:
+        return plan
+
+    stored_stages = to_canonical(tables_of(stored_text)).get("aggregation", [])
+    if stored_stages[:1] != [schema.write(former_stages[0])]:
+        return plan
+    return replace(plan, aggregation=_compose(former_stages))
 
 
 def load(path: str | Path, tables: Mapping[str, Any]) -> tuple[Plan, dict[str, Any]]:

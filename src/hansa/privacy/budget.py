@@ -12,7 +12,7 @@ removes an earlier allowance. The stages are looked up in the registry, by the n
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any, Final, Literal, final
@@ -22,23 +22,22 @@ from msgspec import structs
 from hansa.config import registry, schema
 from hansa.config.settings import coerce_fields
 from hansa.core.learner import Learner, SupportsDP
-from hansa.core.pipeline import Pipeline, stages
+from hansa.core.pipeline import Adaptive, Pipeline, stages
 from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import Correlated, Event, Mechanism
 from hansa.core.protocol import Aggregation, Protocol
-from hansa.core.terms import Terms
+from hansa.core.terms import PartyCount, PartyShare, Terms
 from hansa.errors import ConfigError
 from hansa.plan import Budget, Plan
 from hansa.plan.preparation import get_stated_options
 from hansa.privacy.accountant import account
+from hansa.privacy.budget_clipping import add_clipping, add_fixed_clipping
 from hansa.privacy.calibration import noise_multiplier
 from hansa.privacy.dp_ftrl import BLT
 from hansa.privacy.dp_sgd import DPSGDConfig, ExampleBudget
 from hansa.privacy.opacus_config import TrainsWithOpacus
 
-_DEFAULT_CLIP_NORM: Final = 1.0
-"""The clip norm for a plan that sets none."""
 _UNSTATED_UNIT: Final[Any] = "CLIENT".lower()
 """It equals ``"client"``, but is another object than any that a caller passes."""
 _DIGITS: Final = 4
@@ -60,6 +59,9 @@ class PrivacyBudget(Budget):
     with a noise stage       unchanged; the run stops before the round that would exceed the budget
     =======================  ==========================================================================
 
+    The clip norm that the budget adds is estimated by the run, within the same epsilon; see
+    :func:`~hansa.aggregation.adaptive_clip`. It is 1 under a driver, or a stage that needs a fixed norm.
+
     Uniform client sampling is replaced by a scheme that needs less noise. With secure aggregation the parties take
     turns (:class:`~hansa.horizontal.RoundRobin`), and each enforces its own participation limit. Otherwise the server
     uses Poisson sampling (:class:`~hansa.horizontal.Poisson`), and the cohort must stay secret from the other parties.
@@ -73,7 +75,7 @@ class PrivacyBudget(Budget):
     >>> import hansa as hs
     >>> plan = hs.Plan(hs.FedAvg(rounds=20, cohort=50), hs.learners.Softmax(), privacy=PrivacyBudget(epsilon=3))
     >>> [type(stage).__name__ for stage in hs.aggregation.stages(plan.aggregation)]
-    ['Clip', 'Skellam', 'SecureSum']
+    ['AdaptiveClip', 'Skellam', 'SecureSum']
 
     Args:
         epsilon: the maximum epsilon of the whole run.
@@ -83,6 +85,7 @@ class PrivacyBudget(Budget):
             fewer than 100 parties.
         population: the minimum number of data-owning parties needed to start the run. A population larger than the
             cohort needs less noise. Defaults to the number of parties in ``[data]``, or else the cohort size.
+            ``"all"``, the default with ``defaults = "0.5"``, takes it from the run's roster if ``[data]`` has none.
 
     Raises:
         ConfigError: a value is out of range.
@@ -91,7 +94,7 @@ class PrivacyBudget(Budget):
     epsilon: float
     delta: float = 1e-5
     unit: Literal["client", "example"] = _UNSTATED_UNIT
-    population: int | None = None
+    population: PartyCount | None = None
 
     @property
     def states_unit(self) -> bool:
@@ -108,6 +111,21 @@ class PrivacyBudget(Budget):
             raise ConfigError(f"privacy: unit must be 'client' or 'example', not {self.unit!r}")
         if self.population is not None and self.population < 1:
             raise ConfigError(f"privacy: population must be at least 1, not {self.population}")
+
+    @property
+    def awaits_roster(self) -> bool:
+        return self.unit == "client" and isinstance(self.population, PartyShare)
+
+    def with_population(self, parties: int) -> PrivacyBudget:
+        assert isinstance(self.population, PartyShare)
+        return replace(self, population=self.population.of(parties))
+
+    def list_former_stages(self, plan: Plan) -> Sequence[Any] | None:
+        parts = stages(plan.aggregation)
+        others = [part for part in parts if not isinstance(part, Adaptive)]
+        if len(others) == len(parts) or not _list_noise_events(plan.aggregation):
+            return None
+        return add_fixed_clipping(others) if add_clipping(others, plan.protocol.within(None)) == parts else None
 
     def kept_by(self, plan: Plan) -> Mapping[str, Any]:
         """Return the fields of ``plan`` that must change for it to keep this budget, with their new values.
@@ -134,10 +152,13 @@ class PrivacyBudget(Budget):
                 "protocol": protocol.within(_make_example_allowance(self, protocol.terms())),
             }
 
-        population = self.population
-        if population is None and plan.data is not None:
-            population = plan.data.population
-        return _adapt_to_client_budget(replace(self, population=population), plan, protocol)
+        parties = None if plan.data is None else plan.data.population
+        budget = self
+        if parties is not None and self.population is None:
+            budget = replace(self, population=parties)
+        elif parties is not None and self.awaits_roster:
+            budget = self.with_population(parties)
+        return _adapt_to_client_budget(budget, plan, protocol)
 
 
 def _adapt_to_client_budget(budget: PrivacyBudget, plan: Plan, protocol: Protocol) -> Mapping[str, Any]:
@@ -153,10 +174,10 @@ def _adapt_to_client_budget(budget: PrivacyBudget, plan: Plan, protocol: Protoco
     # A plan with correlated noise keeps its sampling.
     is_correlated = any(isinstance(event, Correlated) for event in _list_noise_events(aggregation))
     if not is_correlated:
-        protocol = _choose_sampling(protocol, aggregation, budget.population)
+        protocol = _choose_sampling(protocol, aggregation, _get_population(budget, protocol.terms()))
 
     if not has_noise:
-        aggregation = _add_calibrated_noise(budget, aggregation, protocol.terms(), plan.published_constructions_only)
+        aggregation = _add_calibrated_noise(budget, aggregation, protocol, plan.published_constructions_only)
 
     allowance = _fit_rounds(budget, aggregation, protocol.terms())
     return {"privacy": budget, "protocol": protocol.within(allowance), "aggregation": aggregation}
@@ -293,7 +314,8 @@ def _make_client_allowance(budget: PrivacyBudget, aggregation: Aggregation[Any, 
 
 def _get_population(budget: PrivacyBudget, terms: Terms) -> int:
     """Return the number of parties to account with. If it is not stated, only one cohort is assumed to exist."""
-    return budget.population or terms.cohort or len(terms.named or ()) or 1
+    stated = None if budget.awaits_roster else budget.population
+    return stated or terms.cohort or len(terms.named or ()) or 1
 
 
 def _choose_aggregation(aggregation: Aggregation[Any, Any], terms: Terms) -> Aggregation[Any, Any]:
@@ -312,13 +334,10 @@ def _choose_aggregation(aggregation: Aggregation[Any, Any], terms: Terms) -> Agg
     return secure
 
 
-def _choose_sampling(protocol: Protocol, aggregation: Aggregation[Any, Any], population: int | None) -> Protocol:
-    """Replace uniform sampling by the scheme that needs the least noise, if the cohort is known to be a proper subset.
-
-    ``population`` is None if the number of parties is unknown.
-    """
+def _choose_sampling(protocol: Protocol, aggregation: Aggregation[Any, Any], population: int) -> Protocol:
+    """Replace uniform sampling by the scheme that needs the least noise, if the cohort is known to be a proper subset."""
     terms = protocol.terms()
-    if terms.sampling != "uniform" or not population or not terms.cohort:
+    if terms.sampling != "uniform" or not terms.cohort:
         return protocol
     if terms.cohort >= population:  # every party takes part in every round
         return protocol
@@ -328,7 +347,7 @@ def _choose_sampling(protocol: Protocol, aggregation: Aggregation[Any, Any], pop
 
 
 def _add_calibrated_noise(
-    budget: PrivacyBudget, aggregation: Aggregation[Any, Any], terms: Terms, published_only: bool
+    budget: PrivacyBudget, aggregation: Aggregation[Any, Any], protocol: Protocol, published_only: bool
 ) -> Aggregation[Any, Any]:
     """Return the aggregation with clipping, uniform weights and noise calibrated to the budget.
 
@@ -339,6 +358,7 @@ def _add_calibrated_noise(
     make_mean = registry.find("stages", "mean")
     parts = [make_mean("uniform") if part == make_mean() else part for part in stages(aggregation)]
 
+    terms = protocol.terms()
     population = _get_population(budget, terms)
     make_noise = _choose_noise(aggregation, terms, population, published_only)
     multiplier = _calibrate(budget.epsilon, make_noise, accounting_terms(terms, aggregation), population, budget.delta)
@@ -348,7 +368,7 @@ def _add_calibrated_noise(
     parts.insert(noise_index, make_noise(_round_up(multiplier)))
     has_clipping = Pipeline(tuple(parts)).bound is not None
     if not has_clipping:
-        parts.insert(0, registry.find("stages", "clip")(_DEFAULT_CLIP_NORM))
+        parts = add_clipping(parts, protocol)
 
     try:
         return compose(parts, [schema.display_name(type(part)) for part in parts])

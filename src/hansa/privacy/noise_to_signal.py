@@ -44,8 +44,13 @@ def describe_excess_noise(stages: Sequence[Any], parties: int | None, *, has_dev
     if not ratios or max(ratios) <= MAX_HARMLESS_RATIO:
         return ""
 
+    # The noise grows with the clip norm, so a norm that is too high costs accuracy and buys no privacy.
+    remedy = "lower the clip norm if the updates are shorter, or increase the cohort size"
+    if any(getattr(stage, "estimation_rounds", 0) for stage in stages):
+        remedy = "increase the cohort size, or use fewer rounds"
+
     contributors = "devices" if has_devices else "parties"
     return (
         f"the noise on the mean of {parties} {contributors} has a standard deviation of {max(ratios):.2g} times the clip norm per"
-        f" coordinate, and accuracy usually drops above {MAX_HARMLESS_RATIO:g}: increase the cohort size or epsilon"
+        f" coordinate, and accuracy usually drops above {MAX_HARMLESS_RATIO:g}: {remedy}"
     )

@@ -437,6 +437,8 @@ def _list_protections(
         settings = _format_settings(stage)
         if hasattr(stage, "describe_collusion"):
             settings["collusion"] = stage.describe_collusion(_count_cohort(plan, population))
+        if hasattr(stage, "describe_estimation"):
+            settings["estimation"] = stage.describe_estimation()
         effect = template.format(**settings)
         sends_model = payload is None or payload.has_model  # a payload lists what is sent besides or instead of it
         is_secure_sum = isinstance(stage, Aggregation) and stage.is_secure

@@ -24,25 +24,30 @@ from hansa.deployment.placement import Deployment
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import ConfigError, NotAuthorized, VersionMismatch, join_names
 from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
+from hansa.plan.plan import count_population
 from hansa.remote.plan_source import Notify, PlanSource
 
 _CLIENT_ROLE: Final = "client"
 
 
 def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
-    """Return a submission with numbers in place of its shares. A secure sum of two nodes gains ``two_parties``.
+    """Return a submission with numbers in place of its shares. Its secure sum and its budget are fitted to the nodes.
 
     Raises:
         ConfigError: the plan is invalid with the federation's nodes.
     """
-    if not list_shares(_read_protocol(source)) and not list_shares(source.deployment):
-        return _fit_secure_sum(credentials, source)
-    return _fit_secure_sum(credentials, resolve_for_nodes(source, client.list_nodes(credentials), notify))
+    if list_shares(_read_protocol(source)) or list_shares(source.deployment):
+        source = resolve_for_nodes(source, client.list_nodes(credentials), notify)
+    return _fit_stages(credentials, source)
 
 
-def _fit_secure_sum(credentials: Credentials, source: PlanSource) -> PlanSource:
-    """Return the submission with the secure sum that its number of clients needs."""
-    if source.plan is None or allow_two_parties(source.plan.aggregation) is source.plan.aggregation:
+def _fit_stages(credentials: Credentials, source: PlanSource) -> PlanSource:
+    """Return the submission with the secure sum and the noise that its number of clients needs."""
+    if source.plan is None:
+        return source
+
+    awaits_roster = source.plan.privacy is not None and source.plan.privacy.awaits_roster
+    if not awaits_roster and allow_two_parties(source.plan.aggregation) is source.plan.aggregation:
         return source
 
     try:
@@ -50,10 +55,19 @@ def _fit_secure_sum(credentials: Credentials, source: PlanSource) -> PlanSource:
     except (ConfigError, NotAuthorized, VersionMismatch):  # the hub will say if these prevent the run
         return source
 
-    plan = source.plan.for_parties(len(clients))
+    # A budget may count only on the parties without which the run does not start.
+    parties = len(clients)
+    if awaits_roster and parties > 2:
+        plan = count_population(source.plan, min(source.deployment.min_parties or parties, parties))
+    else:
+        plan = source.plan.for_parties(parties)
     if plan is source.plan:
         return source
-    table = {**source.table, "aggregation": plans.plain(plan)["aggregation"]}
+
+    tables = plans.plain(plan)
+    table = {**source.table, "aggregation": tables["aggregation"]}
+    if awaits_roster:
+        table["privacy"] = tables["privacy"]
     return replace(source, table=table, text=plans.to_toml(table), plan=plan)
 
 
@@ -76,7 +90,7 @@ def resolve_for_nodes(source: PlanSource, nodes: Sequence[NodeEntry], notify: No
         notify(f"not invited, because they are offline: {join_names(offline)}")
 
     resolved: Protocol = resolve_shares(protocol, len(clients))
-    plan = None if source.plan is None else source.plan.for_parties(len(clients))
+    plan = None if source.plan is None else replace(source.plan, protocol=resolved)
     notify(f"{shares}: resolved for {format_count(len(clients), 'party', 'parties')}")
 
     needed = resolved.terms().min_parties

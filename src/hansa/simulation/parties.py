@@ -170,7 +170,7 @@ def resolve_for_data(plan: Plan, data: FederatedData | Dataset | Mapping[str, Fe
     """Return the plan for the parties of this data; see :meth:`~hansa.plan.Plan.for_parties`."""
     if isinstance(data, FederatedData):
         return plan.for_parties(len(data))
-    if not plan.shares and not plan.aggregation.is_secure:
+    if not plan.shares and not plan.aggregation.is_secure and plan.privacy is None:
         return plan
 
     role_data = assign_to_roles(plan.protocol.roles(plan.learner, plan.aggregation), data)

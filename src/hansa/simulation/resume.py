@@ -285,6 +285,14 @@ def _is_noise(paths: Sequence[str]) -> bool:
     return all(path.startswith(("learner.dp_sgd", "aggregation")) for path in paths)
 
 
+def read_stored_plan(path: Path) -> str:
+    """Return the plan of a run that is to resume, as TOML; empty if the folder holds no run, which is reported later."""
+    try:
+        return read_run(path).plan
+    except ConfigError:
+        return ""
+
+
 def read_manifest(folder: Path) -> Manifest | None:
     """Return the manifest of a run that is to resume; None if its release wrote none."""
     try:

@@ -129,6 +129,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
     """
 
     ordering_hint: ClassVar[str] = "a robust rule compares individual updates"
+    noise_hint: ClassVar[str] = "one update can change a robust rule's result far more than it changes a mean"
     excludes_by_distance: ClassVar[bool] = False
 
     @abstractmethod

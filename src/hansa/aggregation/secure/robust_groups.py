@@ -71,6 +71,9 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
     ordering_hint: ClassVar[str] = (
         "the server cannot check an update that it does not see, so each must be clipped first"
     )
+    noise_hint: ClassVar[str] = (
+        "the server sees each group's sum, so every group would need the noise that one sum of all clients needs"
+    )
     effect: ClassVar[str] = (
         "secure aggregation within {groups} fixed groups: the server learns the mean of each group, of at least {min_group_size}"
         " clients, and no individual update, even if {max_colluding_fraction:.0%} of the planned group size, cohort / groups (at least one"

@@ -252,6 +252,10 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
         "each client proves that its update is within the clip norm, so a clip must come first, with no noise or"
         " encoding after it"
     )
+    noise_hint: ClassVar[str] = (
+        "a client's noise would break the norm bound that it proves, and all parties see the sum before the server could"
+        " add any"
+    )
     called: ClassVar[str] = "verifiable_sum"
     sums_statistics: ClassVar[bool] = False  # no proof would cover them
     effect: ClassVar[str] = (

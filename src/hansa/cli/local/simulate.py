@@ -148,6 +148,14 @@ def _check_data(plan: Plan, data: FederatedData) -> None:
     if forecast:
         hint(forecast)
 
+    allowance = plan.protocol.allowance
+    is_undercounted = allowance is not None and allowance.release is not None and allowance.population < len(data)
+    if is_undercounted and plan.protocol.terms().sampling == "uniform":
+        hint(
+            f'the budget counts {plan.protocol.terms().min_parties} of the {len(data)} parties; with population = "all",'
+            ' which defaults = "0.5" sets, it needs less noise'
+        )
+
     spec = plan.data
     if spec is None:
         return

@@ -5,7 +5,7 @@ through the aggregation, inverts the projections, runs the server stages, and fi
 
 The vector that a contributor sends has up to three parts, in this order::
 
-    trainable elements, shortened by each projection | the adaptive stage's scalar | running statistics
+    trainable elements, shortened by each projection | the adaptive stage's scalars | running statistics
 
 The stages' state is one flat mapping, in which each name has its stage's index as a prefix. The settings that the
 aggregator broadcasts with a round, such as an adaptive clip norm, have the same form, and are ``context.told``.
@@ -46,7 +46,7 @@ from hansa.core.protocol import (
     StageState,
     sent_by,
 )
-from hansa.core.tensor import Tensor
+from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Noised, get_mean, reclip_half, sanitize_update
 from hansa.errors import ConfigError, MessageRefused
@@ -157,6 +157,11 @@ class Pipeline(Aggregation[Any, Any]):
         return None
 
     @cached_property
+    def _n_scalars(self) -> int:
+        """The number of scalars that the adaptive stage appends."""
+        return 0 if self.adaptive is None else int(self.parts[self.adaptive].n_scalars)
+
+    @cached_property
     def codec(self) -> Codec[Any, Any] | None:
         """The stage that encodes and decodes contributions, or None."""
         for stage in self._client_stages:
@@ -206,7 +211,7 @@ class Pipeline(Aggregation[Any, Any]):
 
     @property
     def min_protocol(self) -> int:
-        return self.core.min_protocol
+        return max(getattr(part, "min_protocol", 1) for part in self.parts)
 
     def honest(self, contributions: int) -> int:
         return self.core.honest(contributions)
@@ -346,11 +351,14 @@ class Pipeline(Aggregation[Any, Any]):
             value, stage_state = stage.on_server(value, stage_context, get_stage_state(state, index))
             new_state |= prefix_stage_state(index, stage_state)
 
-        # The scalar is split off after the server stages, so that it is noised together with the update.
+        # The scalars are split off after the server stages, so that they are noised together with the update.
         adaptive = self.adaptive
         if adaptive is not None and context is not None:
-            value, mean_scalar = _split_scalar(value, request.statistics)
-            stage_state = self.parts[adaptive].learn(mean_scalar, get_stage_state(context.told, adaptive))
+            value, means = _split_scalars(value, self._n_scalars, request.statistics)
+            factor, stage_state = self.parts[adaptive].conclude(means, get_stage_state(context.told, adaptive))
+            if factor != 1:
+                delta = get_mean(value).delta
+                delta[: delta.size - request.statistics] *= factor
             new_state |= prefix_stage_state(adaptive, stage_state)
 
         # Running statistics that are constant or local must stay 0, although DP noise was added to them too.
@@ -367,10 +375,7 @@ class Pipeline(Aggregation[Any, Any]):
             any_contributor = next(iter(request.invited))
             context = self._with_cohort(me, any_contributor, context)
 
-        size = projected_size
-        if self.adaptive is not None:
-            size += 1  # the adaptive stage's scalar
-
+        size = projected_size + self._n_scalars
         settings = NOTHING if context is None else context.told
         return replace(
             request,
@@ -436,10 +441,8 @@ class Pipeline(Aggregation[Any, Any]):
         indices = [index for index, stage in enumerate(self.parts) if isinstance(stage, Projection)]
         sizes_before = sizes[:-1]  # the length of each projection's input
 
-        # The vector ends with the elements that were not projected: the adaptive stage's scalar and the running statistics.
-        n_unprojected = request.statistics
-        if self.adaptive is not None:
-            n_unprojected += 1
+        # The vector ends with the elements that were not projected: the adaptive stage's scalars and the running statistics.
+        n_unprojected = self._n_scalars + request.statistics
 
         delta = value.delta
         for index, size_before in zip(reversed(indices), reversed(sizes_before), strict=True):
@@ -459,16 +462,17 @@ def _get_parties_of_role(me: Party, member: str) -> Sequence[str]:
     return next(parties for parties in me.roster.values() if member in parties)
 
 
-def _split_scalar(aggregate: Any, n_statistics: int) -> tuple[Any, float]:
-    """Split an aggregate into the update and the scalar that an adaptive stage appended."""
+def _split_scalars(aggregate: Any, n_scalars: int, n_statistics: int) -> tuple[Any, Array]:
+    """Split an aggregate into a copy of the update, and the scalars that an adaptive stage appended."""
     mean = get_mean(aggregate)
-    index = mean.delta.size - n_statistics - 1
-    scalar = float(mean.delta[index])
+    end = mean.delta.size - n_statistics
+    places = slice(end - n_scalars, end)
+    scalars = mean.delta[places].astype(np.float64)
 
-    update = replace(mean, delta=np.delete(mean.delta, index))
+    update = replace(mean, delta=np.delete(mean.delta, places))
     if isinstance(aggregate, Noised):
-        return Noised(update), scalar
-    return update, scalar
+        return Noised(update), scalars
+    return update, scalars
 
 
 def _concatenate(left: Any, right: Any) -> Any:

@@ -151,9 +151,14 @@ class Packing(ClientStage[Encoded[W], Encoded[W]]):
 class Adaptive(ClientStage[A, B]):
     """A client stage whose setting adapts to earlier rounds, such as adaptive clipping.
 
-    Each party appends one scalar to its trainable elements, which is bounded, aggregated and noised along with them.
+    Each party appends a scalar to its trainable elements, which is bounded, aggregated and noised along with them.
     The aggregator reads its mean after all other stages, and broadcasts the new setting in the next round.
     """
+
+    @property
+    def n_scalars(self) -> int:
+        """The number of appended scalars, which is the same in every round. With several, override :meth:`conclude`."""
+        return 1
 
     def get_broadcast_settings(self, state: StageState) -> StageState:
         """Return the setting to broadcast this round, given the aggregator's state. A subclass must override it."""
@@ -170,6 +175,10 @@ class Adaptive(ClientStage[A, B]):
     @abstractmethod
     def learn(self, mean: float, told: StageState) -> StageState:
         """Return the aggregator's state for the next round, given the mean of the appended scalars."""
+
+    def conclude(self, means: Array, told: StageState) -> tuple[float, StageState]:
+        """Return a factor on this round's aggregate, and the aggregator's next state, given each appended scalar's mean."""
+        return 1.0, self.learn(float(means[0]), told)
 
 
 class Projection(ClientStage[V, V]):

@@ -47,8 +47,8 @@ class _Step(NamedTuple):
         """Map a vector from the coordinates of ``after`` to those of ``before``, as the aggregator does."""
         n_statistics = _count_statistics(self.context)
         end = vector.size - n_statistics
-        if isinstance(self.stage, Adaptive):  # it appended one scalar to the trainable elements
-            return np.delete(vector, end - 1)
+        if isinstance(self.stage, Adaptive):  # it appended scalars to the trainable elements
+            return np.delete(vector, slice(end - self.stage.n_scalars, end))
         if isinstance(self.stage, Projection):
             size = self.before.size - n_statistics
             restored, _ = self.stage.restore(vector[:end], size, self.context.occasion.round, NOTHING)

@@ -214,6 +214,8 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
         return "a plan with linked tables", "0.5.0"
     if "hansa.encrypted-sum.paillier-key/1" in plan.classes:
         return "encrypted_sum with Paillier encryption", "0.5.0"
+    if any("max_norm" in stage.numbers and stage.name == "adaptive_clip" for stage in plan.summary.stages):
+        return "an estimated clip norm, which a privacy budget adds to a plan without clip", "0.5.0"
     if plan.summary.terms.has_devices:
         return "a fleet of devices", "0.4.0"
     if plan.driver:

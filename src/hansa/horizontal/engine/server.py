@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec.structs import replace as replaced
 
+from hansa.aggregation.adaptive_clipping import AdaptiveClip
 from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
 from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
@@ -34,7 +35,7 @@ from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, require_fits
-from hansa.core.pipeline import Codec, needs_secret_cohorts, stages
+from hansa.core.pipeline import Codec, get_stage_state, needs_secret_cohorts, stages
 from hansa.core.pipeline_typing import is_verified
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import Correlated, Mechanism
@@ -44,6 +45,7 @@ from hansa.core.protocol import (
     LocalStep,
     Protocol,
     Role,
+    StageState,
     Withdraw,
     sent_by,
 )
@@ -484,6 +486,7 @@ async def serve(
         # Scripts score the model that they receive, so it may turn out to be the best one.
         received = state.params if scores_received_model else None
 
+        told = aggregation.get_broadcast_settings(state.memory)
         state, metrics, round_notes, client_results = await _train_round(
             protocol, algorithm, learner, aggregation, me, clients, state, secret, frozen
         )
@@ -491,6 +494,7 @@ async def serve(
             state = switch_to_output(algorithm, previous, state)
         if secret and round_notes:
             round_notes = {"cohort": "not all answered"}  # names would reveal the secret cohort
+        round_notes |= _note_clip_norm(aggregation, told, state.memory)
 
         last = round == protocol.most_rounds
         if allowance is not None:
@@ -515,6 +519,14 @@ async def serve(
         )
 
     return get_full_model(learner, state.params, me.data.test)
+
+
+def _note_clip_norm(aggregation: Aggregation[Any, Any], told: StageState, memory: StageState) -> dict[str, str]:
+    """Return a note on the clip norm if a round with the settings ``told`` has completed its estimate."""
+    for index, stage in enumerate(stages(aggregation)):
+        if isinstance(stage, AdaptiveClip):
+            return stage.note_estimate(get_stage_state(told, index), get_stage_state(memory, index))
+    return {}
 
 
 def _fit_cohort(protocol: Synchronous, aggregation: Aggregation[Any, Any], n_clients: int) -> Synchronous:

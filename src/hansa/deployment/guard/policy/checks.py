@@ -286,6 +286,8 @@ def _check_stages(policy: Policy, plan: PlanSummary) -> Violations:
 
         # A stage may occur several times, and one occurrence within the bounds is enough.
         occurrences = [stage for stage, name in zip(plan.stages, names, strict=True) if name == required]
+        if required == "clip":
+            occurrences += _list_implied_clips(plan)
         violations = [_violated_bound(stage, requirement) for stage in occurrences]
         if not plan.stages:
             yield (
@@ -296,6 +298,12 @@ def _check_stages(policy: Policy, plan: PlanSummary) -> Violations:
             yield "require_stages", f"requires the stage {required}, which the plan's aggregation lacks; add it"
         elif all(violations):
             yield "require_stages", f"requires the stage {required} with {violations[0]}"
+
+
+def _list_implied_clips(plan: PlanSummary) -> list[StageSummary]:
+    """Return a ``clip`` for each adaptive clipping whose norm has a limit, as that of a privacy budget does."""
+    limits = [stage.numbers.get("max_norm") for stage in plan.stages if stage.name == "adaptive_clip"]
+    return [StageSummary("clip", {"bound": limit}) for limit in limits if limit is not None]
 
 
 def _violated_bound(stage: StageSummary, requirement: Required) -> str:
