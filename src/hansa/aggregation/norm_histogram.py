@@ -8,6 +8,7 @@ norms add up wherever the bins' edges fall, and the server can place the peak be
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import numpy as np
@@ -15,10 +16,9 @@ import numpy as np
 from hansa.core.tensor import Array
 
 BINS: Final = 20
-"""The number of bins, so that the smallest estimate is the largest divided by 2^19."""
-_OCTAVES: Final = np.arange(BINS)
-"""For each bin, log2 of the largest norm divided by the bin's."""
-_CANDIDATES: Final = np.linspace(0, BINS - 1, 8 * (BINS - 1) + 1)
+_OCTAVES: Final = np.arange(BINS) - 2
+"""For each bin, log2 of the largest norm divided by the bin's. Two bins lie above it, because a peak at the edge is imprecise."""
+_CANDIDATES: Final = np.linspace(_OCTAVES[0], _OCTAVES[-1], 8 * (BINS - 1) + 1)
 """The same for each possible estimate."""
 
 
@@ -28,18 +28,19 @@ def encode_norm(norm: float, max_norm: float) -> Array:
         return np.zeros(BINS)
 
     octave = np.log2(max_norm) - np.log2(norm)
-    return _make_kernels(np.clip(octave, 0, BINS - 1))
+    return _make_kernels(np.clip(octave, _OCTAVES[0], _OCTAVES[-1]))
 
 
 def estimate_norm(histogram: Array, max_norm: float) -> float:
-    """Return the norm whose vote is most similar to a noisy sum of votes.
+    """Return the norm whose vote is most similar to a noisy sum of votes, but at most ``max_norm``.
 
     >>> histogram = sum(encode_norm(norm, 8.0) for norm in (0.2, 0.25, 0.3, 1000.0))
     >>> estimate_norm(histogram, 8.0)
     0.25
     """
     similarities = _make_kernels(_CANDIDATES) @ histogram
-    return float(max_norm * 2.0 ** -_CANDIDATES[np.argmax(similarities)])
+    octave = float(_CANDIDATES[np.argmax(similarities)])
+    return max_norm * math.exp2(-max(octave, 0.0))
 
 
 def _make_kernels(octaves: Array) -> Array:
