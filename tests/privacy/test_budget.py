@@ -68,11 +68,15 @@ def release(run_plan: hs.Plan) -> Event:
 @pytest.mark.parametrize(
     ("settings", "aggregation", "expected"),
     [
-        ({}, None, ["Clip", "Skellam", "SecureSum"]),
-        ({"cohort": 2}, None, ["Clip", "WeightedMean", "Gaussian"]),  # secure aggregation needs at least three clients
+        ({}, None, ["AdaptiveClip", "Skellam", "SecureSum"]),
+        (
+            {"cohort": 2},
+            None,
+            ["AdaptiveClip", "WeightedMean", "Gaussian"],
+        ),  # secure aggregation needs at least three clients
         ({}, hs.clip(3.0) | hs.mean(), ["Clip", "WeightedMean", "Gaussian"]),
         ({}, hs.clip(3.0) | hs.quantize(8) | hs.mean(), ["Clip", "Quantize", "WeightedMean", "Gaussian"]),
-        ({}, hs.quantize(8) | hs.zstd() | hs.mean(), ["Clip", "Quantize", "Zstd", "WeightedMean", "Gaussian"]),
+        ({}, hs.quantize(8) | hs.zstd() | hs.mean(), ["AdaptiveClip", "Quantize", "Zstd", "WeightedMean", "Gaussian"]),
         ({}, hs.clip(3.0) | hs.secure_sum(), ["Clip", "Skellam", "SecureSum"]),
     ],
 )
@@ -111,7 +115,7 @@ def test_run_stops_before_exceeding_budget() -> None:
         (lambda: plan(PrivacyBudget(3.0), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0)), "epsilon 4.38 at delta 1e-05, client-level, add/remove adjacency, which exceeds the budget"),
         (lambda: plan(PrivacyBudget(3.0), evaluation=hs.Evaluation(parties_every=1)), "evaluation.parties_every"),
         (lambda: plan(PrivacyBudget(3.0), hs.mean({"client-0": 2.0})), "cannot add noise .* write weights = 'uniform'"),
-        (lambda: plan(PrivacyBudget(3.0), hs.median()), "cannot add noise .* 'median' gives a mean with no bound"),
+        (lambda: plan(PrivacyBudget(3.0), hs.median()), "cannot add noise .* 'median' does not support client-level DP"),
         (lambda: plan(PrivacyBudget(3.0, unit="example")), "example-level DP"),
         (lambda: plan(PrivacyBudget(0.0)), "positive number"),
         (lambda: plan(PrivacyBudget(3.0, delta=1.0)), "between 0 and 1"),
@@ -265,7 +269,7 @@ def test_revealed_cohort_gets_no_amplification() -> None:
 
 @pytest.mark.slow
 def test_only_server_learns_cohort() -> None:
-    run_plan = plan(PrivacyBudget(8.0, population=10), rounds=12, cohort=1, deadline=5.0)
+    run_plan = plan(PrivacyBudget(8.0, population=10), hs.clip(1.0) | hs.mean(), rounds=12, cohort=1, deadline=5.0)
     run = hs.simulate(run_plan, TEN_CLIENTS, record=tuple(TEN_CLIENTS.names)).raise_if_failed()
     cohorts = [{name for name in TEN_CLIENTS.names if any(task.round == r for task in run.view(name).of(TrainTask))} for r in range(1, 13)]  # type: ignore[attr-defined]  # fmt: skip
     public = [

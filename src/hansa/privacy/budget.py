@@ -60,7 +60,7 @@ class PrivacyBudget(Budget):
     =======================  ==========================================================================
 
     The clip norm that the budget adds is estimated by the run, within the same epsilon; see
-    :func:`~hansa.aggregation.adaptive_clip`. It is 1 under a driver, or a stage that needs a fixed norm.
+    :func:`~hansa.aggregation.adaptive_clip`. It is 1 if a stage needs a fixed norm, or the cohort's size is unknown.
 
     Uniform client sampling is replaced by a scheme that needs less noise. With secure aggregation the parties take
     turns (:class:`~hansa.horizontal.RoundRobin`), and each enforces its own participation limit. Otherwise the server
@@ -125,7 +125,10 @@ class PrivacyBudget(Budget):
         others = [part for part in parts if not isinstance(part, Adaptive)]
         if len(others) == len(parts) or not _list_noise_events(plan.aggregation):
             return None
-        return add_fixed_clipping(others) if add_clipping(others, plan.protocol.within(None)) == parts else None
+
+        protocol = plan.protocol.within(None)
+        is_derived = add_clipping(others, protocol, _get_population(self, protocol.terms())) == parts
+        return add_fixed_clipping(others) if is_derived else None
 
     def kept_by(self, plan: Plan) -> Mapping[str, Any]:
         """Return the fields of ``plan`` that must change for it to keep this budget, with their new values.
@@ -368,7 +371,7 @@ def _add_calibrated_noise(
     parts.insert(noise_index, make_noise(_round_up(multiplier)))
     has_clipping = Pipeline(tuple(parts)).bound is not None
     if not has_clipping:
-        parts = add_clipping(parts, protocol)
+        parts = add_clipping(parts, protocol, population)
 
     try:
         return compose(parts, [schema.display_name(type(part)) for part in parts])

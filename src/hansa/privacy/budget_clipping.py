@@ -18,7 +18,7 @@ from hansa.core.pipeline import Pipeline, Projection
 from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.events import Correlated, is_mechanism
 from hansa.core.protocol import Protocol, RoundContext
-from hansa.core.terms import Terms, share_of
+from hansa.core.terms import share_of
 from hansa.errors import ConfigError
 
 _FIXED_CLIP_NORM: Final = 1.0
@@ -37,16 +37,20 @@ The best fixed norms then give 0.1 to 0.3 for linear models and MLPs whose featu
 _NOMINAL_SIZE: Final = 10**6
 
 
-def add_clipping(parts: Sequence[Any], protocol: Protocol) -> list[Any]:
-    """Return the stages, which include the noise, with an estimated clip norm if they and the protocol allow it."""
+def add_clipping(parts: Sequence[Any], protocol: Protocol, population: int) -> list[Any]:
+    """Return the stages, which include the noise, with an estimated clip norm if they and the protocol allow it.
+
+    ``population`` is the number of parties that the budget counts on; 1 if a driver's plan does not say.
+    """
     terms = protocol.terms()
     fixed = add_fixed_clipping(parts)
 
-    # A driver's pipeline also sums its queries, and devices know only a fixed norm.
-    if protocol.driver or terms.has_devices or not (terms.cohort or terms.named):
+    # Devices and queries know only a fixed norm. Without the size of the cohort, the noise on the mean is unknown.
+    is_size_unknown = not terms.cohort and not terms.named and population == 1
+    if terms.has_devices or protocol.sums or is_size_unknown:
         return fixed
 
-    stage = _make_estimating_stage(parts, protocol)
+    stage = _make_estimating_stage(parts, protocol, cohort=terms.cohort or len(terms.named or ()) or population)
     if stage.estimation_rounds >= (terms.rounds or 1):
         return fixed
 
@@ -65,11 +69,11 @@ def add_fixed_clipping(parts: Sequence[Any]) -> list[Any]:
     return [registry.find("stages", "clip")(_FIXED_CLIP_NORM), *parts]
 
 
-def _make_estimating_stage(parts: Sequence[Any], protocol: Protocol) -> Any:
+def _make_estimating_stage(parts: Sequence[Any], protocol: Protocol, cohort: int) -> Any:
     terms = protocol.terms()
     rounds = terms.rounds or 1
     noise = next(part for part in parts if is_mechanism(part))
-    round_noise = _compute_noise_on_mean(noise, Pipeline(tuple(parts)), terms)
+    round_noise = _compute_noise_on_mean(noise, Pipeline(tuple(parts)), cohort, terms.quorum)
 
     # A share s of one round's squared norm gives the histogram a peak of sqrt(s).
     needed_rounds = (_PEAK_TO_NOISE * round_noise) ** 2
@@ -89,12 +93,11 @@ def _make_estimating_stage(parts: Sequence[Any], protocol: Protocol) -> Any:
     return make_stage(max_norm=float(f"{max_norm:.2g}"), estimation_rounds=float(f"{estimation_rounds:.2g}"))
 
 
-def _compute_noise_on_mean(noise: Any, pipeline: Pipeline, terms: Terms) -> float:
+def _compute_noise_on_mean(noise: Any, pipeline: Pipeline, cohort: int, quorum: float) -> float:
     """Return the standard deviation of one round's noise on an element of a full cohort's mean, for the clip norm 1."""
-    cohort = terms.cohort or len(terms.named or ())
     if not hasattr(noise, "compute_noise_variance"):
         return float(noise.noise_multiplier / cohort)
 
-    context = RoundContext(1, b"", Params.of({}), 0.0, share_of(cohort, terms.quorum), cohort=cohort)
+    context = RoundContext(1, b"", Params.of({}), 0.0, share_of(cohort, quorum), cohort=cohort)
     variance = noise.compute_noise_variance(1, cohort, max(1, pipeline.count_honest(context)))
     return math.sqrt(variance) / cohort

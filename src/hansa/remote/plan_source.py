@@ -18,6 +18,7 @@ from hansa.config.plan_files import replace_files_by_digest
 from hansa.config.respell import to_canonical
 from hansa.config.settings import shown
 from hansa.config.toml import tables_of
+from hansa.core.pipeline import stages
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.placement import Deployment, Placement
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
@@ -248,6 +249,9 @@ def _to_tables(plan: Plan) -> dict[str, Any]:
         ConfigError: the plan names code that no other machine can import.
     """
     table = tables_of(plan.to_toml())
+    if plan.privacy is not None and plan.privacy.awaits_roster:  # its noise is calibrated again for the roster
+        table["aggregation"] = [schema.write(stage) for stage in stages(plan.get_original("aggregation"))]
+
     imported = ("protocol", "aggregation") if _is_exported(plan) else ("protocol", "learner", "aggregation")
     components = [table.get(key) for key in imported]
     local = next(_find_main_references(components), "")

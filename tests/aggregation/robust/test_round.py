@@ -143,7 +143,7 @@ def test_invalid_byzantine_setting_is_rejected(byzantine: Any) -> None:
         ([Clip(1.0), NNM(1), SecureSum()], "'securesum' cannot follow 'nnm'"),
         ([NNM(1), Clip(1.0), Krum(1)], "'clip' cannot follow 'nnm'"),
         ([Krum(1), NNM(1)], "'nnm' cannot follow 'krum'.*just before a robust rule"),
-        ([Clip(1.0), Krum(1), Gaussian(1.0)], "'gaussian' cannot follow 'krum'.*no bound"),
+        ([Clip(1.0), Krum(1), Gaussian(1.0)], "'krum' does not support client-level DP"),
     ],
 )
 def test_invalid_stage_order_is_rejected(parts: Any, reason: str) -> None:

@@ -301,7 +301,7 @@ def test_proof_uses_plan_clip_norm() -> None:
 
 
 INCOMPATIBLE_PLANS: dict[str, tuple[Callable[[], object], str]] = {
-    "distributed noise": (lambda: plan(unchecked(hs.clip(1.0), hs.skellam(1.0), hs.verifiable_sum())), "cannot follow 'skellam'"),
+    "distributed noise": (lambda: plan(unchecked(hs.clip(1.0), hs.skellam(1.0), hs.verifiable_sum())), "noise would break the norm bound"),
     "central noise": (lambda: plan(VERIFIABLE | hs.gaussian(1.0)), "whose sum all parties see"),
     "adaptive clipping": (lambda: plan(hs.adaptive_clip() | hs.verifiable_sum()), "so one client could raise it"),
     "a sketch": (lambda: plan(hs.clip(1.0) | hs.count_sketch(0.5) | hs.verifiable_sum()), "can exceed the proved clip norm"),
