@@ -162,6 +162,9 @@ def test_advice_on_noise_never_gives_up_privacy() -> None:
     assert "lower the clip norm" in fixed and "lower the clip norm" not in estimated
     assert "epsilon" not in fixed + estimated
 
+    larger = describe_excess_noise([hs.adaptive_clip(max_norm=1.0, estimation_rounds=1), hs.gaussian(4.0)], 100)
+    assert "reliable estimate" in estimated and "cohort size" in larger and "reliable estimate" not in larger
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize(

@@ -10,6 +10,8 @@ from hansa.core.privacy.events import DiscreteGaussianEvent, Event, GaussianEven
 
 MAX_HARMLESS_RATIO: Final = 0.03
 """The ratio below which the model in ``docs/how-to/train-with-client-level-dp.md`` loses little accuracy."""
+_MIN_RELIABLE_PEAK: Final = 5.0
+"""The height, in standard deviations of the noise, below which the histogram of the norms can peak in a wrong place."""
 
 
 def noise_ratio(event: Event, parties: int) -> float | None:
@@ -46,8 +48,13 @@ def describe_excess_noise(stages: Sequence[Any], parties: int | None, *, has_dev
 
     # The noise grows with the clip norm, so a norm that is too high costs accuracy and buys no privacy.
     remedy = "lower the clip norm if the updates are shorter, or increase the cohort size"
-    if any(getattr(stage, "estimation_rounds", 0) for stage in stages):
+    estimation_rounds = max(getattr(stage, "estimation_rounds", 0) for stage in stages)
+    if estimation_rounds:
         remedy = "increase the cohort size, or use fewer rounds"
+    if 0 < math.sqrt(estimation_rounds) < _MIN_RELIABLE_PEAK * max(ratios):
+        remedy = (
+            "increase the cohort size, which is also too small for a reliable estimate of the clip norm, or set clip"
+        )
 
     contributors = "devices" if has_devices else "parties"
     return (
