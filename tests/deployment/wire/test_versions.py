@@ -36,8 +36,8 @@ def as_stored_by_0_2(described):
 @pytest.mark.parametrize("name", SECURE)
 def test_secure_aggregation_needs_protocol_2(name):
     described = describe(SECURE[name])
-    has_output_checks = name == "analysis"
-    assert described.summary.min_protocol == (3 if has_output_checks else 2), described
+    later = {"analysis": 3, "privacy": 4}  # for the output checks, and for the estimate of the clip norm
+    assert described.summary.min_protocol == later.get(name, 2), described
     assert not versions.began_under_old_rules(described)
     assert versions.began_under_old_rules(as_stored_by_0_2(described))
 
