@@ -286,7 +286,7 @@ STAGES = {
     "stages:adaptive_clip:quantile|learning_rate|initial_bound": Change(given={".initial_bound": 0.05}),
     "stages:adaptive_clip:zero_above": Change(1.0, given={".initial_bound": 0.05}),
     "stages:adaptive_clip:max_norm": Change(0.01),
-    "stages:adaptive_clip:estimation_rounds": Change(0.5, given={".max_norm": 1.0}),
+    "stages:adaptive_clip:estimation_rounds": Change(0.5, given={".max_norm": 1.0, ".initial_bound": 0.1}),
     "stages:centered_clip:radius|steps": Change(given={".radius": 0.05}),
     "stages:krum:byzantine": Change(6, given={"data": make_data(15), "protocol.cohort": 15}),
     "stages:screen:max_norm_ratio": Change(2.0, given=ATTACKED | {".max_cosine_z": 1000.0}),
