@@ -42,6 +42,7 @@ from hansa.crypto.he.modular_arithmetic import (
     power,
     product,
     read_residues,
+    sample_below,
     sample_bits,
     to_bytes,
     write_residues,
@@ -54,6 +55,10 @@ _STATISTICAL_BITS: Final = 128
 """The bits by which the polynomial's coefficients are longer than the secret that they hide."""
 _MAX_WINDOW_BITS: Final = 8
 """The widest window of the fixed-base tables, which then take 40 MB for a 3072-bit key."""
+_MULTIPLICATIONS_PER_EXPONENT_BIT: Final = 1.5
+"""The measured cost of a constant-time exponentiation, relative to modular multiplications."""
+_SAMPLE_SIZE: Final = 32
+"""The multiplications that an estimate times. They are few, so that another process rarely interrupts them."""
 
 
 @final
@@ -230,15 +235,15 @@ def derive_primes(secret: bytes, bits: int) -> tuple[int, int]:
 
 def estimate_sum_seconds(ciphertexts: int, bits: int, summands: int, threshold: int) -> float:
     """Estimate this machine's CPU time to deal a key of ``bits`` bits, encrypt some vectors, and decrypt their sum."""
-    modulus = sample_bits(bytes(32), "modulus", 2 * bits) | 1
-    sample_exponent = (1 << 256) - 1
-    multiplication = measure_seconds(lambda: product([modulus // 3] * 32, modulus)) / 32
-    exponent_bit = measure_seconds(lambda: constant_time_power(modulus // 3, sample_exponent, modulus)) / 256
+    modulus = sample_bits(bytes(32), "modulus", 2 * bits)
+    factors = sample_below(bytes(32), _SAMPLE_SIZE, modulus)
+    multiplication = measure_seconds(lambda: product(factors, modulus)) / _SAMPLE_SIZE
 
     # The search for primes takes about one decryption share for 2048 bits, and tries more candidates for longer keys.
     shares = threshold * ciphertexts + bits / 2048
-    multiplications, _ = _choose_window(ciphertexts, bits // 2)
-    return shares * 2 * bits * exponent_bit + summands * multiplications * multiplication
+    per_share = 2 * bits * _MULTIPLICATIONS_PER_EXPONENT_BIT
+    per_summand, _ = _choose_window(ciphertexts, bits // 2)
+    return (shares * per_share + summands * per_summand) * multiplication
 
 
 def estimate_decryption_seconds(ciphertexts: int, bits: int) -> float:
