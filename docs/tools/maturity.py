@@ -47,12 +47,16 @@ Most studies need only a few stable components:
 | Train boosted trees | `boosting` |
 | Compute statistics, regressions or survival curves | `analysis` |
 | Train on columns that different parties hold | `secureboost`, then `joint_prediction` |
+| Learn from another party's labels | `transfer_learning` |
+| Give each site a model of its own | `ditto` |
+| Avoid waiting for slow sites | `fedbuff` |
+| Aggregate by region, or without a server | `hierarchical` or `d_psgd` |
 | Hide each site's update from the server | `clip` and `secure_sum` |
 | Run your own server code or a Flower app | `driver` or `flower` |
 
 ## The criteria
 
-A component is stable if it meets all four of these criteria:
+A component is stable if it meets all five of these criteria:
 
 1. **Something independent confirms its results.** That is an *outside oracle*, such as another project's library or
    published test vectors, or a *known result*. A result is known if it follows from the test's input, or if the
@@ -65,7 +69,11 @@ A component is stable if it meets all four of these criteria:
    constructions](cryptographic-constructions.md) are its own, and no cryptographer has reviewed them. Where a default
    can use one, the component is stable only in a plan that sets `published_constructions_only = true`. The policy of a
    new node requires that setting.
-4. **No other reservation is known.** For example, a feature for special hardware must have run on that hardware.
+4. **It is useful at its defaults.** On raw tables of unequal size, a protocol must predict new rows better than the
+   parties do alone. It must do so on new nodes too, with no more consent than its rehearsal names, and through
+   `hansa predict`. A protocol that trains no model must deliver the rehearsal's table. An aggregation stage must keep most
+   of that gain when all parties are honest. Fleets, drivers and Flower apps have tests of their own.
+5. **No other reservation is known.** For example, a feature for special hardware must have run on that hardware.
 
 Everything else is experimental. An experimental component passes its tests, and the promises of
 [compatibility](compatibility.md) cover it too. However, you should check its results yourself before you rely on them.
@@ -133,8 +141,8 @@ def render_table(group: str, entries: Sequence[Evidence]) -> str:
         oracle = f'{_describe_oracle(evidence)}<br><small title="{function}">`{file}`</small>'
         rows.append(f"| {names} | {maturity} | {oracle} | {_describe_network(evidence)} |")
 
-        if evidence.reservation:
-            reservations.append(f"- {names}: {evidence.reservation}")
+        for reservation in filter(None, (evidence.reservation, evidence.shortfall)):
+            reservations.append(f"- {names}: {reservation}")
 
     if reservations:
         rows += ["", "These reservations apply:", "", *reservations]

@@ -136,6 +136,7 @@ def test_stable_vertical_protocols_use_no_unreviewed_construction():
         ({"oracle": "properties"}, "experimental"),
         ({"network": ""}, "experimental"),
         ({"reservation": "It never ran on a phone."}, "experimental"),
+        ({"shortfall": "It loses to training alone."}, "experimental"),
     ],
 )
 def test_each_criterion_is_necessary(changes, expected):

@@ -50,6 +50,8 @@ class Evidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         reservation: a sentence on what keeps them experimental, whatever the tests show.
         needs_published_variant: whether their defaults can use an unreviewed construction, which the plan's
             setting ``published_constructions_only`` replaces.
+        shortfall: a sentence on why, at their defaults, they fail the test of usefulness in ``generated/usefulness``. That test
+            requires every protocol and stage to pass, or else to have this sentence.
     """
 
     names: tuple[str, ...]
@@ -59,12 +61,13 @@ class Evidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     network: str = ""
     reservation: str = ""
     needs_published_variant: bool = False
+    shortfall: str = ""
 
     @property
     def maturity(self) -> Maturity:
-        """Stable if an independent oracle confirms the results, the network was tested, and no reservation remains."""
+        """Stable if an independent oracle confirms the results, the network was tested, and no doubt remains."""
         has_independent_oracle = self.oracle in ("outside", "definition")
-        if has_independent_oracle and self.network and not self.reservation:
+        if has_independent_oracle and self.network and not self.reservation and not self.shortfall:
             return "stable"
         return "experimental"
 
@@ -77,7 +80,7 @@ class Evidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def explain(self) -> str:
         """Return the reasons for the maturity, in sentences."""
-        sentences = [self.reservation] if self.reservation else []
+        sentences = [sentence for sentence in (self.reservation, self.shortfall) if sentence]
         if self.needs_published_variant:
             sentences.append("Without that setting, it can use a construction that no cryptographer has reviewed.")
 

@@ -41,7 +41,6 @@ from hansa.core.disclosure import Released
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count, decode, encode
-from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast, fit_key
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Numbered, Progress, Protocol, Role, Withdraw, sent_by
@@ -598,10 +597,8 @@ async def finish_round(
     notes = [received.note]
     if state.round == 1 and _is_first_peer(me):
         notes.append(get_learner_note(learner, state.params, me.data.train))
-        if state.params.layout.scaling:
-            hidden = describe_hidden(Scaling.of(state.params), me.data.features)
-            notes += [f"{topic}: {text}" for topic, text in hidden.items()]
-        notes += [f"{topic}: {text}" for topic, text in list_run_notes(protocol, learner).items()]
+        by_topic = {**describe_hidden(state.params, me.data.features), **list_run_notes(protocol, learner)}
+        notes += [f"{topic}: {text}" for topic, text in by_topic.items()]
         if 0 < len(state.places) <= MAX_LISTED_PARTIES:
             notes.append("places by measured links: " + ", ".join(me.roster["peer"][i] for i in state.places))
 

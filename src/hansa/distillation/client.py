@@ -17,9 +17,11 @@ from typing import Any, Final
 import numpy as np
 
 from hansa.aggregation.dp.failures import conceal_failure
+from hansa.aggregation.statistics.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.core.disclosure import Released
 from hansa.core.learner import Learner, LocalWork, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message
+from hansa.core.model.scaling import fill_gaps
 from hansa.core.params import Params
 from hansa.core.party import Party, fit_key, get_initial_model
 from hansa.core.protocol import NOTHING, Aggregation, Numbered, RoundContext, Withdraw
@@ -32,6 +34,8 @@ from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, c
 from hansa.learners.evaluation.metric_distribution import add_total_weight
 from hansa.learners.evaluation.site_metrics import add_notices
 from hansa.learners.metrics import split_count
+
+SCALING: Final = "scaling"
 
 
 class Lesson(Numbered, frozen=True):
@@ -47,7 +51,8 @@ class Lesson(Numbered, frozen=True):
         params: the global model, if the clients train one.
         seconds: the time left in the round.
         quorum: the minimum number of contributors.
-        told: the hints that the aggregator's stages broadcast.
+        told: the hints that the aggregator's stages broadcast, and under :data:`SCALING` the scaling of the clients' own
+            models, if they have one.
     """
 
     tag = "hansa.lesson/1"
@@ -109,19 +114,37 @@ class Method:
     first_epochs: int | None = None
 
 
-async def run_client(method: Method, learner: Learner, aggregation: Aggregation[Any, Any], me: Party) -> None:
-    """Run the client's program for one round."""
-    server, task = await me.recv(Lesson, within=None)
+async def run_client(method: Method, agreement: ScalingAgreement, me: Party) -> None:
+    """Run the client's program for one round, or for the agreement on scales before the first."""
+    server, task = await me.recv((Lesson, MomentsTask), within=None)
     saved = me.saved if isinstance(me.saved, OwnModel) else None
+    if isinstance(task, MomentsTask):
+        await _send_moments_once(agreement, me, server, saved)
+        return
+
     if saved is not None and saved.agreement == me.agreement and task.round <= saved.round:
         return  # already answered this round or a later one
 
+    if saved is not None and saved.round == 0:  # it has only sent its moments
+        saved = None
+
     try:
-        await _handle_task(method, learner, aggregation, me, server, task, saved)
+        await _handle_task(method, agreement.learner, agreement.aggregation, me, server, task, saved)
     except Exception as error:
         # Withdraw, so that the server does not wait for the timeout. The runtime keeps the traceback local.
         await me.send(server, Withdraw(task.round, type(error).__name__))
         raise
+
+
+async def _send_moments_once(agreement: ScalingAgreement, me: Party, server: str, saved: OwnModel | None) -> None:
+    """Contribute to the agreement on scaling. Two secure sums over different parties would reveal their difference."""
+    if saved is None or (saved.round == 0 and saved.agreement != me.agreement):
+        await me.save(OwnModel(0, Params.of({}), me.agreement))
+        await agreement.contribute(me, server)
+
+
+def _get_scaling(task: Lesson) -> bytes:
+    return task.told[SCALING].array.tobytes() if SCALING in task.told else b""
 
 
 async def _handle_task(
@@ -140,7 +163,7 @@ async def _handle_task(
             data.
     """
     local_learner = method.learners.get(me.name, learner)
-    x = load_public_dataset(me, method.generated)
+    x = load_public_dataset(me, method.generated, _get_scaling(task))
     if hash_dataset(x) != task.public:
         raise DataError(
             f"public dataset mismatch between '{me.name}' and the server; use the same data and read options on all machines"
@@ -232,7 +255,9 @@ async def _distil_average(
     elif saved is not None:
         params = saved.params
     else:
-        params = get_initial_model(me, learner, me.rng("init"), me.data.train)
+        scaling = _get_scaling(task)
+        params = get_initial_model(me, learner, me.rng("init"), fill_gaps(me.data.train) if scaling else me.data.train)
+        params = params.with_scaling(params.layout.scaling or scaling)
         epochs = method.first_epochs
 
     if task.scores is not None:

@@ -9,10 +9,11 @@ Reference: Lin, Kong, Stich and Jaggi, "Ensemble Distillation for Robust Model F
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, final
 
 from hansa.config import validation
+from hansa.config.schema import ONCE_REQUIRED
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.distillation.client import Method
 from hansa.distillation.server import Distilling
@@ -50,7 +51,7 @@ class FedDF(Distilling):
     For the other arguments, see :class:`~hansa.distillation.server.Distilling`.
     """
 
-    rounds: int
+    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
 
     contributes = "model update and scores for the public examples"
 

@@ -25,6 +25,7 @@ import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.config.schema import ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Feature, Requirements, check_components
 from hansa.core.disclosure import OutputChecker
@@ -145,7 +146,7 @@ class FedGKT(Protocol):
 
     uses = frozenset({"learner"})
 
-    rounds: int
+    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
     distillation: Distillation = field(default_factory=Distillation)
     body: Learner = field(default_factory=lambda: MLP(hidden=(16,), loss="mse"))
     head: Learner = field(default_factory=Softmax)

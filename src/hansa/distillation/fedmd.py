@@ -11,6 +11,7 @@ from typing import Final, final
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.config.schema import ONCE_REQUIRED
 from hansa.core.capabilities import Feature, Requirements
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
@@ -58,7 +59,7 @@ class FedMD(Distilling):
     For the other arguments, see :class:`~hansa.distillation.server.Distilling`.
     """
 
-    rounds: int
+    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
     learners: Mapping[str, Learner] = field(default_factory=dict)
     pretrain_epochs: int | None = None
 

@@ -10,6 +10,8 @@ from typing import Final
 
 import numpy as np
 
+from hansa.core.model.scaling import Scaling
+from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -18,19 +20,21 @@ from hansa.errors import DataError
 _SYNTHETIC_KEY: Final = Key.root(0).child("public examples")
 
 
-def load_public_dataset(me: Party, generated: int) -> Array:
+def load_public_dataset(me: Party, generated: int, scaling: bytes = b"") -> Array:
     """Return the features of the public dataset, shape (n, ...).
 
     Args:
         me: a party that holds the dataset, or at least knows the shape of an example.
         generated: if nonzero, draw this many standard normal examples instead, identical at all parties.
+        scaling: that of the run's models. The drawn examples are standard normal after it has been applied.
 
     Raises:
         DataError: the party has no public dataset, or its shape differs from that of the local examples.
     """
     local = me.data.train if len(me.data.train) else me.data.test
     if generated:
-        return _SYNTHETIC_KEY.generator().standard_normal((generated, *local.shape), np.float32)
+        drawn = _SYNTHETIC_KEY.generator().standard_normal((generated, *local.shape), np.float32)
+        return Scaling.of(Params.of({}).with_scaling(scaling)).invert(drawn) if scaling else drawn
 
     public = me.data.public
     if public is None or not len(public):

@@ -12,11 +12,14 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, Final
 
+import numpy as np
 from msgspec.structs import replace as replaced
 
 from hansa.aggregation.compression.soteria import Soteria
 from hansa.aggregation.robust import FedMGDA, FoolsGold
+from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
 from hansa.aggregation.statistics.exact_sum import is_noisy
+from hansa.aggregation.statistics.moments import describe_hidden
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
@@ -25,7 +28,7 @@ from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count
 from hansa.core.params import Params
-from hansa.core.party import Party, broadcast, get_initial_model
+from hansa.core.party import Party, broadcast
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.patterns.progress import attach_codes
 from hansa.core.pipeline import stages
@@ -46,6 +49,7 @@ from hansa.core.tensor import Array, Tensor, all_finite
 from hansa.core.terms import Terms, share_of
 from hansa.core.update import Mean, get_mean
 from hansa.distillation.client import (
+    SCALING,
     Examined,
     Lesson,
     Method,
@@ -147,6 +151,10 @@ class Distilling(Protocol):
             )
         ]
 
+    @property
+    def agrees_on_scaling(self) -> bool:
+        return all(hasattr(learner, "applies_scaling") for learner in self.method.learners.values())
+
     def terms(self) -> Terms:
         return Terms(self.method.rounds, self.deadline, cohort=None, quorum=self.quorum)
 
@@ -156,11 +164,13 @@ class Distilling(Protocol):
         _check_learners(type(self).__name__, method, learner)
         _check_aggregation(type(self).__name__, aggregation)
 
+        agreement = ScalingAgreement(self, learner, aggregation)
+
         async def server(me: Party) -> Any:
             return await _Server(protocol=self, method=method, learner=learner, aggregation=aggregation, me=me).run()
 
         async def client(me: Party) -> None:
-            await run_client(method, learner, aggregation, me)
+            await run_client(method, agreement, me)
 
         roles = {
             "server": Role(
@@ -181,7 +191,7 @@ class Distilling(Protocol):
                 personal=None if method.has_global_model else _get_personal_model,
             ),
         }
-        return aggregation.roles(roles, "client", "server")
+        return aggregation.roles(agreement.extend_roles(roles), "client", "server")
 
 
 def _check_learners(name: str, method: Method, learner: Learner) -> None:
@@ -211,6 +221,12 @@ def _check_aggregation(name: str, aggregation: Aggregation[Any, Any]) -> None:
         raise ConfigError(
             f"{name}: error feedback and momentum apply to model updates, not to logits; remove the stateful stage"
         )
+
+
+def _describe_scaling(state: AverageScores) -> dict[str, Tensor]:
+    """Return the entry of a task that gives the clients the scaling of the run's models, if they have one."""
+    scaling = state.params.layout.scaling
+    return {SCALING: Tensor(np.frombuffer(scaling, np.uint8))} if scaling else {}
 
 
 def _get_personal_model(global_model: Any, state: Any) -> Params:
@@ -243,8 +259,8 @@ class _Server:
         if unknown and me.saved is None:  # a run may resume without a client
             raise ConfigError(f"{type(self.protocol).__name__}.learners: no party is named {unknown[0]!r}")
 
-        x = load_public_dataset(me, self.method.generated)
-        state = await self._start_or_resume(x)
+        state = await self._start_or_resume(load_public_dataset(me, self.method.generated))
+        x = load_public_dataset(me, self.method.generated, state.params.layout.scaling)
 
         while state.round < self.method.rounds:
             task = self._make_task(state, x)
@@ -265,19 +281,23 @@ class _Server:
         """Return the state from which this attempt at the run continues, and save it if it is new."""
         state = self.me.saved
         if not isinstance(state, AverageScores):
-            state = self._init_state(x)
+            state = await self._init_state(x)
             await self.me.save(state)
         elif state.agreement != self.me.agreement:  # an earlier attempt saved it
             state = self._resume(state)
             await self.me.save(state)
         return state
 
-    def _init_state(self, x: Array) -> AverageScores:
+    async def _init_state(self, x: Array) -> AverageScores:
         """Return the state before the first round."""
+        me = self.me
+        agreement = ScalingAgreement(self.protocol, self.learner, self.aggregation)
         if self.method.server_distils:
-            params = get_initial_model(self.me, self.learner, self.me.rng("init"), self.me.data.test)
-        else:  # needed only for the number of classes; the clients load their own models
-            params = self.learner.init(self.me.rng("init"), self.me.data.test)
+            params = agreement.init_model(me, me.rng("init"), me.data.test)
+        else:  # needed only for the number of classes and the scaling; the clients load their own models
+            params = self.learner.init(me.rng("init"), agreement.fill(me.data.test))
+
+        params, _ = await agreement.scale(me, me.roster["client"], params)
 
         if self.method.has_global_model and params.layout.buffers:
             raise ConfigError(
@@ -285,7 +305,7 @@ class _Server:
             )
 
         classes = compute_logits(self.learner, params, x[:1]).shape[1]
-        server_params = params if self.method.server_distils else Params.of({})
+        server_params = params if self.method.server_distils else Params.of({}).with_scaling(params.layout.scaling)
         return AverageScores(round=0, classes=classes, scores=None, params=server_params, agreement=self.me.agreement)
 
     def _resume(self, state: AverageScores) -> AverageScores:
@@ -317,7 +337,7 @@ class _Server:
             params=state.params if self.method.has_global_model else None,
             seconds=self.protocol.deadline,
             quorum=share_of(len(self.me.roster["client"]), self.protocol.quorum),
-            told=dict(self.aggregation.get_broadcast_settings(state.memory)),
+            told={**self.aggregation.get_broadcast_settings(state.memory), **_describe_scaling(state)},
         )
 
     async def _collect(self, task: Lesson, rows: int, state: AverageScores) -> Collected[Any]:
@@ -374,7 +394,7 @@ class _Server:
         # The clients evaluate only once. Their final task asks for no contribution, so it needs no stage settings.
         client_metrics: dict[str, dict[str, float]] = {}
         if state.round == self.method.rounds:
-            final_task = replaced(self._make_task(state, x), told={})
+            final_task = replaced(self._make_task(state, x), told=_describe_scaling(state))
             client_metrics = await self._collect_metrics(final_task)
 
         summary, by_site, reports = summarize_sites(client_metrics, len(me.roster["client"]), own_metrics(self.learner))
@@ -390,6 +410,8 @@ class _Server:
             model_digest = sha256(state.params.tensor.stored.data.cast("B")).hexdigest()
 
         remarks = {**collected.refused, **collected.notes, **describe_notices(client_metrics.values())}
+        if state.round == 1:
+            remarks |= describe_hidden(state.params, me.data.features)
         progress = Progress(
             round=state.round,
             metrics=metrics,

@@ -16,6 +16,7 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.aggregation.statistics.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements
@@ -164,33 +165,45 @@ class CrossSiteEvaluation(Protocol):
     def requirements(self) -> Requirements:
         return Requirements(data_options=("weight", "missing", "event", "split_by", "inputs.model"), trains_once=True)
 
+    @property
+    def agrees_on_scaling(self) -> bool:
+        return self.local_models
+
     def terms(self) -> Terms:
         return Terms(1, self.deadline, cohort=1)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        agreement = ScalingAgreement(self, learner, aggregation)
+
         async def server(me: Party) -> CrossSiteTable:
-            return await _serve(self, learner, me)
+            return await _serve(self, agreement, me)
 
         async def client(me: Party) -> None:
-            await _run_client(learner, me, sends_count=not self.local_models)
+            await _run_client(agreement, me, sends_count=not self.local_models)
 
         requests = (TrainAlone, Measure) if self.local_models else (Measure,)
         answers = (TrainedAlone, Measured, Withdraw) if self.local_models else (Measured, Withdraw)
-        return {
+        roles = {
             "server": Role(server, sent_by("client", kinds=answers), starts=True, result=CrossSiteTable),
             "client": Role(
                 client, sent_by("server", kinds=requests), invitations=requests, multi_party=True, owns_data=True
             ),
         }
+        return agreement.extend_roles(roles)
 
 
-async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> CrossSiteTable:
+async def _serve(protocol: CrossSiteEvaluation, agreement: ScalingAgreement, me: Party) -> CrossSiteTable:
     """Run the server's program: collect a model from each client, and have every client evaluate each of them."""
-    fresh = learner.init(me.rng("init"), me.data.test)
+    learner = agreement.learner
+    fresh = learner.init(me.rng("init"), agreement.fill(me.data.test))
     inputs = {"model": me.inputs["model"]} if "model" in me.inputs else {}
     common = apply_inputs(me.name, inputs, learner, fresh)
     if not protocol.local_models:
         return await _evaluate_only(protocol, learner, me, common)
+
+    # The local models take their features in the units of the common one.
+    common, scaling_notes = await agreement.scale(me, me.roster["client"], common)
+    fresh = fresh.with_scaling(common.layout.scaling)
 
     # A script's model may be known only from the input.
     models = await _collect_local_models(protocol, me, fresh if fresh.size else common)
@@ -212,7 +225,8 @@ async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> 
 
     owners = sorted(models, key=lambda owner: (owner == COMMON, owner))  # the global model comes last
     table = _build_table(owners, me.roster["client"], results)
-    await me.send(OBSERVER, note_withheld(Progress(1, table.means(), note=_join_notes(describe_notices(received)))))
+    notes = scaling_notes | describe_notices(received)
+    await me.send(OBSERVER, note_withheld(Progress(1, table.means(), note=_join_notes(notes))))
     return _blank_table(table) if must_pool(received) else table
 
 
@@ -316,9 +330,14 @@ def _build_table(
     return CrossSiteTable(list(models), parties, matrices)
 
 
-async def _run_client(learner: Learner, me: Party, sends_count: bool) -> None:
-    """Run the client's program: answer one request to train or to evaluate a model."""
-    server, task = await me.recv((TrainAlone, Measure), within=None)
+async def _run_client(agreement: ScalingAgreement, me: Party, sends_count: bool) -> None:
+    """Run the client's program: answer one request for moments, or to train or evaluate a model."""
+    server, task = await me.recv((MomentsTask, TrainAlone, Measure), within=None)
+    if isinstance(task, MomentsTask):
+        await agreement.contribute(me, server)
+        return
+
+    learner = agreement.learner
     try:
         if isinstance(task, Measure):
             model = await _add_local_statistics(learner, me, task)

@@ -80,8 +80,9 @@ def _regresses_privately(fields: Mapping[str, Any]) -> bool:
 
 def _trains_once(fields: Mapping[str, Any]) -> bool:
     """Return whether a party's one local training is all that it gets, and no number of steps sets its length."""
-    is_one_shot = schema.display_name(type(fields.get("protocol"))) == "one_shot"
-    return is_one_shot and getattr(fields["learner"], "steps", None) is None
+    protocol = fields.get("protocol")
+    has_one_training = schema.display_name(type(protocol)) == "one_shot" or getattr(protocol, "local_models", False)
+    return has_one_training and getattr(fields["learner"], "steps", None) is None
 
 
 def _has_few_parties(fields: Mapping[str, Any]) -> bool:
@@ -159,8 +160,8 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             Default("learner", ("softmax",), {"optimizer": _anneal("sgd", 0.1, 1e-3)}, when=_averages_tables),
             Default("learner", ("linear",), {"optimizer": _anneal("adam", 0.02, 1e-3)}, when=_averages_tables),
             Default("learner", ("mlp",), {"optimizer": _anneal("adam", 0.005, 0.02)}, when=_averages_tables),
-            # Distillation. One epoch makes a poor teacher, and FedGKT trains whole networks from their initialization.
-            Default("learner", ("softmax", "mlp"), {"epochs": 30}, is_private=False, when=_trains_once),
+            # One epoch makes a poor teacher or local model, and FedGKT trains whole networks from their initialization.
+            Default("learner", ("softmax", "linear", "mlp"), {"epochs": 30}, is_private=False, when=_trains_once),
             Default("protocol", ("fedgkt",), {"distillation.optimizer": {"name": "adam", "learning_rate": 0.01}}),
             # Differential privacy. With d standardized columns, an example's gradient has a norm near sqrt(d), and a far
             # smaller clip norm would silence a rare class. Large batches divide the noise, and their few steps need a high rate.

@@ -178,7 +178,9 @@ def _parse_inputs(table: Any, folder: Path | None, note: schema.Note) -> dict[st
 
 def _parse_aggregation(document: Mapping[str, Any], protocol: object, note: schema.Note) -> Any:
     """Return the pipeline of the ``[[aggregation]]`` tables, after checking the order of its stages."""
-    tables = document.get("aggregation", [{"name": "mean"}])
+    # A budget chooses stages of its own.
+    needs_secure_sum = getattr(protocol, "needs_secure_sum", False) and "privacy" not in document
+    tables = document.get("aggregation", [{"name": "secure_sum" if needs_secure_sum else "mean"}])
     if not isinstance(tables, list) or not tables:
         note("aggregation", "expected a list of stages: [[aggregation]] tables with a name each")
         return schema.MISSING

@@ -203,7 +203,7 @@ def test_column_that_singles_out_a_row_is_withheld_and_ignored(tmp_path):
     assert not sent[0, 1:].any()
     assert sent[1, 1:].any()
     assert not scaling.apply(shard.train.x, np.float32)[:, 0].any()
-    assert "'rate'" in moments.describe_hidden(scaling, shard.features)["scaling"]
+    assert "'rate'" in moments.describe_hidden(scaling.attach(Params.of({})), shard.features)["scaling"]
 
 
 def test_secure_sum_is_bound_to_the_scaling():

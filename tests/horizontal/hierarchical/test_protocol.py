@@ -221,7 +221,6 @@ def test_runs_over_network() -> None:
     ("make", "message"),
     [
         (lambda: plan(edges=0, cohort=1), "edges"),
-        (lambda: plan(edges=2), "give a cohort"),
         (lambda: plan(edges={}), "at least one edge"),
         (lambda: plan(edges={"server": ("a", "b")}), "none of them 'server'"),
         (lambda: plan(edges={"a": ("x", "y"), "b": ("y", "z")}), "belongs to two edges"),

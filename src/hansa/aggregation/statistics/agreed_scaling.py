@@ -100,7 +100,10 @@ class ScalingAgreement:
 
     async def make_model(self, me: Party, clients: Sequence[str], rng: Key) -> tuple[Params, dict[str, str]]:
         """At the server, return the run's initial model with its scaling, and notes for the record of round 0."""
-        params = self.init_model(me, rng, me.data.test)
+        return await self.scale(me, clients, self.init_model(me, rng, me.data.test))
+
+    async def scale(self, me: Party, clients: Sequence[str], params: Params) -> tuple[Params, dict[str, str]]:
+        """At the server, agree on the scaling with the clients. Return a model with it, and notes on it."""
         if not can_scale(params, me.data.test):
             return params, {}
 
@@ -111,9 +114,11 @@ class ScalingAgreement:
 
     def init_model(self, me: Party, rng: Key, example: Examples) -> Params:
         """Return the run's initial model as it is before the agreement."""
-        if self.protocol.scaling_request.reads_rows:
-            example = fill_gaps(example)
-        return get_initial_model(me, self.learner, rng, example)
+        return get_initial_model(me, self.learner, rng, self.fill(example))
+
+    def fill(self, example: Examples) -> Examples:
+        """Return examples from which to build a model. They may have gaps that only the agreed scaling will fill."""
+        return fill_gaps(example) if self.protocol.scaling_request.reads_rows else example
 
     def attach(self, me: Party, params: Params, reports: Array, example: Examples) -> tuple[Params, dict[str, str]]:
         """Return a model with the scaling that follows from some reports of moments, and notes on it."""
@@ -126,7 +131,9 @@ class ScalingAgreement:
 
         if not scaling.mean.size and scaling.target == UNSCALED:
             return params, {}
-        return scaling.attach(params), describe_hidden(scaling, me.data.features)
+
+        scaled = scaling.attach(params)
+        return scaled, describe_hidden(scaled, me.data.features)
 
     def measure(self, me: Party) -> Array:
         """Return this site's moments."""

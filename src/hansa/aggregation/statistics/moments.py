@@ -22,6 +22,7 @@ from hansa.aggregation.statistics.wide_sums import LIMBS, sum_squares_to_limbs, 
 from hansa.core.disclosure.supports import Variation
 from hansa.core.examples import Examples, Shard
 from hansa.core.model.scaling import UNSCALED, Scaling
+from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.data.signature.affine import list_columns
 from hansa.errors import PolicyRefused, join_names
@@ -131,9 +132,9 @@ def _read_column(row: Array) -> tuple[float, float, float]:
     return float(mean), std, float(fill)
 
 
-def describe_hidden(scaling: Scaling, features: Sequence[str]) -> dict[str, str]:
+def describe_hidden(params: Params, features: Sequence[str]) -> dict[str, str]:
     """Return a note that names the features which the model ignores, or numbers them if the server has no names."""
-    hidden = np.flatnonzero(np.isinf(scaling.std)).tolist()
+    hidden = np.flatnonzero(np.isinf(Scaling.of(params).std)).tolist() if params.layout.scaling else []
     if not hidden:
         return {}
 

@@ -95,6 +95,12 @@ class Scaling(NamedTuple):
         scaled /= self.std
         return scaled.astype(dtype, copy=False)
 
+    def invert(self, scaled: Array) -> Array:
+        """Return the features that :meth:`apply` maps to ``scaled``. A hidden feature gets its mean."""
+        if not self.mean.size:
+            return scaled
+        return self.mean + scaled * np.where(np.isinf(self.std), 0.0, self.std)
+
     def _apply_to_examples(self, examples: Examples, dtype: np.dtype[Any]) -> Examples:
         if not len(examples):  # only their arrays' shapes and classes are of use
             return fill_gaps(examples)

@@ -366,10 +366,15 @@ class FederatedGBDT(ValuesClients):
         }
         return aggregation.roles(roles, "client", "server")
 
+    @property
+    def needs_secure_sum(self) -> bool:
+        """Whether nothing but secure aggregation can protect each client's histograms, and the plan does not waive that."""
+        noise_suffices = self.record_level_dp is not None and self.record_level_dp.suffices
+        return not (self.reveal_histograms or noise_suffices)
+
     def _require_protected_histograms(self, aggregation: Aggregation[Any, Any]) -> None:
         """Check that secure aggregation or DP noise protects each client's histograms, unless the plan waives that."""
-        noise_suffices = self.record_level_dp is not None and self.record_level_dp.suffices
-        if not (aggregation.is_secure or self.reveal_histograms or noise_suffices):
+        if self.needs_secure_sum and not aggregation.is_secure:
             raise ConfigError(
                 "FederatedGBDT: the server would see each party's histograms, which can reveal individual rows; end the"
                 " aggregation with 'secure_sum', or set reveal_histograms = true if the parties trust the server"

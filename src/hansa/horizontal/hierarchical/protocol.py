@@ -60,6 +60,8 @@ THREAT_MODEL: Final = ThreatModel(
 )
 
 _RESERVED_NAMES: Final = {SERVER, "client"}
+_SMALLEST_REGION: Final = PartyShare(1.0, at_least=2)
+"""The cohort of regions that the plan does not name, whose sizes may differ by one."""
 _ASSIGNMENT: Final = "places"
 """The key of the server's state that holds the *assignment*: under latency-based grouping, the index of each client's edge
 in ``EdgeTree.leaves``."""
@@ -90,8 +92,8 @@ class Hierarchical(Protocol):
         rounds: the number of server rounds.
         edges: the number of edges, among which clients are split evenly in roster order; or a list with the fan-out of
             each level, from the server down; or a table of each edge's children (clients or edges) by name.
-        cohort: the number of clients per round of a leaf edge; no region may be smaller. If the plan names the regions,
-            None uses all of their clients.
+        cohort: the number of clients per round of a leaf edge; no region may be smaller. None uses all clients of the
+            regions that the plan names, and otherwise as many as the smallest region has, but at least 2.
         edge_rounds: an edge's rounds per round of its parent; or a list with one value per level, from the server down.
         quorum: the minimum fraction of the cohort that must contribute to a leaf edge's round.
         edge_quorum: the minimum fraction of child edges that must contribute to a round of the server or an inner edge.
@@ -116,6 +118,9 @@ class Hierarchical(Protocol):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
+        if self._fan_outs and self.cohort is None:
+            object.__setattr__(self, "cohort", _SMALLEST_REGION)
+
         self._check_counts()
         self._check_topology()
         if self.evaluation.n_held_out:
@@ -136,7 +141,7 @@ class Hierarchical(Protocol):
         else:
             sizes = {len(names) for names in self.tree.regions.values()}
 
-        if share.fraction == 1 and len(sizes) > 1:
+        if share.fraction == 1 and len(sizes) > 1 and share != _SMALLEST_REGION:
             raise ConfigError(
                 f"Hierarchical: the regions have {min(sizes)} to {max(sizes)} parties, so no cohort is all of each;"
                 " name each edge's parties in edges, and remove cohort"
@@ -157,8 +162,6 @@ class Hierarchical(Protocol):
 
     def _check_topology(self) -> None:
         """Check that the edges form a tree, and that ``cohort``, ``grouping`` and ``edge_rounds`` fit it."""
-        if self._fan_outs and self.cohort is None:
-            raise ConfigError("Hierarchical: give a cohort, or the names of the parties of each edge")
         if isinstance(self.edges, Mapping) and (not self.edges or _RESERVED_NAMES & self.edges.keys()):
             raise ConfigError("Hierarchical: edges must name at least one edge, and none of them 'server' or 'client'")
 

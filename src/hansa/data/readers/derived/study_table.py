@@ -27,7 +27,7 @@ from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.dataset import Dataset
-from hansa.data.raw import RawData, skips_features
+from hansa.data.raw import RawData, allows_unlabelled, skips_features
 from hansa.data.readers.cells.typed import take_cells
 from hansa.data.readers.column_source import Column
 from hansa.data.readers.derived import private_cohort
@@ -96,7 +96,7 @@ def _build_dataset(
     in_cohort = np.flatnonzero(find_exclusions(study.cohort, extended) == IN_COHORT)
     provenance = Provenance.of(table, source_options, held_out)
     rows = _screen(study_table, study_options, extended, in_cohort, provenance)
-    if study.options and not is_screening():
+    if target and study.options and not is_screening():
         rows = _select_labelled(study_table, study_options, rows, name)
     train_rows = rows[~provenance.is_test[rows]]
 
@@ -130,6 +130,8 @@ def _build_dataset(
 def _find_target(study: Study, table: Table, options: TableOptions) -> str:
     target = study.target or options.target
     if not target and study.is_vertical:
+        return ""
+    if allows_unlabelled() and (not target or table.resolve(target) not in table):
         return ""
     if not target:
         raise DataError('training needs a target; set target = "NAME" at the top of the plan, or target= in the source')

@@ -133,10 +133,8 @@ def _list_extras(binding: Binding) -> dict[str, tuple[str, Mapping[str, Any]]]:
         public_scheme, _, _ = binding.public.partition(":")
         is_same_table_format = public_scheme == scheme and scheme in TABLE_SCHEMES
         options = binding.options if is_same_table_format else {}
-        extras["public"] = (
-            binding.public,
-            {key: value for key, value in options.items() if key not in ("person", "tables")},
-        )
+        options = {key: value for key, value in options.items() if key not in ("person", "tables")}
+        extras["public"] = (binding.public, add_plan_study(binding.public, options, binding.study))
 
     return extras
 
