@@ -511,7 +511,7 @@ def suggest_remedy(step: str) -> str:
     if step.startswith(fitted_steps.SPLIT_BY):
         return "mark the test rows in a column and use split_by=column:COLUMN, or set test = 0"
     if step.startswith(fitted_steps.CLASSES):
-        return "list the classes in classes=, or as the target's categories in a codebook"
+        return "list the target's categories in a codebook, or for arrays its classes in classes="
     if step.startswith(fitted_steps.INFERRED_CATEGORIES):
         return "list the column's categories in a codebook"
     if step.startswith(fitted_steps.MEAN_IMPUTATION):

@@ -207,18 +207,30 @@ class LazyFederatedData(FederatedData):
     @cached_property
     def central_test(self) -> Examples:
         if self._central is not None:
-            return Examples(self._central.x, self._central.y)
+            return self._show_last_class(Examples(self._central.x, self._central.y))
 
         self._require_small_population("pooling a central test set", "central_test")
         tests = [self.shard(i).test for i in range(len(self))]
         x = np.concatenate([part.x for part in tests])
         y = np.concatenate([part.y for part in tests])
 
-        return Examples(x, y, weights=weights_of(tests))
+        return self._show_last_class(Examples(x, y, weights=weights_of(tests)))
 
     @cached_property
     def example(self) -> Examples:
-        return self.shard(0).train
+        return self._show_last_class(self.shard(0).train)
+
+    def _show_last_class(self, examples: Examples) -> Examples:
+        """Return the same examples, with the last declared class in their ``base``, from which learners count the classes."""
+        last_class = len(self.classes) - 1
+        _, labels = examples.base
+        if labels.ndim != 1 or labels.dtype.kind not in "iu" or labels.max(initial=0) >= last_class:
+            return examples
+
+        x = np.concatenate([examples.x, np.zeros((1, *examples.shape), examples.x.dtype)])
+        y = np.append(examples.y, last_class)
+        weights = None if examples.weights is None else np.append(examples.weights, 0.0)
+        return Examples(x, y, np.arange(len(examples)), weights=weights)
 
     def _require_small_population(self, operation: str, option: str) -> None:
         """Check that ``operation`` may generate every party; ``option`` is the argument that would avoid it."""

@@ -100,6 +100,9 @@ def test_moments_are_those_of_the_pooled_training_rows(make_plan, aggregation):
         ('"mlp"', '"moon"'),
         ('"linear"', '"ditto"'),
         ('"linear"', '"cyclic", rounds = 90'),
+        ('"linear"', '"term"'),
+        ('"linear"', '"afl"'),
+        ('"linear"', '"hierarchical", edges = 1'),
         ('"linear"', '"fedbuff", rounds = 60, concurrency = 3, buffer_size = 2'),
         ('"sklearn", estimator = "sklearn.linear_model:Ridge"', '"fedavg", rounds = 1'),
     ],
@@ -126,6 +129,40 @@ def test_every_learner_classifies(make_plan, learner):
         plan = make_plan(SECURE, learner=f'"{learner}"', target="sold")
 
     assert np.mean(train(plan).predict(NEW) == NEW["sold"]) > 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("protocol", "aggregation"),
+    [
+        ('"hierarchical", edges = { east = ["north", "south"], far = ["west"] }', ""),
+        ('"hierarchical", edges = 1', SECURE),
+        ('"d_psgd"', ""),
+        ('"gosgd"', ""),
+        ('"fedmd", synthetic_examples = 50', SECURE),
+        ('"fedavg"', 'aggregation = [{ name = "clip", clip_norm = 9.0 }, { name = "two_server_sum" }]'),
+        ('"fedavg"', 'aggregation = [{ name = "clip", clip_norm = 9.0 }, { name = "encrypted_sum" }]'),
+    ],
+)
+def test_every_topology_and_secure_sum_agrees_on_the_pooled_moments(make_plan, protocol, aggregation):
+    expected = train(make_plan(learner='"softmax"', protocol='"fedavg", rounds = 1', target="sold")).params
+    plan = make_plan(aggregation, '"softmax"', f"{protocol}, rounds = 2", target="sold")
+
+    run = laws.resumes_identically(plan.for_parties(3), load_data(plan))
+
+    model = run.personal("south") if "fedmd" in protocol else run.params
+    assert model.layout.scaling == expected.layout.scaling
+
+
+def test_one_site_cannot_set_the_scales_of_a_robust_rule(make_plan, tmp_path):
+    make_table(2).assign(rate=lambda table: 1e9 * table["rate"]).to_csv(tmp_path / "west.csv", index=False)
+
+    scaling = Scaling.of(
+        train(make_plan('aggregation = [{ name = "median" }]', protocol='"fedavg", rounds = 1')).params
+    )
+
+    assert scaling.mean[1] == pytest.approx(0.1, abs=0.01)
+    assert scaling.std[1] == pytest.approx(0.02, abs=0.005)
 
 
 def test_a_first_empty_number_is_counted_or_refused(make_plan):

@@ -133,8 +133,11 @@ def run_on_nodes(nodes, name):
 def predict(result, site, table, *options):
     """Return what ``hansa predict`` gives a site: with its own model if it has one, and else with the common one."""
     folder = result.get_folder(site)
+    party = (
+        () if result.name in ("one_shot", "feddf") else ("--party", site)
+    )  # there a site's own model is only a teacher
     try:
-        output, _ = result.nodes.hansa("", "predict", folder, table, "--party", site, *options)
+        output, _ = result.nodes.hansa("", "predict", folder, table, *party, *options)
     except CommandFailed:
         output, _ = result.nodes.hansa("", "predict", folder, table, *options)
     return pd.read_csv(io.StringIO(output))

@@ -260,3 +260,7 @@ def test_accounting_assumes_no_amplification_within_a_region() -> None:
     assert hs.FedAvg(rounds=10, cohort=5).terms().event(GaussianEvent(1.0), 100) != event, (
         "uniform sampling would be amplified"
     )
+
+
+def test_default_cohort_is_the_smallest_region():
+    assert plan(edges=2).for_parties(7).protocol.cohort == 3
