@@ -47,7 +47,6 @@ Most studies need only a few stable components:
 | Train boosted trees | `boosting` |
 | Compute statistics, regressions or survival curves | `analysis` |
 | Train on columns that different parties hold | `secureboost`, then `joint_prediction` |
-| Learn from another party's labels | `transfer_learning` |
 | Give each site a model of its own | `ditto` |
 | Avoid waiting for slow sites | `fedbuff` |
 | Aggregate by region, or without a server | `hierarchical` or `d_psgd` |

@@ -78,7 +78,7 @@ def test_single_name_and_json_state_the_maturity(listed):
     assert "Maturity: stable." in listed("fedavg")
     assert "Maturity: experimental. Its zero-knowledge" in listed("verifiable_sum")
     assert "only against a second implementation" in " ".join(listed("scaffold").split())
-    assert [listed(name, "--json")[0]["maturity"] for name in ("fedavg", "psi", "ditto")] == [
+    assert [listed(name, "--json")[0]["maturity"] for name in ("fedavg", "psi", "apfl")] == [
         "stable",
         "stable",
         "experimental",
@@ -111,7 +111,7 @@ def test_listing_imports_no_component():
 def test_single_name_shows_its_settings(listed):
     text = listed("Fed-Adam")
     assert re.search(r"^  tau = 0.001 +.*adaptivity", text, re.MULTILINE)
-    assert re.search(r"^  server_learning_rate +[^ =]", text, re.MULTILINE), "a required setting has no value"
+    assert re.search(r"^  edges +[^ =]", listed("hierarchical"), re.MULTILINE), "a required setting has no value"
     assert listed("protocols", "fedadam") == text
 
 
