@@ -153,7 +153,7 @@ def _list_for_stage(stage: Any) -> Iterator[Construction]:
     elif name == "skellam" and stage.rdp_only:
         yield from (c.DISCRETE_NOISE, c.SKELLAM_RDP)
     elif name == "encrypted_sum" and stage.scheme == "paillier":
-        yield from (c.PAILLIER_SUM, c.RANDOM_CARRIES)
+        yield from (c.PAILLIER_SUM, c.PAILLIER_COMMITMENTS, c.RANDOM_CARRIES)
     elif registered := _list_registered("stages", name):
         yield from registered
     elif isinstance(stage, Mechanism) or getattr(stage, "is_secure", False):

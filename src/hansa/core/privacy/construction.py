@@ -75,9 +75,14 @@ RLWE_SUM: Final = Construction(
 PAILLIER_SUM: Final = Construction(
     "packed threshold Paillier",
     "adapted",
-    "Fouque et al. 2000, Damgård et al. 2010, with the integer shares of Friedman et al. 2024; a client deals the key, and"
-    " holders check the sum by signed commitments instead of proofs",
+    "Fouque et al. 2000, Damgård et al. 2010, with the integer shares of Friedman et al. 2024; a client deals the key",
+)
+PAILLIER_COMMITMENTS: Final = Construction(
+    "supplementary commitments to Paillier ciphertexts",
+    "own",
+    "signed hashes, so that a server which deviates from the protocol cannot have one update decrypted",
     specification="specs/paillier-sum.md",
+    supplementary=True,
 )
 TWO_SERVER_SUM: Final = Construction("two-server secret sharing", "adapted", "Prio (2017) without its validity proofs")
 HELPER_SUM: Final = Construction(
