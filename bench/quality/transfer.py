@@ -3,12 +3,12 @@
 *Distillation*: a quarter of the digits is the test set and another quarter is unlabelled public data. The rest is split
 by Dirichlet(0.3) over five clients, with three architectures (one for FedDF and FedAvg). Means over three seeds.
 
-*Transfer learning*: in FATE's default_credit data, a bank has labelled customers, and a company has some of these and
-9,600 others, on which its AUC is measured. The baselines are logistic regressions on the bank's features, trained on
-all its rows, and on the company's features, trained on the intersection as if it had the labels. Figures are the mean
-and minimum over 100 samples. They are computed in plaintext, and the first sample is checked against the protocol.
+*Transfer learning*: a guest has 3,000 labelled customers. A host has 100 of them and 2,000 others, on which its model is
+measured. Each sample deals the columns out at random: three to both parties, or none, and half of the rest to each. The
+baselines are scikit-learn's logistic regressions on the shared columns of all the guest's rows, and with ``C = 0.1`` on the
+host's columns of the overlap, as if the host had its labels. Figures are means over 30 samples.
 
-Data: FederatedAI/FATE v2.2, ``examples/data``.
+Data: FederatedAI/FATE v2.2, ``examples/data``, and IBM's Telco sample.
 """
 
 from __future__ import annotations
@@ -18,31 +18,19 @@ from dataclasses import replace
 from typing import Final
 
 import numpy as np
-from msgspec import structs
 
 import hansa as hs
-from bench.figure import Disagreement, Figure, Size
-from bench.quality.vertical import fit_logistic, read_features
+from bench.figure import Figure, Size, Unavailable
+from bench.quality.vertical import ARCHIVE, read_features
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.rng import Key
-from hansa.core.tensor import Array, Tensor
+from hansa.core.tensor import Array
 from hansa.data import FederatedData
-from hansa.data.standardization import moments
 from hansa.distillation import Distillation, Distilling, FedDF, FedMD, OneShot
 from hansa.learners import MLP, Softmax
 from hansa.learners.metrics import roc_auc
-from hansa.learners.numpy import optimizer_step
-from hansa.vertical import TransferLearning, TransferPart
-from hansa.vertical.engine.aligned_rows import Alignment
-from hansa.vertical.transfer_learning.protocol import (
-    apply_step,
-    blend_targets,
-    compute_guest_terms,
-    compute_host_terms,
-    compute_translator,
-    init_weights,
-)
+from hansa.vertical import TransferLearning
 
 SEEDS: Final = (0, 1, 2)
 PARTIES = 5
@@ -51,11 +39,12 @@ EPOCHS = 5
 FEW = 3
 MANY = 20
 LEARNER: Final = MLP(hidden=(64,), epochs=EPOCHS, classes=10)
-CUSTOMERS: Final = ((4_000, 100, 1.0), (4_000, 100, 0.25), (100, 100, 1.0), (300, 60, 1.0), (300, 60, 0.0))
-"""The bank's rows, the intersection's size and ``label_share`` of each setting."""
-OTHERS: Final = 9_600
-DRAWS: Final = range(40, 140)
-"""The sampling seeds, disjoint from those used to tune the protocol's defaults and the settings above."""
+GUEST_ROWS: Final = 3_000
+OVERLAP: Final = 100
+OTHERS: Final = 2_000
+RARE_RATE: Final = 0.05
+DRAWS: Final = range(100, 130)
+"""The sampling seeds, disjoint from those on which the protocol's penalties were chosen."""
 
 
 def digits(seed: int) -> tuple[Array, Array, Array, Array, Array]:
@@ -136,99 +125,89 @@ def measure_distillation(size: Size) -> Iterator[Figure]:
         yield Figure(f"quality/transfer/{name}", ours, "accuracy", baselines[name], others)
 
 
-def measure_transfer_learning(size: Size) -> Iterator[Figure]:
-    """Measure the company's AUC on customers that the bank does not have.
+def read_churn() -> tuple[list[Array], Array]:
+    """Return the features of each column of the Telco sample, and who left.
 
     Raises:
-        Disagreement: the encrypted protocol and its plaintext equivalent give different models.
+        Unavailable: the data set is missing.
     """
-    # Toy keys suffice: the key length does not affect the weights.
-    protocol = TransferLearning(
-        epochs=size.of(40, 1),
-        test=0.0,
-        scheme="okamoto-uchiyama",
-        security_level="toy",
-    )
+    file = ARCHIVE.parents[1] / "telco-churn" / "Telco-Customer-Churn.csv"
+    if not file.is_file():
+        raise Unavailable(f"data set not found: {file}")
+
+    table = hs.data.load(f"csv:{file}?target=Churn&drop=customerID&missing=mean")
+    sources = np.array([name.partition("=")[0] for name in table.features])
+    return [table.x[:, sources == name] for name in dict.fromkeys(sources)], table.y
+
+
+def read_credit() -> tuple[list[Array], Array]:
+    """Return each column of default_credit, and who defaulted."""
     bank, company, labels = read_features("default_credit")
-    for known, common, share in CUSTOMERS:
-        protocol = replace(protocol, label_share=share)
-        aucs = []
-        for seed in DRAWS[: size.of(len(DRAWS), 1)]:
-            order = Key.root(seed).permutation(len(labels))[: known + OTHERS]
-            x = bank[order]
-            z = company[order]
-            y = labels[order].astype(np.int64)
-            both = slice(known - common, known)
-            others = slice(known, None)
-            customers = x[:known], y[:known], z[known - common :], common, seed
-            part = train_plaintext(protocol, *customers)
-            if seed == DRAWS[0] and not np.allclose(
-                train_encrypted(protocol, *customers).predict(z), part.predict(z), atol=0.005
-            ):
-                raise Disagreement("encrypted and plaintext transfer learning give different models")
-
-            single = (
-                fit_logistic(x[:known], y[:known]).predict_proba(x),
-                fit_logistic(z[both], y[both]).predict_proba(z),
-            )
-            scores = part.predict(z[others]), *(probs[others, 1] for probs in single)
-            aucs.append([roc_auc(y[others], probs) for probs in scores])
-
-        name = f"quality/transfer/few_customers/{known}-{common}" + (f"-{share}" if share < 1 else "")
-        for detail, summary in (("", np.mean(aucs, axis=0)), ("/worst", np.min(aucs, axis=0))):
-            ours, by_bank, by_company = summary.tolist()
-            yield Figure(name + detail, ours, "AUC", "bank's features", by_bank)
-            yield Figure(name + detail, ours, "AUC", "company's features, with labels", by_company)
+    return [column[:, None] for column in np.hstack([bank, company]).T], labels.astype(np.int64)
 
 
-def train_encrypted(protocol: TransferLearning, x: Array, y: Array, z: Array, common: int, seed: int) -> TransferPart:
-    """Run transfer learning, and return the host's network.
+def score_sample(columns: list[Array], y: Array, shared: int, is_rare: bool, seed: int) -> list[tuple[float, float]]:
+    """Return the AUC and the relative log loss of transfer learning and of the two baselines, on one sample."""
+    from sklearn.linear_model import LogisticRegression
+    from sklearn.pipeline import make_pipeline
+    from sklearn.preprocessing import StandardScaler
 
-    Args:
-        protocol: the protocol.
-        x, y: the guest's features and labels; the intersection is the last rows.
-        z: the host's features; the intersection is the first rows.
-        common: the intersection's size.
-        seed: the run's seed.
-    """
-    first = len(x) - common
+    rng = np.random.default_rng(seed)
+    rows = rng.permutation(len(y))
+    if is_rare:
+        kept_share = RARE_RATE / (1 - RARE_RATE) * (1 - y.mean()) / y.mean()
+        rows = rows[(y[rows] == 0) | (rng.random(len(y)) < kept_share)]
+    rows = rows[: GUEST_ROWS + OTHERS]
+    y = y[rows]
+
+    # Features are named by their position, so the shared ones come first at both parties.
+    dealt = [columns[index][rows] for index in rng.permutation(len(columns))]
+    common = np.hstack([np.zeros((len(y), 0)), *dealt[:shared]])
+    guest_x = np.hstack([common, *dealt[shared::2]])
+    host_x = np.hstack([common, *dealt[shared + 1 :: 2]])
+
+    guest = slice(GUEST_ROWS)
+    both = slice(GUEST_ROWS - OVERLAP, GUEST_ROWS)
+    host = slice(GUEST_ROWS - OVERLAP, None)
+    others = slice(GUEST_ROWS, None)
     tables = {
-        "guest": hs.data.arrays(x, y, ids=np.arange(len(x))),
-        "host": hs.data.arrays(z, None, ids=np.arange(first, first + len(z))),
+        "guest": hs.data.arrays(guest_x[guest], y[guest], ids=rows[guest]),
+        "host": hs.data.arrays(host_x[host], None, ids=rows[host]),
     }
-    part = hs.simulate(hs.Plan(protocol), tables, seed=seed, progress=False).raise_if_failed().results["host"]
-    assert isinstance(part, TransferPart)
+    plan = hs.Plan(TransferLearning(security_level="toy"))  # the key length does not affect the model
+    part = hs.simulate(plan, tables, seed=seed, progress=False).raise_if_failed().results["host"]
 
-    return part
+    def predict_baseline(x: Array, training: slice, inverse_penalty: float) -> Array:
+        if not x.shape[1] or not y[training].any():
+            return np.full(OTHERS, y[guest].mean())
+        model = make_pipeline(StandardScaler(), LogisticRegression(C=inverse_penalty, max_iter=1000))
+        probabilities: Array = model.fit(x[training], y[training]).predict_proba(x[others])[:, 1]
+        return probabilities
+
+    def compute_log_loss(probabilities: Array) -> float:
+        return float(-np.log(np.where(y[others] == 1, probabilities, 1 - probabilities)).mean())
+
+    constant_loss = compute_log_loss(np.full(OTHERS, y[others].mean()))
+    predictions = [
+        part.predict(host_x[others]),
+        predict_baseline(common, guest, 1.0),
+        predict_baseline(host_x, both, 0.1),
+    ]
+    return [(roc_auc(y[others], scores), compute_log_loss(scores) / constant_loss) for scores in predictions]
 
 
-def train_plaintext(protocol: TransferLearning, x: Array, y: Array, z: Array, common: int, seed: int) -> TransferPart:
-    """Compute the result of :func:`train_encrypted` in plaintext, equal up to rounding."""
-    parts = []
-    for name, table in (("guest", x), ("host", z)):
-        weights = init_weights(table.shape[1], protocol.width, Key.root(seed).child(f"{name}/network"))
-        slots = [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, weights.reshape(1, -1))]
-        center, scale = moments(table)
-        rows = Alignment(common, Tensor(np.arange(common)), b"", b"")
-        parts.append(TransferPart(0, Tensor(weights), slots, Tensor(center), Tensor(scale), rows))
+def measure_transfer_learning(size: Size) -> Iterator[Figure]:
+    """Measure the host's model on customers that the guest does not have."""
+    for table, (columns, y) in (("churn", read_churn()), ("credit", read_credit())):
+        for setting, shared, is_rare in (("shared", 3, False), ("disjoint", 0, False), ("rare", 3, True)):
+            seeds = DRAWS[: size.of(len(DRAWS), 1)]
+            scores = np.array([score_sample(columns, y, shared, is_rare, seed) for seed in seeds])
+            (auc, loss), (shared_auc, _), (overlap_auc, _) = scores.mean(axis=0).tolist()
 
-    guest, host = parts
-    signs = 2.0 * y - 1.0
-    both = np.arange(len(x) - common, len(x))
-    targets = blend_targets(protocol, guest.columns(x), signs, both)
-    for step in range(1, protocol.epochs + 1):
-        terms = (
-            compute_guest_terms(guest, x, signs, both, targets, protocol.alignment_loss_weight),
-            compute_host_terms(host, z[:common]),
-        )
-        by_guest, by_host = (
-            np.einsum("kra,rk->ak", local.factors, remote.statistics) / common + local.local_term
-            for local, remote in (terms, terms[::-1])
-        )
-        guest = apply_step(protocol, guest, by_guest, step)
-        host = apply_step(protocol, host, by_host, step)
-
-    return structs.replace(host, translator=Tensor(compute_translator(guest.represent(x), signs)))
+            name = f"quality/transfer/{table}/{setting}"
+            yield Figure(name, auc, "AUC", "shared columns", shared_auc)
+            yield Figure(name, auc, "AUC", "labelled overlap", overlap_auc)
+            yield Figure(f"{name}/log_loss", loss, "relative log loss", "a constant", 1.0)
 
 
 def measure(size: Size) -> Iterator[Figure]:

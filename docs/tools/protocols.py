@@ -159,6 +159,8 @@ def show(name: str) -> Shown:
         raise ValueError(f"docs/tools/protocols.py: add a value for {name}'s required setting {unknown[0]} to SETTINGS")
     rows = np.linspace(-1.0, 1.0, 40)
     small = {field.name: SMALL[field.name] for field in fields(kind) if field.name in SMALL}
+    if name == "transfer_learning":  # it accepts epochs only for the sake of earlier plans
+        del small["epochs"]
     protocol = kind(**{setting: SETTINGS[setting] for setting in required}, **small)
     if is_vertical(name):
         ids, classes = np.arange(40), (rows > 0).astype(np.int64)

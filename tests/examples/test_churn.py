@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.examples.conftest import ExampleRun
+from tests.examples.conftest import ExampleRun, run_python
+from tests.examples.readme import EXAMPLES
 
 
 @pytest.mark.slow
@@ -33,3 +34,13 @@ def test_companies_get_most_of_the_gain_of_pooling(
     assert len(customers) == 235
     assert any(not customer["TotalCharges"].strip() for customer in customers)
     assert all(0 < float(customer["probability_Yes"]) < 1 for customer in customers)
+
+
+@pytest.mark.slow
+def test_a_company_without_labels_gets_a_model_on_new_nodes(tmp_path: Path, real_data: Callable[[str], Path]) -> None:
+    pytest.importorskip("pandas")
+    output = run_python(tmp_path, EXAMPLES / "churn" / "transfer" / "run.py", real_data("telco-churn"))
+
+    example = ExampleRun("churn", tmp_path, output)
+    assert example.read_row("AUC")[0] > 0.8
+    assert example.read_row("mean probability") == pytest.approx(example.read_row("share who leave"), abs=0.08)

@@ -218,7 +218,7 @@ SUBJECTS["split_learning"] = Subject(
 
 
 def _transfer(table, folder):
-    protocol = vertical.TransferLearning(epochs=1, width=2, test=0.0, **FAST_KEYS)
+    protocol = vertical.TransferLearning(test=0.0, **FAST_KEYS)
     simulate(protocol, load_roles(table, folder, "event"), folder)
     return {"probability": by_id(table.frame.id[::-1], read_result(folder, "host").iloc[:, -1])}
 
@@ -228,5 +228,5 @@ SUBJECTS["transfer_learning"] = Subject(
     ("id", "x", "z", "event"),
     _transfer,
     tolerance=1e-2,
-    exempt=_INITIALIZED,
+    exempt=_INITIALIZED | {"rename_classes": "the table has the probability of the second class only"},
 )

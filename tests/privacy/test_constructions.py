@@ -118,6 +118,8 @@ def test_published_only_makes_every_default_vertical_plan_comply(kind):
 def test_published_only_runs_on_textbook_paillier(kind, monkeypatch):
     monkeypatch.delattr(FixedBaseTable, "random")  # the source of all short exponents
     short = {"epochs": 1, "trees": hs.learners.GradientBoosting(rounds=1, depth=1), "bins": 3, "level": "toy"}
+    if kind is hs.vertical.TransferLearning:  # it warns that epochs has no effect
+        del short["epochs"]
     protocol = kind(**{item.name: short[item.name] for item in fields(kind) if item.name in short})
     plan = hs.Plan(protocol, published_only=True)
     assert c.PAILLIER in plan.constructions and c.PAILLIER.maturity == "standard"

@@ -159,3 +159,12 @@ class KeptListV1(Message, frozen=True):
     discloses = "the models that this node made, to its owner"
 
     results: tuple[KeptV1, ...]
+
+
+class TranslatorV1(Message, frozen=True):
+    """The vector that mapped the host's representations to scores in transfer learning, up to release 0.4.0."""
+
+    tag = "hansa.transfer.translator/1"
+    discloses = "the label-weighted mean of the guest's representations, to the host"
+
+    values: Tensor

@@ -1,7 +1,8 @@
 """The parties' personalized models in a run folder.
 
 Most follow from the states in ``states.bin``. Those that do not, because they are fine-tuned on a party's examples or
-are a peer's result, have a file ``personal-PARTY.safetensors``. A folder fetched on a node has ``personal.safetensors``.
+are a party's result, have a file ``personal-PARTY.safetensors``. A folder fetched on a node has ``personal.safetensors``,
+except after transfer learning, where the host's file has the same name as in a simulation.
 """
 
 from __future__ import annotations
@@ -13,9 +14,12 @@ from typing import Final, Protocol, runtime_checkable
 from urllib.parse import quote
 
 from hansa.artifacts import model_file, party_states
+from hansa.config import schema
+from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.protocol import Role
+from hansa.data.signature.signature import Signature
 from hansa.plan import Plan
 
 FETCHED: Final = "personal.safetensors"
@@ -37,6 +41,31 @@ class HoldsModel(Protocol):
     def round(self) -> int:
         """The last round."""
         ...
+
+
+@runtime_checkable
+class HoldsOwnModel(Protocol):
+    """A party's result that is a whole model, whatever the plan's learner."""
+
+    def to_model(self) -> tuple[Learner, Params, Signature] | None:
+        """Return the model; None if this party has none."""
+        ...
+
+
+def write_result(folder: Path, party: str, result: object) -> Path | None:
+    """Write the model in a party's result as a file that predicts by itself; return None if the result holds none."""
+    model = result.to_model() if isinstance(result, HoldsOwnModel) else None
+    if model is None:
+        return None
+
+    learner, params, signature = model
+    metadata = {model_file.PARTY: party}
+    metadata |= model_file.serialize_signature(signature)
+    metadata |= model_file.serialize_learner({"learner": schema.write(learner)})
+
+    path = get_path(folder, party)
+    model_file.write(path, params, metadata=metadata)
+    return path
 
 
 def get_path(folder: Path, party: str) -> Path:

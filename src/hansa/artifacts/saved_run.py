@@ -25,7 +25,7 @@ from hansa.artifacts.gains import Gains, read_gains
 from hansa.artifacts.manifest import Manifest
 from hansa.artifacts.metric_series import describe_status
 from hansa.artifacts.metrics_log import read_lines
-from hansa.artifacts.model_artifact import ModelArtifact, get_party_learner, require_example_inputs
+from hansa.artifacts.model_artifact import ModelArtifact, get_party_learner, read_model, require_example_inputs
 from hansa.artifacts.prediction import Prediction, read_schema
 from hansa.artifacts.records import MAX_MEMBERS, RoundRecord
 from hansa.artifacts.run_files import read_json_object, read_text
@@ -125,6 +125,12 @@ class SavedRun:
 
         # A vertical run has no single model file, but one part per party.
         parts = [] if path.is_file() else list(self.folder.glob(part_file.PATTERN))
+        if parts and tables_of(self.plan).get("protocol", {}).get("name") == "transfer_learning":
+            raise ConfigError(
+                f"{self.folder} has no joint model: transfer learning gives only the host one, personal-HOST.safetensors,"
+                " which predicts and exports but has no model card. A run of 0.4.0 or earlier, or on weights of evidence,"
+                " has only the scores in result-HOST.csv"
+            )
         if parts and not self.virtual:
             raise ConfigError(
                 f"{self.folder} holds this party's part of a model, which cannot predict alone; bind the new rows on the "
@@ -255,6 +261,11 @@ class SavedRun:
         require_example_inputs(plan)
         resolved_learner = learner or self.learner
         party = party or personal_models.find_only_owner(self.folder)
+
+        # A protocol without a learner, such as transfer learning, may give a party a file that describes itself.
+        party_file = personal_models.find_file(self.folder, party) if party and not best else None
+        if party_file is not None and plan is not None and "learner" not in plan.protocol.uses:
+            return read_model(party_file, learner)
 
         is_personalized = plan is not None and personal_models.has_any(self.folder, plan)
         if is_personalized and not party and not self.models:

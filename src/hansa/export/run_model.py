@@ -62,9 +62,9 @@ def export(
             _write(run, file, shape)
         elif file.suffix == ".md":
             file.write_bytes(model_card(_read_folder(run), license).encode())
-        elif isinstance(run, SavedRun) and file.suffix == ".safetensors" and not (party or best):
+        elif isinstance(run, SavedRun) and file.suffix == ".safetensors" and run.models and not (party or best):
             # The run's own model file is copied as it is.
-            run.params  # noqa: B018 - raises where there is no model
+            run.params  # noqa: B018 - raises if the file is damaged
             file.write_bytes((run.folder / model_file.FILE).read_bytes())
         else:
             _write(run.artifact(party=party, best=best), file, shape)

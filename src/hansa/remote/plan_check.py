@@ -292,7 +292,7 @@ def _lists_all_columns(owner: _DataOwner, dataset: DatasetEntry) -> bool:
 
 def _check_vertical(plan: Plan, role: str, dataset: DatasetEntry) -> Iterator[str]:
     """Yield the faults of a dataset in vertical FL, where rows need IDs and only the guest holds labels."""
-    from hansa.vertical import JointCorrelation
+    from hansa.vertical import JointCorrelation, TransferLearning
 
     if not dataset.ids:
         yield f"{dataset.name!r} has no ID column, on which vertical FL aligns rows; its owner must set the option ids"
@@ -303,7 +303,7 @@ def _check_vertical(plan: Plan, role: str, dataset: DatasetEntry) -> Iterator[st
 
     if role == "guest" and not dataset.target:
         yield f"{dataset.name!r} has no target column, but the guest must hold the labels; choose another guest"
-    if role == "host" and dataset.target:
+    if role == "host" and dataset.target and not isinstance(plan.protocol, TransferLearning):
         yield f"{dataset.name!r} has the target {dataset.target!r}, but only the guest may hold labels"
 
 

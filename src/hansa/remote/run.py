@@ -250,6 +250,7 @@ class RemoteRun(Run):
 
     def artifact(self, *, party: str = "", best: bool = False) -> ModelArtifact:
         """Return a model with its signature and preprocessor; a personalized one only on its party's node."""
+        party = party or personal_models.find_only_owner(self.saved.folder)
         has_personal_model = party and personal_models.find_file(self.saved.folder, party)
         if not has_personal_model:
             self._get_params(best)  # This raises if the global model is not here.

@@ -22,7 +22,7 @@ from itertools import chain, islice
 from time import perf_counter, time
 from typing import Any, Final
 
-from hansa.artifacts import party_states, result_table
+from hansa.artifacts import party_states, personal_models, result_table
 from hansa.artifacts.gains import read_gains
 from hansa.artifacts.manifest import Manifest
 from hansa.artifacts.records import (
@@ -531,6 +531,7 @@ class Session:
         for name, result in run.results.items():
             result_table.write(folder.path, name, result)
             result_table.write_further(folder.path, name, result)
+            personal_models.write_result(folder.path, name, result)
 
     def _on_report(self, sender: str, message: Message) -> None:
         """Record the round that a party reports to the observer, and pass the record to the trackers."""

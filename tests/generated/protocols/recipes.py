@@ -93,7 +93,7 @@ SPECIAL = {
     "split_learning": _set("split_learning", {"epochs": 2, "batch_size": 1000, "hide_labels": "none"}, tolerance=1e-4),
     "vertical_regression": _set("vertical_regression", {"epochs": 3}, tolerance=1e-2),  # the guest noises its targets
     "mpc_regression": _set("mpc_regression", {"epochs": 3}, tolerance=1e-2),
-    "transfer_learning": _set("transfer_learning", {"epochs": 2, "width": 2}, tolerance=1e-3),
+    "transfer_learning": _set("transfer_learning", tolerance=1e-3),
     "feature_selection": _set("feature_selection", {"align": {"split": {"test": 0.0}}}),
     "scorecard": _set(
         "scorecard", {"bad_class": "yes"}, model="woe_regression", guest_data="columns", tolerance=2.0
@@ -150,7 +150,7 @@ OPTIONS = {
     "mpc_noise": _set("mpc_regression", {"epochs": 30, "test": 0.2, "label_epsilon": 3.0}, nodes=3),
     "split_learning_labels": _set("split_learning", {"epochs": 2, "label_epsilon": 3.0}),
     "selection_noise": _set("feature_selection", {"label_epsilon": 3.0, "weights": True}),
-    "transfer_noise": _set("transfer_learning", {"epochs": 2, "width": 2, "label_epsilon": 3.0}),
+    "transfer_noise": _set("transfer_learning", {"label_epsilon": 3.0}),
     "split_prediction": _set("joint_prediction", model="split_learning"),
     "regression_prediction": _set("joint_prediction", model="regression_two_hosts", nodes=3),
     "boosting_noise": dataclasses.replace(

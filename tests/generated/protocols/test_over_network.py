@@ -109,6 +109,8 @@ class Trial:
             names = {name for name in (f"result-{party}.csv", f"part-{party}.safetensors") if self.has_simulated(name)}
             names |= {path.name for path in self.simulation.folder.glob(f"result-{party}.*.csv")}
             names |= {"model.safetensors"} if isinstance(result, Params) else set()
+            if not isinstance(result, Params) and self.has_simulated(f"personal-{party}.safetensors"):
+                names.add(f"personal-{party}.safetensors")
             if (machine := self.get_machine(party)) != "hub":
                 members = [machine]
                 keepers |= {machine} if names else set()
@@ -246,6 +248,10 @@ def check_results(trial):
         for name in names:
             if name.startswith("result-"):
                 compare_tables(trial, folder / name, trial.simulation.folder / name)
+            elif name.startswith("personal-"):
+                simulated = load_file(trial.simulation.folder / name)
+                for key, tensor in load_file(folder / name).items():
+                    trial.compare(tensor, simulated[key], f"{name}: {key}")
             elif not name.startswith("part-"):
                 compare_models(trial, member, folder, name)
         if answer := read_run(trial.simulation.folder).status.get("answer"):

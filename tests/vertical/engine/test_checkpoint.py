@@ -33,7 +33,7 @@ RUNS: dict[str, tuple[hs.Plan, Any, int]] = {
     "trees": (test_secureboost.plan(), test_secureboost.data(), 4),
     "trees of three classes": (test_secureboost.plan(scheme=None), test_secureboost.data("three classes"), 4),
     "split learning": (test_split_learning.plan(), test_split_learning.data(), 4),
-    "transfer": (test_transfer_learning.plan(), test_transfer_learning.tables(), 3),
+    "transfer": (test_transfer_learning.plan(), test_transfer_learning.tables(), 1),
     "psi": (hs.Plan(PSI()), test_psi.three_party_data(), 1),
     "feature selection": (test_feature_selection.plan(), test_feature_selection.data(), 1),
 }

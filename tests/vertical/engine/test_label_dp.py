@@ -10,7 +10,7 @@ from hansa.deployment.wire.plan_summary import summary_of
 from hansa.privacy.statement import statement
 from hansa.vertical import MPCRegression, SecureBoost, SplitLearning, TransferLearning, VerticalRegression
 from hansa.vertical.engine import aligned_labels
-from hansa.vertical.transfer_learning import protocol as transfer
+from hansa.vertical.transfer_learning import programs as transfer
 
 ROWS = 60
 TOY = {"scheme": "okamoto-uchiyama", "level": "toy"}
@@ -19,7 +19,7 @@ PROTOCOLS = [
     MPCRegression(epochs=2),
     SecureBoost(trees=hs.learners.GradientBoosting(rounds=2, depth=2, min_samples_leaf=5), **TOY),
     SplitLearning(epochs=2, evaluate_every=1),
-    TransferLearning(epochs=1, width=2, **TOY),
+    TransferLearning(**TOY),
 ]
 each_protocol = pytest.mark.parametrize("protocol", PROTOCOLS, ids=lambda protocol: type(protocol).__name__)
 
@@ -49,7 +49,8 @@ def test_statement_declares_label_dp(protocol):
         ("label", "replace-one", 3.0, 0.0)
     ]
     assert "label differential privacy" in private.guarantee and "no differential privacy" not in private.guarantee
-    assert summary_of(plan).min_protocol == (3 if isinstance(protocol, VerticalRegression | MPCRegression) else 2)
+    later_versions = {VerticalRegression: 3, MPCRegression: 3, TransferLearning: 4}
+    assert summary_of(plan).min_protocol == later_versions.get(type(protocol), 2)
     assert not statement(hs.Plan(protocol)).dp
 
 

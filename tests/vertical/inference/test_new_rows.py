@@ -330,5 +330,5 @@ def test_intersection_names_the_files_rows_after_dropping_some(load):
 @pytest.mark.slow
 def test_transfer_learning_names_the_files_rows_after_dropping_some(load):
     data = {party: load(frame, missing="drop") for party, frame in FRAMES.items()}
-    run = train(hs.vertical.TransferLearning(epochs=1, level="toy"), data)
+    run = train(hs.vertical.TransferLearning(level="toy"), data)
     assert run.results["host"].table()["row"].tolist() == FRAMES["host"].dropna().index.tolist()

@@ -165,7 +165,7 @@ FITS = {
     ),
     "split_learning": (SPLIT_LEARNING, lambda part: (part.center, part.bottom.flat.tolist())),
     "transfer_learning": (
-        TransferLearning(epochs=1, width=2, **TOY),
+        TransferLearning(**TOY),
         lambda part: (part.center, part.scale, part.weights),
     ),
 }

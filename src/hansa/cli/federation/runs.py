@@ -27,6 +27,7 @@ _PERSONAL = "personalized model"
 _RESULT_FILES = {
     "model.safetensors": "model",
     "personal.safetensors": _PERSONAL,
+    "personal-*": "this party's own model",
     "part-*": "this party's part of the model",
     "result-*": "result",
 }

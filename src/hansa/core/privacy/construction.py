@@ -190,7 +190,9 @@ TARGET_NOISE: Final = Construction(
     specification="specs/target-noise.md",
     supplementary=True,
 )
-HE_TRANSFER: Final = Construction("secure federated transfer learning", "adapted", "Liu et al. 2018; blended labels")
+HE_TRANSFER: Final = Construction(
+    "private scalar product", "adapted", "Goethals et al. 2004, with statistical masks; the host learns the products"
+)
 BEAVER_TRIPLES: Final = Construction("Beaver triples with truncation", "adapted", "SecureML; Dalskov et al. 2020")
 SECURE_SIGMOID: Final = Construction(
     "sigmoid on secret shares",

@@ -110,10 +110,10 @@ def _load_accepted_plan(stored: owner_messages.KeptList) -> tuple[Plan, Mapping[
 
 
 def write_results(results: Mapping[str, Message], folder: Path) -> list[Path]:
-    """Write the results that are tables or model parts into a folder."""
+    """Write the results that are tables, model parts or a party's own model into a folder."""
     written = []
     for party, result in results.items():
-        for write_result in (result_table.write, part_file.write):
+        for write_result in (result_table.write, part_file.write, personal_models.write_result):
             path = write_result(folder, party, result)
             if path is not None:
                 written.append(path)

@@ -210,6 +210,8 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
     if _SPLIT_LAYOUT_TAG in plan.classes:
         return "SecureBoost with textbook Paillier encryption", "0.5.0"
+    if required == _PROTOCOL_OF_0_5 and plan.summary.protocol == "transfer_learning":
+        return "transfer learning", "0.5.0"
     if required == _PROTOCOL_OF_0_5 and plan.summary.definitions is not None:
         return "a plan with linked tables", "0.5.0"
     if "hansa.encrypted-sum.paillier-key/1" in plan.classes:

@@ -37,6 +37,7 @@ async def common_rows(
     *,
     test: float | None = None,
     splits: bool = True,
+    allows_host_labels: bool = False,
 ) -> Aligned:
     """Align the parties and return this party's columns of the rows in the intersection.
 
@@ -56,13 +57,14 @@ async def common_rows(
         test: the fraction of the rows that the protocol holds out, which it also passes to :meth:`Aligned.divided`. None
             if it holds out rows only where ``how.split``, an earlier run or a source's ``split_by`` asks for that.
         splits: False for inference, which treats all rows alike.
+        allows_host_labels: whether a host may have labels of its own.
 
     Raises:
         ConfigError: a training names a model to start from, or a feature selection that has seen its test rows.
         DataError: this party's table is unusable, or another party has a different alignment.
         QuorumNotReached: a party timed out, or the intersection is too small.
     """
-    _check_table(me, me.data.train, is_training=labelled)
+    _check_table(me, me.data.train, is_training=labelled, allows_host_labels=allows_host_labels)
     examples = _select_features(me, me.data.train.x)
     if not missing and examples.x.dtype.kind == "f" and np.isnan(examples.x).any():
         raise DataError(
@@ -110,7 +112,7 @@ async def _align_and_split(me: Party, how: PSI, test: float | None, splits: bool
     )
 
 
-def _check_table(me: Party, examples: Examples, *, is_training: bool) -> None:
+def _check_table(me: Party, examples: Examples, *, is_training: bool, allows_host_labels: bool) -> None:
     """Check that this party's table fits its role."""
     guest = me.roster["guest"][0]
     is_guest = me.name == guest
@@ -121,7 +123,7 @@ def _check_table(me: Party, examples: Examples, *, is_training: bool) -> None:
             )
         if is_guest and not examples.labelled:
             raise DataError(f"the guest '{me.name}' has no labels; name their column, as in target=default")
-        if not is_guest and examples.labelled:
+        if not is_guest and examples.labelled and not allows_host_labels:
             raise DataError(f"'{me.name}' has labels, but only the guest '{guest}' may; remove target=")
         if not is_guest and examples.weights is not None:
             raise DataError(
