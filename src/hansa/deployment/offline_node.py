@@ -15,7 +15,7 @@ from typing import Any, final
 
 from msgspec import structs
 
-from hansa.config import schema
+from hansa.config import registry, schema
 from hansa.config.maturity import select_published
 from hansa.config.toml import read_toml_text
 from hansa.core.pipeline import stages
@@ -87,6 +87,12 @@ class OfflineNode:
             return [f"a node cannot read the plan: {error}"], []
 
         offer = self._make_offer(plan, described, role_data)
+        if HUB in offer.hosts.values():
+            notes += [
+                f"note: the hub runs the server, so its operator must also list {name!r} in {registry.name_allowlist(name)}"
+                for name in sorted(set(described.summary.code) - set(described.files.values()))
+            ]
+
         obstacles: dict[str, list[Obstacle]] = {}
         for role, data in role_data.items():
             for index, site in enumerate(offer.roles[role]):

@@ -10,13 +10,17 @@ from tests.generated.protocols.cluster import Cluster, Machine, until
 from tests.generated.usefulness.tasks import GUEST, HOST, SITES
 
 REFUSAL = re.compile(r"refused:.*?\[policy\] (\w+) (?:= \S+ )?does not allow '?([^\s',;]+)")
+HUB_CONSENT = re.compile(r"its operator must also list '(\S+)' in allowed_imports")
 
 
 def list_consents(rehearsal):
-    """Return the setting of ``[policy]`` and the refused value for each refusal in a rehearsal's output."""
+    """Return the setting of ``[policy]`` and the refused value for each refusal in a rehearsal's output.
+
+    An import that the hub must allow has the setting ``hub``.
+    """
     consents = REFUSAL.findall(rehearsal)
     assert len(consents) == rehearsal.count("refused:"), f"a refusal names no consent:\n{rehearsal}"
-    return consents
+    return [*consents, *(("hub", name) for name in HUB_CONSENT.findall(rehearsal))]
 
 
 def get_bindings(folder, site):
@@ -39,8 +43,8 @@ class NewNodes(Cluster):
         (self.folder / "kills").mkdir()
         (self.folder / "hub").mkdir(mode=0o700)
         public = {"source": f"csv:{self.folder}/sites/{GUEST}.csv", "public": f"csv:{self.folder}/public.csv"}
-        settings = {"listen": f"127.0.0.1:{free_port()}", "data": {"digits-and-public": public}}
-        (self.folder / "hub" / "hub.toml").write_text(tomlkit.dumps(settings))
+        self._hub_settings = {"listen": f"127.0.0.1:{free_port()}", "data": {"digits-and-public": public}}
+        (self.folder / "hub" / "hub.toml").write_text(self._fill_in_hub([]))
         self.machines["hub"] = Machine(self.folder, "hub", "hub", "--federation", "trial")
         self.machines["hub"].wait_until_ready()
 
@@ -54,6 +58,10 @@ class NewNodes(Cluster):
             self.machines[site] = Machine(self.folder, site, "node")
         self.wait_until_ready()
 
+    def _fill_in_hub(self, consents):
+        imports = [name for setting, name in consents if setting == "hub"]
+        return tomlkit.dumps(self._hub_settings | {"policy": {"allowed_imports": imports}})
+
     def _fill_in(self, site, consents):
         """Return a node's file with its tables, the submitter and some consents."""
         settings = tomlkit.parse(self._templates[site])
@@ -65,18 +73,18 @@ class NewNodes(Cluster):
         for setting, refused in consents:
             if setting == "min_parties":
                 policy[setting] = 1
-            else:
+            elif setting != "hub":
                 policy[setting] = [*policy.get(setting, []), refused]
         return tomlkit.dumps(settings)
 
     def consent(self, consents):
-        """Put every node's policy back to a new node's, plus some consents, and wait until that is in force."""
+        """Put every machine's policy back to a new one's, plus some consents, and wait until that is in force."""
         reloads = {}
-        for site in SITES:
-            file = self.folder / site / "node.toml"
-            text = self._fill_in(site, consents)
+        texts = {self.folder / site / "node.toml": self._fill_in(site, consents) for site in SITES}
+        texts[self.folder / "hub" / "hub.toml"] = self._fill_in_hub(consents)
+        for file, text in texts.items():
             if text != file.read_text():
-                reloads[site] = self._count_reloads(site)
+                reloads[file.parent.name] = self._count_reloads(file.parent.name)
                 file.write_text(text)
 
         until(lambda: all(self._count_reloads(site) > count for site, count in reloads.items()), "the nodes reload")
