@@ -73,7 +73,14 @@ from bench.simulation import (
     starter,
     throughput,
 )
-from bench.vertical import mpc_regression, paillier_regression, prediction, psi, split_learning_pipeline
+from bench.vertical import (
+    mpc_regression,
+    paillier_regression,
+    prediction,
+    psi,
+    secureboost_schemes,
+    split_learning_pipeline,
+)
 from hansa.errors import nearest
 
 SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
@@ -112,6 +119,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "analytics/study": study.measure,
     "incentives/gtg_shapley": incentives.measure_gtg,
     "incentives/linear_shapley": incentives.measure_linear,
+    "vertical/schemes": secureboost_schemes.measure,
     "vertical/psi": psi.measure_one_core,
     "vertical/regression": paillier_regression.measure,
     "vertical/mpc_regression": mpc_regression.measure,
@@ -175,6 +183,7 @@ HEADLINE: Final = (
     "simulation/secure_sum",
     "learners/jax",
     "learners/boosting",
+    "vertical/schemes",
     "data/tables",
     "deployment/query",
     "deployment/small_round",

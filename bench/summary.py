@@ -60,7 +60,12 @@ ROWS: Final = {
     "deployment/query": Row("A query over four nodes", "importing NumPy", "deployment"),
     "data/tables": Row("Loading a CSV file of 100,000 rows", "pandas", "loading-tables"),
     "learners/boosting": Row("Gradient boosting at one site", "scikit-learn", "local-training"),
-    "peers/xgboost/transfer": Row("SecureBoost with oblivious transfer", "XGBoost on the joined table", _PEERS),
+    "vertical/schemes/plaintext": Row(
+        "SecureBoost under a new node's policy", "Hansa on the joined table", "vertical-fl"
+    ),
+    "peers/xgboost/transfer": Row(
+        "SecureBoost with oblivious transfer, under a looser policy", "XGBoost on the joined table", _PEERS
+    ),
 }
 """The rows, by the name of their figure."""
 

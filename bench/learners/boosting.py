@@ -172,7 +172,7 @@ class TrainingTime:
 def time_secureboost(
     guest: Array, host: Array, y: Array, trees: GradientBoosting, size: Size, **settings: Any
 ) -> TrainingTime:
-    """Train at least three trees with a fresh key; ``settings`` are ``scheme``, or the plan's ``published_constructions_only``.
+    """Train at least three trees with a fresh key; ``settings`` are those of the protocol.
 
     The first and the last tree do not count towards the time per tree: the guest precomputes each tree's encryptions of
     0 during the previous one.
@@ -181,9 +181,9 @@ def time_secureboost(
     parties = {"guest": hs.data.arrays(guest, y.astype(np.int64), ids=ids), "host": hs.data.arrays(host, None, ids=ids)}
     aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties, progress=False).raise_if_failed()
     level: Level = "toy" if size.quick else "112-bit"
-    boosting = hs.vertical.SecureBoost(trees=trees, test=0.0, scheme=settings.pop("scheme", None), security_level=level)
+    boosting = hs.vertical.SecureBoost(trees=trees, test=0.0, security_level=level, **settings)
     okamoto_uchiyama_secret_key.cache_clear()
-    plan = hs.Plan(boosting, inputs={"alignment": "run:aligned"}, **settings)
+    plan = hs.Plan(boosting, inputs={"alignment": "run:aligned"})
     timer = BlockTimer(1, 1, clock=perf_counter)
     cpu = sum(os.times()[:4])
     start = perf_counter()

@@ -171,8 +171,7 @@ def measure_xgboost(size: Size) -> Iterator[Figure]:
     """Compare SecureBoost on all cores with plaintext XGBoost on one, in wall time per tree of depth 3.
 
     XGBoost trains 30 trees. SecureBoost trains a few, and its figure is the time per tree plus a thirtieth of its setup.
-    The table is ``default_credit``, of which textbook Paillier gets only 1,000 rows. The wide host has 64 Gaussian
-    features and 10,000 rows.
+    The table is ``default_credit``. The wide host has 64 Gaussian features and 10,000 rows.
     """
     python = ensure_environment(XGBOOST)
     table = vertical.read_features("default_credit", size.of(30_000, 300))
@@ -187,7 +186,6 @@ def measure_xgboost(size: Size) -> Iterator[Figure]:
         "": (table, few, {"scheme": "okamoto-uchiyama"}),
         "/sampled": (table, replace(few, top_rate=0.1, other_rate=0.1), {"scheme": "okamoto-uchiyama"}),
         "/wide": (wide, three, {}),
-        "/published": ([part[:1000] for part in table], three, {"published_constructions_only": True}),
         "/transfer": (table, many, {"scheme": "oblivious_transfer"}),
         "/transfer/sampled": (table, replace(many, top_rate=0.1, other_rate=0.1), {"scheme": "oblivious_transfer"}),
     }
