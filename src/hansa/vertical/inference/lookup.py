@@ -87,8 +87,8 @@ class HostList:
         self._salt = me.agreement
         self._secret = me.secret("lookup/key")
         self._ids = index.sorted_ids
-        self._tagged_ids = _NO_IDS if earlier is None else earlier._tagged_ids
-        self._tags = _NO_IDS if earlier is None else earlier._tags
+        self._tagged_ids: Array = _NO_IDS if earlier is None else earlier._tagged_ids
+        self._tags: Array = _NO_IDS if earlier is None else earlier._tags
 
     def __len__(self) -> int:
         return len(self._ids)

@@ -126,8 +126,8 @@ def _describe_unusable(dataset: Dataset, key: Sequence[str], may_drop: bool) -> 
             faults = list(filter(None, map(_explain_fault, map(str, cells), key)))
             if faults:
                 raise DataError(
-                    f"{dataset.name}: the id in {_locate(dataset, row)} {faults[0]}; correct it, or leave such rows out"
-                    ' with missing=drop in the source or defaults = "0.5" in the plan'
+                    f"{dataset.name}: the id in {_locate(dataset, row)} {faults[0]}; correct it or the plan's key, or"
+                    ' leave such rows out with missing=drop in the source or defaults = "0.5" in the plan'
                 )
 
     if len(unusable) == len(ids):

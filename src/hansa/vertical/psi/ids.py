@@ -206,8 +206,7 @@ def hash_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Array:
 
 def is_usable(id_digests: Array) -> Array:
     """Return whether each digest of :func:`hash_ids` is that of a usable id. The others must take part in no match."""
-    usable: Array = np.ascontiguousarray(id_digests).view(np.uint64).any(axis=1)
-    return usable
+    return np.asarray(np.ascontiguousarray(id_digests).view(np.uint64).any(axis=1))
 
 
 def hash_with_salt(id_digests: Array, salt: bytes) -> Array:
