@@ -1,8 +1,8 @@
 """deployment/prediction: request latency of a vertical prediction service between two nodes.
 
-Latency is measured at the guest's owner. The baseline, interleaved with it, is an HTTPS POST between two processes, with
-certificates on both sides, but without a disk or a model. Like a request to the service, each call opens a connection.
-One figure compares with a connection that stays open.
+Latency is measured at the guest's owner. The baseline, interleaved with it, is an HTTPS POST between two processes,
+without a client certificate, a disk or a model. Like a request to the service, each call opens a connection. One figure
+compares with a connection that stays open.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _BYTES: Final = 96
 
 def measure(size: Size) -> Figures:
     """Time requests for one row and for 100 of the guest's table, and for an applicant whom it lacks."""
-    return asyncio.run(_measure_service(size.of(2000, 101), size.of(300, 5)))
+    return asyncio.run(_measure_service(size.of(2000, 101), size.of(100, 5)))
 
 
 async def _measure_service(rows: int, requests: int) -> Figures:
@@ -167,7 +167,10 @@ def _serve_echo(folder: Path) -> None:
 
     # Connections inherit this, so that not even their handshake waits for a delayed acknowledgement.
     server.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    server.socket = make_context(folder, ssl.PROTOCOL_TLS_SERVER).wrap_socket(server.socket, server_side=True)
+
+    context = make_context(folder, ssl.PROTOCOL_TLS_SERVER)
+    context.verify_mode = ssl.CERT_NONE  # a client certificate would make the baseline slower than a plain call
+    server.socket = context.wrap_socket(server.socket, server_side=True)
     print(server.server_port, flush=True)
     server.serve_forever()
 
