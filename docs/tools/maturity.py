@@ -47,6 +47,7 @@ Most studies need only a few stable components:
 | Train boosted trees | `boosting` |
 | Compute statistics, regressions or survival curves | `analysis` |
 | Train on columns that different parties hold | `secureboost`, then `joint_prediction` |
+| Learn from another party's labels | `transfer_learning` |
 | Give each site a model of its own | `ditto` |
 | Avoid waiting for slow sites | `fedbuff` |
 | Aggregate by region, or without a server | `hierarchical` or `d_psgd` |
@@ -67,7 +68,7 @@ A component is stable if it meets all five of these criteria:
 3. **It relies on no unreviewed construction.** Some of Hansa's [cryptographic
    constructions](cryptographic-constructions.md) are its own, and no cryptographer has reviewed them. Where a default
    can use one, the component is stable only in a plan that sets `published_constructions_only = true`. The policy of a
-   new node requires that setting.
+   new node requires that setting. A *supplementary* construction does not count, because no guarantee depends on it.
 4. **It is useful at its defaults.** On raw tables of unequal size, a protocol must predict new rows better than the
    parties do alone. It must do so on new nodes too, with no more consent than its rehearsal names, and through
    `hansa predict`. A protocol that trains no model must deliver the rehearsal's table. An aggregation stage must keep most

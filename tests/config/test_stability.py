@@ -106,8 +106,10 @@ def test_only_components_without_messages_are_exempt_from_the_network():
 
 
 def list_unreviewed(protocol, aggregation):
+    """Name the unreviewed constructions on which a guarantee relies, which are those that a new node refuses."""
     constructions = list_constructions(protocol, hs.learners.Softmax(), aggregation)
-    return [construction.name for construction in constructions if not construction.published]
+    relied_on = [construction for construction in constructions if not construction.supplementary]
+    return [construction.name for construction in relied_on if not construction.published]
 
 
 def test_stable_stages_use_no_unreviewed_construction():
