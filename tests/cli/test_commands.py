@@ -22,7 +22,7 @@ from hansa.cli.app import PANELS
 from hansa.core.tensor import Tensor
 from hansa.deployment.node import predictions
 from hansa.monitoring import RoundRecord, Tracker
-from hansa.vertical import PredictionAnswer
+from hansa.vertical import PredictionAnswer, RowAnswer
 
 VALID_PLAN = Path(__file__).with_name("good.toml")
 
@@ -418,6 +418,18 @@ def test_membership_audit_prints_tpr(capfd: pytest.CaptureFixture[str], monkeypa
     result = json.loads(ran(capfd, "privacy-audit", "membership", str(VALID_PLAN), "--json"))
     assert all(0 <= rates["0.01"] <= rates["0.1"] <= 1 for rates in result["true_positive_rates"].values())
     assert "likelihood ratio: TPR" in ran(capfd, "privacy-audit", "membership", str(VALID_PLAN))
+
+
+def test_predict_sends_an_applicants_values(capfd, monkeypatch):
+    def served(home, run, ids, rows):
+        assert (ids, rows) == (["eve"], [{"income": "2,5", "note": "a=b"}])
+        return RowAnswer(1, Tensor(np.array([np.nan])), "no row", missing_at=[["shop"]])
+
+    monkeypatch.setattr(predictions, "predict", served)
+    command = ("predict", "ab12", "--home", "bank", "--id", "eve", "--value", "income=2,5", "--value")
+    assert json.loads(ran(capfd, *command, "note=a=b", "--json", code=1))["missing_at"] == {"eve": ["shop"]}
+    for wrong in (("note",), ("income=3",), ("note=", "--id", "ada")):
+        ran(capfd, *command, *wrong, code=2)
 
 
 def test_predict_queries_service(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

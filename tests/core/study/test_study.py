@@ -132,7 +132,7 @@ def test_invalid_definitions_are_rejected(settings, fragment):
 
 def test_protocols_that_cannot_apply_a_study_reject_it():
     with pytest.raises(PlanError, match="vertical"):
-        hs.Plan(hs.vertical.SecureBoost(), cohort={"adult": "age >= 18"})
+        hs.Plan(hs.vertical.SecureBoost(), features=["age"])
     with pytest.raises(PlanError, match="features"):
         hs.Plan(Analysis(query=Statistics(columns=("age",))), features=["age"])
 

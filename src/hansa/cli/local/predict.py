@@ -157,7 +157,11 @@ def _query_service(run: str, ids: list[str], assignments: list[str] | None, home
     from hansa.core.protocol import RowAnswer, ScorecardAnswer
     from hansa.deployment.node.predictions import predict as query_service
 
-    answer = query_service(home, run, ids, rows=[_parse_values(assignments)] if assignments else None)
+    if assignments:
+        answer = query_service(home, run, ids, rows=[_parse_values(assignments)])
+    else:
+        answer = query_service(home, run, ids)
+
     values = answer.values.array.tolist() or [math.nan] * len(ids)  # NaN marks an ID without a prediction.
     predictions = [None if np.isnan(value).any() else value for value in values]
 
