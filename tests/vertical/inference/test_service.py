@@ -30,7 +30,14 @@ from hansa.vertical import (
 from hansa.vertical.engine.aligned_rows import fingerprint_ids
 from hansa.vertical.engine.receive import expect_from_each
 from hansa.vertical.inference import service as prediction_service
-from hansa.vertical.inference.service import ServedRows, ServiceClosed, ServiceQuestion, ServiceState, charge_quota
+from hansa.vertical.inference.service import (
+    ServedRows,
+    ServiceClosed,
+    ServiceQuestion,
+    ServiceState,
+    ServiceStateV1,
+    charge_quota,
+)
 from tests.vertical.inference.test_batch import imputed_data, new_rows
 from tests.vertical.inference.test_online import LATENCY, model, predictions_by_row  # noqa: F401 - a fixture
 
@@ -127,7 +134,7 @@ def test_host_checks_queries(model: hs.Run, monkeypatch: pytest.MonkeyPatch) -> 
     def run_host(*messages: Message) -> list[Message]:
         me = FakeParty(
             "shop", data=shard, roster={"guest": ["guest"], "host": ["shop", "phone"]}, inputs={"model": model.states["shop"]},
-            saved=ServiceState(b"another attempt", alignment, 9, served=[(0, 18)]), received=[("guest", query) for query in messages],
+            saved=ServiceStateV1(b"another attempt", alignment, 9, served=[(0, 18)]), received=[("guest", query) for query in messages],
         )  # fmt: skip
         me.run(SERVICE.protocol.roles(SERVICE.learner, SERVICE.aggregation)["host"].program)
         return [message for _, message in me.sent if isinstance(message, ServedRows)]

@@ -17,8 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar, final
 
 import numpy as np
-from msgspec import UNSET, UnsetType
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
@@ -145,8 +144,8 @@ class ServiceClosed(Message, frozen=True):
     discloses = "only that the service has ended"
 
 
-class ServiceState(Message, frozen=True):
-    """A party's checkpoint.
+class _Checkpoint(Message, frozen=True):
+    """What a party's checkpoint holds in every release.
 
     Args:
         agreement: identifies the run and attempt that ``round`` and ``keys`` belong to.
@@ -154,12 +153,8 @@ class ServiceState(Message, frozen=True):
         round: the sequence number of the last query.
         keys: a host's pairwise mask key with each other host, and whether this host subtracts that mask.
         served: the number of rows that a host served in each hour of its clock, up to a day back.
-        aligned_ids: the digest of each aligned row's id, by which the party finds it after its table has changed. Unset in
-            a checkpoint of 0.4.0 or earlier.
-        lists: at the guest, its copy of each host's list for lookups.
     """
 
-    tag = "hansa.service-state/1"
     discloses = "nothing: it stays with the party"
 
     agreement: bytes
@@ -167,8 +162,6 @@ class ServiceState(Message, frozen=True):
     round: int
     keys: list[tuple[bytes, bool]] = []
     served: list[tuple[int, int]] = []
-    aligned_ids: Tensor | UnsetType = UNSET
-    lists: dict[str, TagList] | UnsetType = UNSET
 
     def table(self) -> dict[str, Array]:
         """Return the number of rows that the host served in each hour of its clock."""
@@ -176,6 +169,26 @@ class ServiceState(Message, frozen=True):
             "hour": np.array([hour for hour, _ in self.served]),
             "rows": np.array([rows for _, rows in self.served]),
         }
+
+
+class ServiceStateV1(_Checkpoint, frozen=True):
+    """A party's checkpoint up to release 0.4.0. It is read, and never written."""
+
+    tag = "hansa.service-state/1"
+
+
+class ServiceState(_Checkpoint, frozen=True, kw_only=True):
+    """A party's checkpoint.
+
+    Args:
+        aligned_ids: the digest of each aligned row's id, by which the party finds it after its table has changed.
+        lists: at the guest, its copy of each host's list for lookups.
+    """
+
+    tag = "hansa.service-state/2"
+
+    aligned_ids: Tensor
+    lists: dict[str, TagList] = {}
 
 
 @final
@@ -273,6 +286,7 @@ class PredictionService(Protocol):
                 starts=True,
                 owns_data=True,
                 saves=ServiceState,
+                also_saves=(ServiceStateV1,),
             ),
             "host": Role(
                 needed(host),
@@ -282,6 +296,7 @@ class PredictionService(Protocol):
                 owns_data=True,
                 peers=True,
                 saves=ServiceState,
+                also_saves=(ServiceStateV1,),
             ),
         }
 
@@ -305,12 +320,12 @@ class _Table:
 
 async def _start_service(protocol: PredictionService, me: Party, table: _Table) -> tuple[ServiceState, bool]:
     """Align the party's rows, or recover the alignment. Return the state, and whether this is a new attempt."""
-    saved = me.saved if isinstance(me.saved, ServiceState) else None
+    saved = me.saved if isinstance(me.saved, _Checkpoint) else None
     if saved is not None and saved.agreement == me.agreement:
-        if saved.aligned_ids is not UNSET:
+        if isinstance(saved, ServiceState):
             return saved, False
         aligned = await table.rows.align(protocol.align, saved.alignment)
-        return replace(saved, aligned_ids=Tensor(table.id_digests[aligned.rows])), False
+        return ServiceState(**asdict(saved), aligned_ids=Tensor(table.id_digests[aligned.rows])), False
 
     # A new attempt uses fresh keys: an interrupted one may have used its own for queries after the last checkpoint.
     aligned = await table.rows.align(protocol.align)
@@ -477,7 +492,6 @@ def _validate_query(query: ServiceQuestion | IdQuestion | IdLookup, state: Servi
     if isinstance(query, IdQuestion):
         return validate_digests(query.ids)
 
-    assert state.aligned_ids is not UNSET
     aligned_ids = state.aligned_ids.array
     rows = query.rows.array
     is_index_vector = rows.dtype == np.int64 and rows.ndim == 1 and len(rows) <= BATCH
@@ -553,7 +567,6 @@ class _Guest:
     state: ServiceState
 
     def __post_init__(self) -> None:
-        assert self.state.aligned_ids is not UNSET
         self._aligned = IdIndex(self.state.aligned_ids.array)
 
     async def answer(self, request: PredictionRequest) -> PredictionAnswer:
@@ -640,7 +653,7 @@ class _Guest:
         secret = self.me.secret("lookup/mask", self.state.round)
         points = Tensor(hash_and_blind(distinct_ids, self.me.agreement, secret))
 
-        lists = dict(self.state.lists or {})
+        lists = dict(self.state.lists)
         lookups = {
             host: IdLookup(self.state.round, points, lists[host].version if host in lists else b"")
             for host in is_missing
