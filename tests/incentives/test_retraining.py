@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import tempfile
 from dataclasses import replace
 from functools import cache
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -20,7 +22,7 @@ from hansa.incentives import Attribution, payouts
 from hansa.incentives.coalition_values import compute_values
 from hansa.plan.plan import parse
 from hansa.privacy.statement import statement
-from hansa.testing import LeastSquares, laws, regression
+from hansa.testing import LeastSquares, laws, loopback, regression
 
 DATA = regression((6, 9, 8, 7))
 slow = pytest.mark.slow
@@ -346,3 +348,29 @@ def test_default_is_a_diagnostic_where_it_cannot_retrain(protocol, parties):
 def test_impossible_coalitions_are_rejected(min_coalition):
     with pytest.raises(ConfigError, match="min_coalition"):
         make_plan(hs.clip(1.0) | hs.secure_sum(), min_coalition=min_coalition).for_parties(4)
+
+
+@slow
+@pytest.mark.parametrize("kind", ["dp_sgd", "trees"])
+def test_nodes_ledgers_admit_all_trainings_under_one_budget(kind):
+    x, y, test = load_digits()
+    data = hs.data.from_function(
+        lambda i: (x[i:200:2, 20:24], y[i:200:2] % 2),
+        parties=2,
+        central_test=(test[0][:, 20:24], test[1] % 2),
+        test=0.0,
+    )
+    settings = {"rounds": 2, "attribution": Attribution(seeds=1)}
+    if kind == "trees":
+        protocol = hs.FederatedGBDT(ranges=((0.0, 1.0),), **settings)
+        learner = hs.learners.BoostedTrees(max_depth=2, max_bins=8)
+    else:
+        protocol = hs.FedAvg(**settings)
+        learner = hs.learners.Softmax(classes=2)
+    plan = hs.Plan(protocol, learner, privacy=hs.privacy.PrivacyBudget(epsilon=4.0, unit="example")).for_parties(2)
+
+    with tempfile.TemporaryDirectory() as folder:
+        loopback.run(plan, data, Path(folder))
+
+    # Each party trains with the other, alone, and for the final model.
+    assert summary_of(plan).expense.answers >= 3 * 2

@@ -141,6 +141,9 @@ class Retraining:
             role = replace(role, program=partial(program, name), also_saves=(ValuationState,))
             if role.starts and name != self.game.judge:
                 role = replace(role, receives={**role.receives, NextCoalition: (self.game.judge,)})
+            if not role.starts and self.game.players not in role.verifies_signatures_of:
+                # A deployment names only the parties that a role deals with, and the schedule follows from all players' names.
+                role = replace(role, verifies_signatures_of=(*role.verifies_signatures_of, self.game.players))
             if role.best is not None:
                 role = replace(role, best=partial(_find_best_model, role.best))
             wrapped[name] = role
@@ -242,10 +245,15 @@ class Retraining:
             name.removeprefix(prefix): value for name, value in state.metrics.items() if name.startswith(prefix)
         }
         finite = [name for name, value in measured.items() if math.isfinite(value)]
-        if not finite and not state.scores:
-            raise ConfigError(
-                "attribution: nothing scores the coalitions' models; give the parties or the server test rows. Under"
-                " differential privacy, only those of the server count"
+        if (
+            not any(direction(name, self.known_metrics) for name in finite)
+            and not state.scores
+            and self.metric not in finite
+        ):
+            raise RunError(
+                "attribution: no metric scores the coalitions' models",
+                remedy="give the parties or the server enough test rows for their output checkers to release metrics. Under"
+                " differential privacy, only those of the server count",
             )
 
         metric = state.metric or self.metric or next((name for name in _DEFAULT_METRICS if name in finite), "loss")
@@ -280,6 +288,9 @@ class Retraining:
 
         seeds = "one seed, which gives no error" if self.coalitions.seeds == 1 else f"{self.coalitions.seeds} seeds"
         note = f"attribution: {kind} of {state.metric}, by retraining {coalitions} with {seeds}"
+        if self.coalitions.min_size > 1:
+            note += "; they are close to equal shares, even for useless data"
+
         credits = compute_values(dict(zip(trainings, state.scores, strict=True)))
         return structs.replace(report, note=note, credits=credits)
 

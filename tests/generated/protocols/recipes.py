@@ -119,8 +119,10 @@ VARIANTS = {
     "median": _set("fedavg", aggregation=({"name": "median"},), nodes=3),
     "shapley": _set("fedavg", {"attribution": {"method": "shapley"}}),
     "retraining": _set("fedavg", {"attribution": {"method": "retraining", "seeds": 1, "min_coalition": 2}}, nodes=3),
-    "secureboost_retraining": _set(
-        "secureboost", {"trees": TREES, "attribution": {"method": "retraining", "seeds": 1}}
+    "secureboost_retraining": _set(  # the test rows follow the secret order of the alignment, so the values vary
+        "secureboost",
+        {"trees": TREES, "test": 0.3, "attribution": {"method": "retraining", "seeds": 1}},
+        tolerance=None,
     ),
     "server_on_node": _set("fedavg", deployment={"server": "north"}),
     "analysis_on_node": dataclasses.replace(SPECIAL["analysis"], deployment={"server": "north"}),

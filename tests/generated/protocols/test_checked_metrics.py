@@ -28,7 +28,8 @@ from tests.generated.protocols import recipes
 STRICT = OutputChecker(10**6, DisclosureRules())
 METRIC = re.compile("loss|accuracy|auc|error")
 STOPPED = {"analysis": "small cell", "analysis_on_node": "small cell", "boosting": "no rows to train on"}
-"""The protocols that cannot go on when all their sums are withheld, with their errors."""
+STOPPED |= dict.fromkeys(("retraining", "secureboost_retraining"), "no metric scores")
+"""The protocols that cannot go on when all their sums or metrics are withheld, with their errors."""
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

@@ -144,7 +144,7 @@ def find_valuation(lines: Sequence[bytes], run: str) -> tuple[dict[Training, flo
         AuditError: an entry is not an audit log record.
     """
     scores = {}
-    values = {}
+    values: dict[str, float | None] = {}
     for _, record in _read_rounds(lines):
         if record.run == run and record.coalition is not None:
             scores[Training(record.coalition.seed, record.coalition.members)] = record.coalition.score
