@@ -92,6 +92,7 @@ def fit_ridge(design: Array, statistic: Array, penalty: Array | float, offsets: 
 
     theta = np.zeros(len(penalties))
     loss = compute_loss(theta)
+    hessian = np.diag(penalties)
     for _ in range(_MAX_NEWTON_STEPS):
         probabilities = softmax(offsets + design @ to_weights(theta))
         gradient = ((design.T @ probabilities - statistic) @ contrasts).ravel() + penalties * theta

@@ -181,7 +181,7 @@ class _Side:
 
     def select_compared(self, features: list[int]) -> Array:
         """Return the standardized values of some features in the rows on which the parties compare them."""
-        return _standardize(self.x[np.ix_(self.train.rows[:_COMPARED_ROWS], features)])
+        return _standardize(self.x[self.train.rows[:_COMPARED_ROWS]][:, features])
 
     def count_directions(self, host_features: int) -> int:
         """Return the number of columns of the host's design for which it learns sums over the aligned rows."""
@@ -437,7 +437,7 @@ class _Host(_Side):
         if model.weights.shape != shape or not model.weights.finite() or not 1 <= model.dispersion < math.inf:
             raise MessageError(f"malformed model from '{self.peer}': expected finite weights of shape {shape}")
 
-        center, scale = compute_moments(self.x[np.ix_(self.train.rows, shared)])
+        center, scale = compute_moments(self.x[self.train.rows][:, shared])
         weights = np.zeros((self.x.shape[1] + 1, classes))
         weights[shared] = model.weights.array[:-1] / scale[:, None]
         weights[-1] = model.weights.array[-1] - center @ weights[shared]
