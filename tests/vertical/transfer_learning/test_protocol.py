@@ -245,3 +245,8 @@ def test_noisy_targets_of_a_rare_class_give_no_extreme_weights():
         offsets = np.tile([0.0, -3.0], (80, 1))
         weights = estimator.fit_labels(design, statistic, estimator.LABEL_PENALTY, offsets, dispersion=2.0)
         assert np.abs(weights).max() < 0.2
+
+
+def test_baselines_compare_with_no_model_without_features():
+    run = hs.simulate(plan(), tables(), baselines=True).raise_if_failed()
+    assert not run.baselines and "no such baseline" in run.gains.notes[0]

@@ -10,6 +10,7 @@ import numpy as np
 
 from hansa.artifacts.gains import Gains
 from hansa.artifacts.gains.stored import compare_models
+from hansa.config import schema
 from hansa.data import Columns, Dataset, FederatedData
 from hansa.errors import ConfigError
 from hansa.plan import Plan
@@ -31,6 +32,10 @@ def train_guest_alone(
     run: Run, role_data: Mapping[str, FederatedData], simulate: Callable[[Plan, Mapping[str, FederatedData]], Run]
 ) -> Baselines:
     """Repeat a completed run without the hosts' features and without its noise, and compare the two on the guest's test rows."""
+    if schema.display_name(type(run.plan.protocol)) == "transfer_learning":
+        note = "Transfer learning has no such baseline, because its model reads only the host's features."
+        return Baselines(gains=Gains(notes=(note,)))
+
     guest_data = zero_host_features(role_data)
     try:
         guest_run = simulate(_remove_noise(run.plan), guest_data)
