@@ -72,7 +72,7 @@ def _compare_schemes(component: Any, workload: Workload, sites: int, published_o
 
 def _vary_scheme(component: Any) -> Iterator[Any]:
     """Yield a copy of a component for each other value of its setting ``scheme`` that suits its remaining settings."""
-    hint = schema.resolve_hints(type(component)).get("scheme")
+    hint = schema.resolve_hints(component.__class__).get("scheme")
 
     # The hint is a Literal, or the union of one and None.
     for option in get_args(hint):

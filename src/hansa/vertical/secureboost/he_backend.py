@@ -70,8 +70,6 @@ class HEGuest:
         counts = message.counts.array
         sums = message.values.array
         step = quantization_step(growth.grad_hess)
-
-        # A tree that began before an upgrade from 0.4.0 has the adjacent layout under every scheme.
         cipher = replace(self._cipher, is_split=isinstance(message, SplitBinSums))
         return await self.me.compute(cipher.decrypt_histograms, self.me.secret("key"), counts, sums, totals, step)
 
