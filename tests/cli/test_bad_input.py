@@ -76,8 +76,8 @@ CASES = {
         "line 7: [protocol.round] 'fedavg' has no setting",
     ),
     "missing setting": (
-        with_edit("fedavg", "fedadam"),
-        "line 4: [protocol] 'fedadam' needs the setting 'server_learning_rate'",
+        with_edit("fedavg", "hierarchical"),
+        "line 4: [protocol] 'hierarchical' needs the setting 'edges'",
     ),
     "wrong type": (with_edit("rounds = 2", 'rounds = "two"'), "line 6: [protocol.rounds] expected 'int', got 'str'"),
     "no rounds": (with_edit("rounds = 2", "rounds = 0"), "rounds must be at least 1, not 0"),

@@ -352,7 +352,7 @@ def test_edition_and_published_constructions_select_paillier(given, settings, sc
     aggregation = hs.clip(1.0) | hs.encrypted_sum(scheme=given)
     selected = hs.Plan(hs.FedAvg(cohort=4), hs.learners.Softmax(), aggregation, **settings)
     assert stages(selected.aggregation)[-1].scheme == scheme
-    assert all(used.published for used in selected.constructions) == (scheme == "paillier")
+    assert all(used.published or used.supplementary for used in selected.constructions) == (scheme == "paillier")
 
 
 @pytest.mark.parametrize("scheme", [None, "paillier"])

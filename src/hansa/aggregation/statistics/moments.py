@@ -104,7 +104,8 @@ def compute_scaling(reports: Array, standardizes: bool, imputes: bool) -> Scalin
         fill[:] = np.nan
 
     target = (mean[-1], std[-1] if math.isfinite(std[-1]) else 1.0)
-    return Scaling(mean[:-1], std[:-1], fill[:-1], target, has_gaps=reports[:, :-1, _HAS_GAPS].any(axis=0))
+    has_gaps = np.asarray(reports[:, :-1, _HAS_GAPS].any(axis=0))
+    return Scaling(mean[:-1], std[:-1], fill[:-1], target, has_gaps=has_gaps)
 
 
 def _read_medians(rows: Array) -> Array:
