@@ -20,8 +20,10 @@ from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError
 from hansa.incentives import Attribution, payouts
 from hansa.incentives.coalition_values import compute_values
-from hansa.plan.plan import parse
+from hansa.plan.plan import avoid_retraining, parse
 from hansa.privacy.statement import statement
+from hansa.remote.federation import _read_plan
+from hansa.remote.roster import fix_roster
 from hansa.testing import LeastSquares, laws, loopback, regression
 
 DATA = regression((6, 9, 8, 7))
@@ -342,6 +344,45 @@ def test_file_without_edition_keeps_its_method(header, table, method):
 def test_default_is_a_diagnostic_where_it_cannot_retrain(protocol, parties):
     plan = hs.Plan(replace(protocol, attribution=Attribution()), hs.learners.MLP()).for_parties(parties)
     assert plan.protocol.attribution == Attribution("gtg_shapley")
+
+
+def make_parties(test):
+    x = np.random.default_rng(0).normal(size=(3, 60, 2))
+    return hs.data.from_function(lambda party: (x[party], (x[party, :, 0] > 0).astype(int)), parties=3, test=test)
+
+
+def make_open_plan(**settings):
+    """Return a plan that names no method, as a program for release 0.4.0 may."""
+    return hs.Plan(hs.FedAvg(rounds=2, cohort=3, attribution=Attribution()), hs.learners.Softmax(classes=2), **settings)
+
+
+@pytest.mark.parametrize(("test", "method"), [(0.0, "gtg_shapley"), (0.3, "retraining")])
+def test_default_retrains_only_with_test_rows(test, method):
+    data = make_parties(test)
+    run = hs.simulate(make_open_plan(), data).raise_if_failed()
+    assert run.plan.protocol.attribution.method == method and len(get_values(run)) == 3
+
+
+def test_default_retrains_under_a_budget():
+    plan = make_open_plan(privacy=hs.privacy.PrivacyBudget(4.0, unit="example"))
+    assert avoid_retraining(plan).for_parties(3).protocol.attribution.retrains
+
+
+@pytest.mark.parametrize("method", ["gtg_shapley", "retraining"])
+def test_default_resumes_with_the_stored_method(method, tmp_path):
+    data = make_parties(0.3)
+    plan = make_open_plan()
+    begun = replace(plan, protocol=replace(plan.protocol, attribution=Attribution(method)))
+    first = hs.simulate(begun, data, folder=tmp_path).raise_if_failed()
+
+    assert get_values(hs.simulate(plan, data, folder=tmp_path, resume=True)) == get_values(first)
+
+
+def test_default_is_submitted_as_a_diagnostic():
+    notes = []
+    source = fix_roster(None, _read_plan(make_open_plan(), {}, None), notes.append)
+    assert parse(source.text, {})[0].protocol.attribution == Attribution("gtg_shapley")
+    assert len(notes) == 1 and "diagnostics" in notes[0]
 
 
 @pytest.mark.parametrize("min_coalition", [1, 4])

@@ -509,6 +509,15 @@ def count_population(plan: Plan, parties: int) -> Plan:
     return replace(plan, **originals, privacy=plan.privacy.with_population(parties))
 
 
+def avoid_retraining(plan: Plan) -> Plan:
+    """Return the plan with the per-round attribution of release 0.4.0, if it leaves the method open."""
+    if plan.privacy is not None:  # a budget covers no credits of single rounds
+        return plan
+
+    protocol = plan.protocol.avoid_retraining(plan.aggregation)
+    return plan if protocol is plan.protocol else replace(plan, protocol=protocol)
+
+
 def restore_former_stages(plan: Plan, stored_text: str) -> Plan:
     """Return the plan with which a stored run resumes: with the former stages of its budget, if it began with those."""
     former_stages = None if plan.privacy is None else plan.privacy.list_former_stages(plan)

@@ -24,7 +24,7 @@ from hansa.deployment.placement import Deployment
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import ConfigError, NotAuthorized, VersionMismatch, join_names
 from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
-from hansa.plan.plan import count_population
+from hansa.plan.plan import avoid_retraining, count_population
 from hansa.remote.plan_source import Notify, PlanSource
 
 _CLIENT_ROLE: Final = "client"
@@ -36,9 +36,24 @@ def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> 
     Raises:
         ConfigError: the plan is invalid with the federation's nodes.
     """
+    source = _settle_attribution(source, notify)
     if list_shares(_read_protocol(source)) or list_shares(source.deployment):
         source = resolve_for_nodes(source, client.list_nodes(credentials), notify)
     return _fit_stages(credentials, source)
+
+
+def _settle_attribution(source: PlanSource, notify: Notify) -> PlanSource:
+    """Return the submission with per-round attribution if it names no method, since nodes refuse to train alone."""
+    if source.plan is None:
+        return source
+
+    plan = avoid_retraining(source.plan)
+    if plan is source.plan:
+        return source
+
+    notify('attribution: the credits will be diagnostics of each round; for payouts, set method = "retraining"')
+    table = {**source.table, "protocol": plans.plain(plan)["protocol"]}
+    return replace(source, table=table, text=plans.to_toml(table), plan=plan)
 
 
 def _fit_stages(credentials: Credentials, source: PlanSource) -> PlanSource:

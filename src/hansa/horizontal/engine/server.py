@@ -264,10 +264,16 @@ class Synchronous(ValuesClients):
             self._check_retraining(attribution, learner)
             return replace(self, attribution=choose_coalitions(self, aggregation))
         except ConfigError:
-            hides_updates = aggregation.is_secure and aggregation.group_size is None
-            if attribution.retrains or hides_updates:
+            diagnostic = self.avoid_retraining(aggregation)
+            if diagnostic is self:
                 raise
-        return replace(self, attribution=Attribution("gtg_shapley", attribution.metric))
+            return diagnostic
+
+    def avoid_retraining(self, aggregation: Aggregation[Any, Any]) -> Protocol:
+        hides_updates = aggregation.is_secure and aggregation.group_size is None
+        if self.attribution is None or not self.attribution.is_automatic or hides_updates:
+            return self
+        return replace(self, attribution=Attribution("gtg_shapley", self.attribution.metric))
 
     def _check_retraining(self, attribution: Attribution, learner: Learner) -> None:
         """Reject the settings under which a coalition cannot train one model that all parties can score."""
