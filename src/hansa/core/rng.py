@@ -85,10 +85,10 @@ class Key(msgspec.Struct, frozen=True, gc=False):
         True
         """
         suffix = f"{label}\0{indices}" if indices else label
-        keyed = blake2b(digest_size=len(self.digest), key=self.digest)
+        new_hasher = blake2b(digest_size=len(self.digest), key=self.digest).copy
         children = []
         for prefix in prefixes:
-            hasher = keyed.copy()
+            hasher = new_hasher()
             hasher.update((prefix + suffix).encode())
             children.append(Key(hasher.digest()))
 
