@@ -16,6 +16,7 @@ from hansa.core.examples import Examples
 from hansa.core.tensor import Array
 from hansa.crypto.he.additive import MODULUS_BITS, Packing
 from hansa.crypto.he.costs import measure_costs
+from hansa.errors import DataError
 from hansa.learners.boosting import GradientBoosting
 from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.grower import GRADIENT_BITS, Limits, find_best_splits
@@ -71,7 +72,10 @@ def estimate_seconds(protocol: Settings, workload: Workload) -> float:
 
 def _count_common_rows(parties: Sequence[Examples]) -> int:
     """Return the number of IDs that all parties spell alike; if there is none, the size of the smallest table."""
-    common = set.intersection(*(set(map(str, party.ids.tolist())) for party in parties))
+    try:
+        common = set.intersection(*(set(map(str, party.ids.tolist())) for party in parties))
+    except DataError:  # the run itself reports a table without IDs
+        common = set()
     return len(common) or min(map(len, parties))
 
 
