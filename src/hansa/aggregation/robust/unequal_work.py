@@ -1,6 +1,6 @@
 """A fair comparison of updates from parties of unequal size.
 
-An epoch of a large party has more steps, so its update is longer, and a small party's is shorter and noisier. A filter or
+An epoch of a large party has more steps, so its update has a larger norm; a small party's is smaller and noisier. A filter or
 a rule that excludes updates by their distance would take both for outliers. Two measures prevent that:
 
 1. Once the parties report different numbers of local steps, the aggregator asks all of them for the median number.

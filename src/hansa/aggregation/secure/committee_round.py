@@ -263,7 +263,7 @@ class CommitteeServer:
 
         Args:
             survivors: the clients in the sum.
-            decrypt: decrypts with some holders' shares. Wrong ones give a wrong count word, or raise ``MessageError``.
+            decrypt: decrypts with some holders' shares. Invalid shares give a wrong count word, or raise ``MessageError``.
             collect_remaining: collects the shares of all holders that have not yet sent theirs.
             share_name: what the round's record calls a holder's share.
 

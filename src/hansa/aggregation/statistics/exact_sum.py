@@ -65,7 +65,7 @@ def make_summation(aggregation: Aggregation[Any, Any], terms: Terms) -> Aggregat
 
     from hansa.aggregation.secure.secagg import SecureSum  # it imports cryptography
 
-    # The other secure sums are bound to the cohort of the training, so SecAgg stands in for them, with their threshold.
+    # The other secure sums are bound to the cohort of the training, so SecAgg replaces them here, with their threshold.
     secure_sum: Any = next(stage for stage in stages(aggregation) if getattr(stage, "is_secure", False))
     if not isinstance(secure_sum, SecureSum):
         fraction = secure_sum.max_colluding_fraction
