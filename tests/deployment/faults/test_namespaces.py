@@ -174,8 +174,12 @@ def test_large_transfer_resumes_after_partition(net: Net, tmp_path: Path) -> Non
 
 
 def test_long_partition_only_excludes_partitioned_node(net: Net, tmp_path: Path) -> None:
-    homes = make_homes(tmp_path)
+    homes = make_homes(tmp_path, features=20_000)
     plan = testbed.plan(hs.FedAvg(rounds=4, cohort=2, quorum=0.5, deadline=3.0))
+
+    # A round takes milliseconds, so all four could end before this process hears of the start. Over this link, the
+    # model of 240 kB needs ten seconds, which leaves ample time to cut the link during the first transfer.
+    net.shape("ada", "tbf", "rate", "200kbit", "burst", "16kb", "latency", "400ms")
 
     async def scenario() -> None:
         async with process_cluster(homes, 7400, prefixes=prefixes(net)) as cluster:
