@@ -5,6 +5,7 @@
     N.taken     script  the script has received the task
     N.answer    script  its tensors, with a JSON header
     work/       script  its output, which the node keeps
+    failure     script  the class and the line of a bundle's exception
     stop        node    no further task follows
     heartbeat   node    changes every second while the node is alive
     task-bell   node    a named pipe, to which the node writes after each task

@@ -39,7 +39,7 @@ from hansa.deployment.wire.packets import (
     Trouble,
 )
 from hansa.deployment.wire.worker_messages import Body, Failed
-from hansa.errors import SealError, StoreError
+from hansa.errors import ProgramFailed, SealError, StoreError
 
 _DATA_FREE_ERRORS: Final = frozenset(
     (
@@ -225,12 +225,15 @@ class NodeEgress:
     def trouble(self, spec: RunSpec, party: str, failed: Failed, fatal: bool) -> None:
         """Report a failure to the hub; its traceback, and a message that may quote data, stay in this node's log.
 
-        Under DP a data owner withholds the message of every error outside :data:`_DATA_FREE_ERRORS` too.
+        Under DP a data owner withholds the message of every error outside :data:`_DATA_FREE_ERRORS` too. Submitted code
+        chooses the class and the line of its failure, so these also stay here if the owner sees every result first.
         """
         described = self._runs.described(spec.run)
         is_data_owner_under_dp = described is not None and described.dp_unit and described.owns_data(party)
         if is_data_owner_under_dp and failed.kind not in _DATA_FREE_ERRORS:
             failed = replace(failed, what="details are withheld under DP; see the node's log", remedy="", detail=b"")
+        elif failed.kind == ProgramFailed.__name__ and self._runs.holds.of(spec.run):
+            failed = replace(failed, what='details are withheld, because the node has release = "manual"')
         elif failed.private:
             failed = replace(failed, what=f"see the log of {self._name}: the message may quote its data", detail=b"")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import builtins
 import contextlib
 import json
 import shutil
@@ -15,15 +16,19 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, TypeVar, final
 
+import msgspec
+
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.programs import LAUNCHER, Program, read_program
 from hansa.core.platforms import remove_tree
 from hansa.core.site import Site
+from hansa.core.untrusted_folder import UntrustedFolder
 from hansa.errors import ConfigError
 from hansa.learners.script import entry
 
 L = TypeVar("L")
 
+_MAX_FAILURE_BYTES: Final = 4096
 _IMPORT_LOCK: Final = threading.RLock()
 _UNPACKED: Final[dict[str, tuple[Path, dict[str, ModuleType]]]] = {}
 """The folder and the imported modules of each bundle that this process has used, by digest."""
@@ -67,6 +72,27 @@ class Launch:
         launch = {"runner": self.runner, "target": self.target, "args": self.args, "environment": dict(environment)}
         (start / "launch.json").write_text(json.dumps(launch), encoding="utf-8")
         return Path(shutil.copyfile(entry.__file__, start / "main.py"))
+
+    def read_failure(self, folder: UntrustedFolder) -> str:
+        """Return how the launched code failed, as in "raised KeyError in train.py, line 12"; empty if it has not said so.
+
+        The sentence may leave the site, and the code can write anything into its report. So the class must be one of
+        Python's own, and the line must exist in the approved bundle.
+        """
+        try:
+            with folder.open(entry.FAILURE, _MAX_FAILURE_BYTES) as file:
+                name, path, line = msgspec.json.decode(file.read(_MAX_FAILURE_BYTES), type=tuple[str, str, int])
+        except (OSError, UnicodeError, msgspec.DecodeError):
+            return ""
+
+        kind = vars(builtins).get(name)
+        if not (isinstance(kind, type) and issubclass(kind, BaseException)):
+            return ""
+
+        source = Bundle.decode(self.encoded, self.digest).files.get(path)
+        if source is None or not 1 <= line <= source.count("\n") + 1:
+            return f"raised {kind.__name__} outside the bundle's code"
+        return f"raised {kind.__name__} in {path}, line {line}"
 
 
 def attach_code(learner: L, code: Code | None) -> L:

@@ -3,16 +3,25 @@
 The bundle is not in the launcher's own working directory, ``PATH`` or ``PYTHONPATH``. Otherwise a launcher that is
 written in Python could import it before it has entered its sandbox. This file is copied into the exchange folder, and
 imports only the standard library there.
+
+If the bundle raises an exception, this file tells the node its built-in class and its line, in the file :data:`FAILURE`.
 """
 
 from __future__ import annotations
 
+import builtins
+import contextlib
 import importlib
 import json
 import os
 import runpy
 import sys
+import traceback
 from pathlib import Path
+from typing import Any, Final
+
+FAILURE: Final = "failure"
+"""The file in the exchange folder with a JSON list: an exception's class, a path in the bundle, and a line number."""
 
 
 def main() -> None:
@@ -30,14 +39,53 @@ def main() -> None:
     sys.path[:] = paths + [path for path in sys.path if path not in (*paths, str(start))]
     os.chdir(exchange / "work")
 
+    try:
+        _run(launch, exchange / "code")
+    except BaseException as error:
+        if not isinstance(error, SystemExit) or error.code:
+            # Among several ranks the first failure is kept, because the others fail when they lose that rank.
+            failure = json.dumps(_locate(error, (exchange / "code").resolve()))
+            with contextlib.suppress(OSError), (exchange / FAILURE).open("x", encoding="utf-8") as file:
+                os.fchmod(file.fileno(), 0o644)  # a container may run as another user
+                file.write(failure)
+        raise
+
+
+def _run(launch: dict[str, Any], code: Path) -> None:
     if launch["runner"]:
         importlib.import_module(launch["runner"]).serve(launch["target"])
         return
 
-    script = exchange / "code" / launch["target"]
+    script = code / launch["target"]
     sys.path.insert(0, str(script.parent))
     sys.argv += launch["args"]
     runpy.run_path(str(script), run_name="__main__")
+
+
+def _locate(error: BaseException, code: Path) -> tuple[str, str, int]:
+    """Return an exception's built-in class, and the innermost path and line in the bundle; "" and 0 if it has none.
+
+    Libraries wrap the bundle's exception in one of their own, or print it and exit. Its cause is then the better report.
+    """
+    chain = [error]
+    while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
+        chain.append(cause)
+
+    for candidate in sorted(chain, key=lambda each: isinstance(each, SystemExit)):
+        places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(candidate.__traceback__)]
+        if isinstance(candidate, SyntaxError) and candidate.filename and candidate.lineno:
+            places.append((candidate.filename, candidate.lineno))
+
+        for filename, line in reversed(places):
+            path = Path(os.path.realpath(filename))
+            if code in path.parents:
+                return _name_built_in_class(candidate), path.relative_to(code).as_posix(), line
+
+    return _name_built_in_class(error), "", 0
+
+
+def _name_built_in_class(error: BaseException) -> str:
+    return next(kind.__name__ for kind in type(error).__mro__ if getattr(builtins, kind.__name__, None) is kind)
 
 
 if __name__ == "__main__":

@@ -157,8 +157,9 @@ class ScriptProcess:
                 yield answer
             self._clean_up(header["kind"])
         except Fault as fault:
+            summary = self._read_failure() or fault.summary
             self.stop()
-            raise self._report(fault) from None
+            raise self._report(summary, fault.detail) from None
         except BaseException:
             self.stop()
             raise
@@ -465,10 +466,16 @@ class ScriptProcess:
         with self._site.log.open("a", encoding="utf-8", errors="replace") as log:
             log.write(f"hansa: {time.strftime('%Y-%m-%d %H:%M:%S')} {line}\n")
 
-    def _report(self, fault: Fault) -> ProgramFailed:
+    def _read_failure(self) -> str:
+        """Return the class and the line of the exception that the current launch of a bundle has raised, if any."""
+        if self._bundle is None or self._exchange is None:
+            return ""
+        return self._bundle.read_failure(self._exchange)
+
+    def _report(self, what: str, detail: str) -> ProgramFailed:
         """Log a fault, and return the error to raise. Only a simulation's error has the detail and the script's output."""
-        summary = f"the program {self._name!r} {fault.summary}"
-        self.log(f"{summary}: {fault.detail}")
+        summary = f"the program {self._name!r} {what}"
+        self.log(f"{summary}: {detail}")
 
         path = self._site.log
         if not self._site.run.is_simulated:
@@ -478,7 +485,7 @@ class ScriptProcess:
         output = self._read_last_output()
         last_line = f"; its last output: {output[-1].strip()}" if output else ""
         remedy = f"see {path}" if self._site.run.keeps_logs else "a run with a folder keeps the whole log"
-        error = ProgramFailed(f"{summary} ({fault.detail}){last_line}", remedy=remedy)
+        error = ProgramFailed(f"{summary} ({detail}){last_line}", remedy=remedy)
         error.add_note("\n".join(output))
         return error
 

@@ -1,0 +1,129 @@
+"""What the submitter learns when approved code fails at a site, and what stays there."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+import hansa as hs
+from hansa.config.bundles.format import Bundle
+from hansa.config.sandbox import find_sandbox_problem
+from hansa.core.untrusted_folder import UntrustedFolder
+from hansa.deployment.bundles.settings import BundleSettings
+from hansa.errors import RunError
+from hansa.learners.script.bundle_code import Launch
+from tests.config.test_bundles import write
+from tests.deployment.bundles.test_runs import ENABLED, PLAN, review, start, submit
+from tests.deployment.federation import ANYTHING, drive
+
+MODEL = "import numpy as np\ndef build():\n    return {'w': np.zeros(1, np.float32)}\n"
+HELPERS = """import json
+class Smith(LookupError): pass
+def own(): raise Smith("Smith")
+def library(): json.loads("Smith")
+def wrapped():
+    try: {}["Smith"]
+    except KeyError: raise SystemExit(1)
+"""
+SCRIPT = "import sys, helpers\nfrom hansa import client\ntask = client.receive()\n{}\n"
+ONE_SITE = PLAN.replace("cohort = 2", "cohort = 1").replace(', node-1 = { path = "/3" }', "")
+
+
+def write_project(tmp_path, statement, plan=PLAN):
+    files = {"model.py": MODEL, "helpers.py": HELPERS, "broken.py": "\nif\n", "train.py": SCRIPT.format(statement)}
+    return write(tmp_path / "project", {**files, "plan.toml": plan})
+
+
+def simulate_failure(project, *launcher):
+    programs = {"any": {"command": [*(launcher or ["{python}"]), "{entry}"], "retries": 0}}
+    run = hs.simulate(hs.Plan.load(project / "plan.toml"), programs=programs)
+    with pytest.raises(RunError):
+        run.raise_if_failed()
+    return run.summary()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("statement", "expected"),
+    [
+        ("helpers.own()", "raised LookupError in helpers.py, line 3"),
+        ("helpers.library()", "raised ValueError in helpers.py, line 4"),
+        ("helpers.wrapped()", "raised KeyError in helpers.py, line 6"),
+        ("import broken", "raised SyntaxError in broken.py, line 2"),
+        ("import scanreader", "raised ModuleNotFoundError in train.py, line 4"),
+        ("sys.exit('Smith')", "raised SystemExit in train.py, line 4"),
+        ("sys.exit(0)", "ended before it answered"),
+    ],
+)
+def test_failure_names_the_built_in_class_and_the_line(tmp_path, statement, expected):
+    assert expected in simulate_failure(write_project(tmp_path, statement, ONE_SITE))
+
+
+@pytest.mark.slow
+def test_failure_of_another_rank_is_reported(tmp_path):
+    pytest.importorskip("torch")
+    statement = "import os, time\nif os.environ['RANK'] == '1': helpers.own()\ntime.sleep(3600)"
+    torchrun = ("{python}", "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
+    summary = simulate_failure(write_project(tmp_path, statement, ONE_SITE), *torchrun)
+    assert "raised LookupError in helpers.py, line 3" in summary
+
+
+@pytest.mark.parametrize(
+    ("report", "expected"),
+    [
+        (["KeyError", "train.py", 2], "raised KeyError in train.py, line 2"),
+        (["KeyError", "train.py", 19670412], "raised KeyError outside the bundle's code"),
+        (["KeyError", "train.py", -1], "raised KeyError outside the bundle's code"),
+        (["KeyError", "Smith.py", 1], "raised KeyError outside the bundle's code"),
+        (["Smith", "train.py", 1], ""),
+        (["print", "train.py", 1], ""),
+        (["dict", "train.py", 1], ""),
+        (["KeyError", "train.py", 1.25], ""),
+        (["KeyError", "train.py", 1, "Smith"], ""),
+        (["KeyError", "Smith" * 1000, 1], ""),
+    ],
+)
+def test_forged_report_carries_no_text_of_its_own(tmp_path, report, expected):
+    bundle = Bundle({"train.py": "a = 1\nb = 2\n"})
+    folder = UntrustedFolder(write(tmp_path / "exchange", {"failure": json.dumps(report)}))
+    assert Launch(bundle.digest, bundle.encoded, "train.py").read_failure(folder) == expected
+    folder.delete()
+
+
+async def fail(fed, project, *overrides):
+    """Approve a run whose scripts fail, and return it with all that the hub has recorded about it."""
+    run = await submit(fed, project, *overrides)
+    await review(fed, run)
+    for node in fed.nodes.values():
+        node.offers.approve(run)
+
+    view = await fed.end(run)
+    return run, f"{view} {await fed.events(run)}"
+
+
+DP = ("privacy={epsilon=4.0, delta=1e-5}",)
+PRIVATE = {"max_epsilon": {"*": 8.0}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("policy", "overrides", "is_reported"),
+    [({"profile": "checked"}, (), True), ({"release": "manual"}, (), False), (PRIVATE, DP, False)],
+    ids=["checked", "manual release", "dp"],
+)
+def test_site_reports_the_line_where_its_policy_allows_and_never_the_message(tmp_path, policy, overrides, is_reported):
+    project = write_project(tmp_path, "helpers.own()")
+    bundles = ENABLED if find_sandbox_problem() else BundleSettings(enabled=True)
+
+    async def scenario():
+        async with start(tmp_path, bundles) as fed:
+            for node in fed.nodes.values():
+                node.settings = replace(node.settings, policy=replace(ANYTHING, **policy))
+            run, seen = await fail(fed, project, *overrides)
+
+            assert "Smith: Smith" in (tmp_path / f"homes/node-0/logs/{run}/party-node-0.log").read_text()
+            assert "Smith" not in seen
+            assert ("LookupError in helpers.py, line 3" in seen) == is_reported
+            assert ("helpers.py" in seen) == is_reported
+
+    drive(scenario())
