@@ -194,6 +194,35 @@ def test_metrics_are_summed_once():
     assert client.answer(SumMetrics(2, ["loss"])) == []
 
 
+def test_new_attempt_may_take_up_the_sum_of_metrics():
+    client = Client(make_full_plan("sums"))
+    client.answer(evaluate(2))
+    client.answer(SumMetrics(2, ["loss"]))
+
+    client.attempt += 1
+    assert client.answer(SumMetrics(2, ["loss"])) == ["Keys"]
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [[["loss", "loss:total"]], [["loss"], ["loss:total"]], [["loss:total"], ["loss:total"], ["loss"]]],
+    ids=str,
+)
+def test_metric_is_summed_with_one_weighting_in_a_run(requests):
+    plan = make_plan(evaluations=3, visibility="sums")
+    limits = plan.protocol._make_limits(plan.learner, plan.aggregation, evaluations=3, sums_train_metrics=True)
+    client = Client(plan)
+    client.role = make_roles(limits, server=None)["client"]
+
+    replies = []
+    for number, names in enumerate(requests, start=1):
+        client.answer(evaluate(number))
+        replies.append(client.answer(SumMetrics(number, names)))
+
+    assert replies == [["Keys"]] * (len(requests) - 1) + [[]]
+    assert "both the mean and the total" in client.refusal
+
+
 @pytest.mark.parametrize(("min_rows", "is_released"), [(5, True), (100, False)])
 def test_summed_training_metrics_pass_the_output_checker(min_rows, is_released):
     plan = make_plan(rounds=1)  # without a secure sum, this party can finish the round alone

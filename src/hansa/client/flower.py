@@ -43,6 +43,8 @@ _STATE_FILE: Final = "flower.safetensors"
 _NPY: Final = "numpy.ndarray"
 _TTL: Final = 1e9
 """A message's time to live in seconds. The plan's timeout applies instead."""
+_ESCAPED_NAMES: Final = {"examples": "%65xamples", "loss": "%6Coss"}
+"""The raw names of an app's metrics that would clash with Hansa's count, or with the loss of a legacy evaluation."""
 
 
 class ClientAppError(Exception):
@@ -380,7 +382,9 @@ def _unpack_result(request: Request, content: Any, names: list[str]) -> Reply:
     if result.status.code != Code.OK:
         raise ClientAppError(f"the ClientApp replied with {result.status.code.name}: {result.status.message}")
     if not training:
-        metrics, discarded = _flatten_metrics({**result.metrics, "loss": result.loss})
+        own_loss = _ESCAPED_NAMES["loss"] if request.raw_metrics else "loss"
+        reported = {own_loss if name == "loss" else name: value for name, value in result.metrics.items()}
+        metrics, discarded = _flatten_metrics({**reported, "loss": result.loss})
         return Reply({}, float(result.num_examples), metrics, discarded)
 
     arrays = parameters_to_ndarrays(result.parameters)
@@ -414,6 +418,17 @@ def _flatten_metrics(reported: Mapping[str, Any], *, raw: bool = False) -> tuple
             metrics |= {element: float(item) for element, item in elements.items()}
 
     return metrics, discarded
+
+
+def escape_metric(name: str) -> str:
+    """Return a name that Hansa does not take for its count of examples or, by a colon, for a sufficient statistic."""
+    return _ESCAPED_NAMES[name] if name == "examples" else name.replace(":", "%3A")
+
+
+def unescape_metric(name: str) -> str:
+    """Return the app's own name of a raw metric."""
+    original = next((plain for plain, escaped in _ESCAPED_NAMES.items() if escaped == name), name)
+    return original.replace("%3A", ":")
 
 
 def serve(reference: str) -> None:

@@ -27,7 +27,7 @@ from hansa.core.update import Update
 from hansa.driver.limits import DEFAULT_CLIP_NORM, Limits
 from hansa.driver.local_settings import LocalSettings, decode_settings
 from hansa.driver.messages import ClientState, EvaluateCall, HeldMetrics, MetricNames, PartyMetrics, SumMetrics
-from hansa.driver.metric_sums import bind_to_call, contribute_metrics
+from hansa.driver.metric_sums import TOTAL, bind_to_call, contribute_metrics
 from hansa.errors import ConfigError, MessageRefused
 from hansa.horizontal.engine import client as engine
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, fedavg_step
@@ -162,6 +162,10 @@ async def _train(limits: Limits, me: Party, server: str, task: TrainTask) -> Non
 
         if limits.has_default_bound:
             _require_unclipped(update, local.params)
+        if (
+            limits.sums_train_metrics
+        ):  # the update's sum would reveal the loss a second time, perhaps with other weights
+            update = replace(update, scalars={})
         if limits.weights == "uniform":
             update = replace(update, weight=1.0)
         return update, local.client_state
@@ -225,12 +229,26 @@ async def _hold_metrics(me: Party, server: str, held: HeldMetrics) -> None:
 
 async def _sum_metrics(limits: Limits, me: Party, server: str, request: SumMetrics) -> None:
     """Contribute the held metrics, once: two sums over different parties would reveal their difference."""
-    state = _get_state(me)
-    if state.held is None or state.held.round != request.round:
+    held = _get_state(me).held
+    if held is None or held.round != request.round:
         return
 
-    await me.save(replace(state, held=None))
-    await contribute_metrics(limits, me, server, request, state.held)
+    is_training = request.round in limits.train_metrics_numbers
+    kind = "train metrics" if is_training else "evaluation metrics"
+    numbers = limits.train_metrics_numbers if is_training else limits.evaluation_numbers
+    if not await claim_number(me, server, kind, request.round, numbers, digest=b""):
+        return
+
+    # A driver can have the same model measured twice, and two differently weighted sums reveal more than one.
+    state = _get_state(me)
+    requested = [name for name in request.names if name.removesuffix(TOTAL) in held.metrics]
+    summed = {*state.repeatable, *(f"{kind}: {name}" for name in requested)}
+    for name in held.metrics:
+        if {f"{kind}: {name}", f"{kind}: {name}{TOTAL}"} <= summed:
+            await _refuse(me, server, request.round, "the driver asks for both the mean and the total of a metric")
+
+    await me.save(replace(state, repeatable=dict.fromkeys(sorted(summed), b"") | state.repeatable))
+    await contribute_metrics(limits, me, server, request, held)
 
 
 async def _answer_question(limits: Limits, me: Party, server: str, question: Question) -> None:

@@ -6,7 +6,8 @@ messages are relayed whole. Otherwise each of its rounds becomes a driver's call
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import partial
 from typing import Any, Final, Literal, final
@@ -29,17 +30,23 @@ from hansa.driver.calls import evaluation, training
 from hansa.driver.coordinator import Coordinator
 from hansa.driver.flower_relay import make_relay_roles, relay
 from hansa.driver.limits import Limits
+from hansa.driver.metric_sums import TOTAL, bind_to_call, collect_metrics, collect_names
 from hansa.driver.runners import ProcessRunner
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, QuorumNotReached
 from hansa.learners.flower.learner import Flower
 from hansa.learners.flower.signature import pack_arrays, unpack_arrays
-from hansa.learners.metrics import values
+from hansa.learners.metrics import WITHHELD, values
 
 THREAT_MODEL: Final = ThreatModel(
     'With ``visibility = "replies"``, a ``ClientApp`` replies whatever its code says, and no output checker can read that.'
-    " Its owner must trust that code, and Hansa claims no privacy, even if the app uses Flower's own SecAgg+ or DP.",
+    " Its owner must trust that code, and Hansa claims no privacy, even if the app uses Flower's own SecAgg+ or DP."
+    " Under a secure sum, the app gets either the weighted mean or the plain total of each metric, and the parties hold it"
+    " to that choice for the whole run.",
     extends="hansa.driver.base",
-    only_if={"With ``visibility": lambda run: run.component.visibility == "replies"},
+    only_if={
+        "With ``visibility": lambda run: run.component.visibility == "replies",
+        "Under a secure sum, the app": lambda run: run.component.visibility == "sums",
+    },
 )
 
 _AGGREGATE_SETTINGS: Final = ("cohort", "weights", "quorum", "missed_quorum", "assume_averaging")
@@ -113,12 +120,16 @@ class FlowerServer(DriverProtocol):
             return make_relay_roles(limits, learner, partial(self._serve, limits, learner, {"relay": relay}))
 
         limits = self._make_limits(
-            learner.with_raw_metrics(),
+            learner.with_raw_metrics(loss_key="loss"),  # so that no metric is summed under two names
             aggregation,
             evaluations=self.rounds + 1,
             sums_train_metrics=self.visibility == "sums",
         )
-        handlers = {"train": partial(_train, learner), "evaluate": partial(_evaluate, learner)}
+        handlers = {
+            "train": partial(_train, learner),
+            "evaluate": partial(_evaluate, learner),
+            "sum_metrics": _sum_metrics,
+        }
         return make_roles(limits, partial(self._serve, limits, learner, handlers))
 
     def _reject_aggregate_settings(self) -> None:
@@ -160,31 +171,79 @@ class FlowerServer(DriverProtocol):
 async def _train(
     learner: Flower, server: Coordinator, arrays: Mapping[str, Array], config: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the mean of the replies to a train message."""
+    """Return the mean of the models in the replies to a train message, and the pending sum of their metrics."""
     model = _pack_model(learner, arrays)
     result = await training.train(server, model, None, {"config": config}, per_party={}, return_updates=False)
 
-    # Under DP, the parties' numbers of examples stay secret, and each counts as one.
-    metrics = values(result["metrics"])
-    examples = metrics.pop("examples", len(result["contributors"]))
     return {
         "arrays": unpack_arrays(result["model"]),
-        "metrics": metrics,
-        "examples": examples,
+        "metrics": values(result["metrics"]),
+        "examples": len(result["contributors"]),  # under DP, the true numbers stay secret
         "invited": [*result["contributors"], *result["failures"]],
+        "pending": _describe_pending_sum(server, *result["held"]) if "held" in result else None,
     }
 
 
 async def _evaluate(
     learner: Flower, server: Coordinator, arrays: Mapping[str, Array], config: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the mean of the replies to an evaluate message."""
+    """Return the pending sum of the metrics in the replies to an evaluate message."""
     parties = list(server.me.roster["client"])
-    scores, _ = await evaluation.collect_scores(server, _pack_model(learner, arrays), parties, {"config": config}, {})
+    call, _ = await evaluation.send_calls(server, _pack_model(learner, arrays), parties, {"config": config}, {})
 
-    metrics = values(scores.get("", {}))
-    examples = metrics.pop("examples", 0)
-    return {"arrays": {}, "metrics": metrics, "examples": examples, "invited": parties}
+    result = {"arrays": {}, "examples": 0, "invited": parties}
+    try:
+        names, _ = await collect_names(server.limits, server.me, parties, call.round)
+    except QuorumNotReached as missed:
+        evaluation.skip_or_raise(server, missed)
+        return result
+    return result | {"pending": _describe_pending_sum(server, names, call.round, bind_to_call(call))}
+
+
+def _describe_pending_sum(
+    server: Coordinator, names: Mapping[str, Sequence[str]], number: int, binding: bytes
+) -> dict[str, Any]:
+    """Return what the app needs to choose how the held metrics are summed, and what :func:`_sum_metrics` needs then."""
+    metrics = {party: [name for name in own if name != "examples" and ":" not in name] for party, own in names.items()}
+    return {
+        "parties": list(names),
+        "metrics": {party: own for party, own in metrics.items() if WITHHELD not in own},
+        "number": number,
+        "binding": binding,
+        "may_have_older_parties": server.me.may_have_peers_before_0_5,
+    }
+
+
+async def _sum_metrics(server: Coordinator, pending: Mapping[str, Any], totals: Collection[str]) -> dict[str, Any]:
+    """Return the plain totals of some of the held metrics, and the weighted means of the others."""
+    if totals and server.me.may_have_peers_before_0_5:
+        raise ConfigError(
+            f"the app adds up the metrics {list(totals)}, which under secure aggregation needs Hansa 0.5.0 or later on the"
+            " hub and on every node"
+        )
+
+    reported = pending["metrics"]
+    names = {
+        party: ["examples", *(name + TOTAL if name in totals else name for name in reported.get(party, [WITHHELD]))]
+        for party in pending["parties"]
+        if party in server.me.roster["client"]
+    }
+    try:
+        pooled, contributors = await collect_metrics(
+            server.limits, server.me, names, pending["number"], pending["binding"], digits=None
+        )
+    except QuorumNotReached as missed:
+        evaluation.skip_or_raise(server, missed, "no metrics")
+        return {"examples": 0}
+
+    reporters = [party for party in contributors if party in reported]
+    holders = Counter(name for party in reporters for name in reported[party] if name in totals)
+    return {
+        "examples": pooled.pop("examples"),
+        "metrics": values(pooled) | {name: pooled[name + TOTAL] for name in holders},
+        "holders": holders,
+        "parties": len(reporters),
+    }
 
 
 async def _finish(learner: Flower, server: Coordinator, model: Mapping[str, Array] | None) -> None:

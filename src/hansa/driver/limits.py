@@ -36,8 +36,8 @@ class Limits:
         visibility, rounds, evaluations, weights, deadline, allowance: the protocol's settings, after any privacy budget.
         terms, learner, aggregation: the plan's.
         analyses: the declared queries, by name.
-        sums_train_metrics: whether a second secure sum after each round averages all training metrics. The first has
-            only the loss.
+        sums_train_metrics: whether a second secure sum after each round pools all training metrics, as a Flower app
+            needs. Its driver may then also ask for a metric's total instead of its mean.
     """
 
     visibility: Visibility

@@ -99,9 +99,10 @@ class ClientState(Message, frozen=True):
     Args:
         answered: for each kind of call, the last wire number that the party answered, and the agreement of that attempt
             at the run.
-        repeatable: the digests of the calls that a new attempt may repeat, by their kind and wire number.
+        repeatable: the digests of the calls that a new attempt may repeat, by their kind and wire number. It also has a
+            key for each name under which a metric has been summed.
         training: the state of the client program of synchronous rounds.
-        held: the metrics of the last call, until they are summed.
+        held: the metrics of the last call, for their sum.
     """
 
     tag = "hansa.driver.client-state/1"

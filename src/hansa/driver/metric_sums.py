@@ -2,12 +2,14 @@
 
 A secure sum needs a vector of one shape at every party, but only the parties' code knows which metrics there are. So
 each party first sends their names and holds the values back. The coordinator then asks for a sum over those names.
+A metric is weighted by the party's examples, unless the request adds :data:`TOTAL` to its name.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Final
 
@@ -23,6 +25,9 @@ from hansa.driver.messages import HeldMetrics, MetricNames, SumMetrics, wrap_byt
 from hansa.driver.replies import list_failures, require_quorum
 from hansa.learners.evaluation.site_metrics import compute_means, tabulate
 
+TOTAL: Final = ":total"
+"""The suffix that asks for a metric's unweighted sum. Parties understand it since 0.5.0, and only in a Flower app's run."""
+
 _MAX_MAGNITUDE: Final = 2.0**48
 """The bound on a value times its weight. Of the sum's 96 bits, this leaves 48 for the fraction."""
 
@@ -34,19 +39,23 @@ def bind_to_call(call: Message) -> bytes:
 
 async def contribute_metrics(limits: Limits, me: Party, server: str, request: SumMetrics, held: HeldMetrics) -> None:
     """Contribute a party's held metrics to their sum."""
-    table = tabulate(held.metrics, request.names, _MAX_MAGNITUDE)
+    metrics = dict(held.metrics)
+    if limits.sums_train_metrics:  # a NaN must spoil its total, where a mean would leave the party out
+        metrics |= {name + TOTAL: math.inf if math.isnan(value) else value for name, value in held.metrics.items()}
+
+    table = tabulate(metrics, request.names, _MAX_MAGNITUDE)
     await _make_sum(limits, me, request, held.binding).contribute(me, server, table.ravel())
 
 
-async def collect_metrics(
-    limits: Limits, me: Party, parties: Sequence[str], number: int, binding: bytes
-) -> tuple[dict[str, float], dict[str, str]]:
-    """Return the weighted means of the metrics that ``parties`` hold, and the reason for each party that is missing.
+async def collect_names(
+    limits: Limits, me: Party, parties: Sequence[str], number: int
+) -> tuple[dict[str, list[str]], dict[str, str]]:
+    """Return the names of the metrics that each party holds, and the reason for each party that is missing.
 
     Raises:
         QuorumNotReached: too few parties answered.
     """
-    names: set[str] = set()
+    names: dict[str, list[str]] = {}
     quorum = _get_terms(limits, number).min_contributions(me.roster["client"])
     arrived = await gather(
         me,
@@ -54,19 +63,26 @@ async def collect_metrics(
         parties,
         round=number,
         until=me.now() + limits.deadline,
-        take=lambda _, reply: names.update(reply.names),
+        take=lambda sender, reply: names.update({sender: reply.names}),
         has_quorum=at_least(quorum),
     )
     failures = list_failures(parties, arrived.parties, arrived.refused)
     require_quorum(me, parties, failures, quorum)
+    return {party: names[party] for party in parties if party not in failures}, failures
 
-    ready = [name for name in parties if name not in failures]
-    request = SumMetrics(number, sorted(names))
-    await me.send_many(ready, request)
-    total, contributors, _ = await _make_sum(limits, me, request, binding).collect(me, ready, {})
 
-    metrics = compute_means(total, request.names, digits=9)
-    return metrics, list_failures(parties, contributors, failures)
+async def collect_metrics(
+    limits: Limits, me: Party, names: Mapping[str, Sequence[str]], number: int, binding: bytes, digits: int | None = 9
+) -> tuple[dict[str, float], list[str]]:
+    """Return the pooled metrics and their contributors, given the names to ask of each party and the totals' decimals.
+
+    Raises:
+        QuorumNotReached: too few parties answered.
+    """
+    request = SumMetrics(number, sorted(set[str]().union(*names.values())))
+    await me.send_many(list(names), request)
+    total, contributors, _ = await _make_sum(limits, me, request, binding).collect(me, list(names), {})
+    return compute_means(total, request.names, digits), contributors
 
 
 def _get_terms(limits: Limits, number: int) -> Terms:

@@ -160,6 +160,81 @@ def run_actions(grid, context):
     save(*(list(reply.content["tree"]["0"].data) for reply in [*replies, *pulled]))
 
 
+def measure(context):
+    target, count = get_target(context)
+    correct = count * 3 // 5 + int(target[0])
+    return count, {"correct": correct, "acc:top1": correct / count, "loss": 1e-10 * count**2, "examples": 7 * count}
+
+
+def pool(reports):
+    counts = [count for count, _ in reports]
+    pooled = {
+        "accuracy": sum(own["correct"] for _, own in reports) / sum(counts),
+        "weighted": np.average([own["acc:top1"] for _, own in reports], weights=counts),
+        "plain": 1e10 * np.mean([own["loss"] for _, own in reports]),
+        "seen": int(sum(own["examples"] for _, own in reports)),
+    }
+    if "confusion" in reports[0][1]:
+        pooled["confusion"] = np.sum([own["confusion"] for _, own in reports], axis=0).tolist()
+    return pooled
+
+
+counting_client = ClientApp()
+
+
+@counting_client.evaluate()
+@counting_client.train()
+def count_predictions(message, context):
+    count, metrics = measure(context)
+    metrics = MetricRecord(metrics | {"num-examples": count, "confusion": [count // 4, 1, 0, count]})
+    return Message(RecordDict({"arrays": message.content["arrays"], "metrics": metrics}), reply_to=message)
+
+
+counting = ServerApp()
+
+
+@counting.main()
+def run_counting(grid, context):
+    def aggregate(contents, key):
+        return MetricRecord(pool([(content["metrics"][key], content["metrics"]) for content in contents]))
+
+    strategy = strategies.FedAvg(
+        fraction_evaluate=context.run_config["lr"], train_metrics_aggr_fn=aggregate, evaluate_metrics_aggr_fn=aggregate
+    )
+    result = strategy.start(grid, ArrayRecord([np.zeros(2)]), num_rounds=2)
+    save(*result.train_metrics_clientapp[2].values(), *result.evaluate_metrics_clientapp[2].values())
+
+
+class LegacyCountingClient(NumPyClient):
+    def __init__(self, context):
+        self.count, self.metrics = measure(context)
+
+    def fit(self, parameters, config):
+        return parameters, self.count, self.metrics
+
+    def evaluate(self, parameters, config):
+        return 1 / self.count, self.count, self.metrics
+
+
+legacy_counting_client = ClientApp(lambda context: LegacyCountingClient(context).to_client())
+legacy_counting = ServerApp()
+
+
+@legacy_counting.main()
+def run_legacy_counting(grid, context):
+    strategy = legacy_strategies.FedAvg(
+        fraction_evaluate=context.run_config["lr"],
+        initial_parameters=ndarrays_to_parameters([np.ones(2)]),
+        fit_metrics_aggregation_fn=pool,
+        evaluate_metrics_aggregation_fn=pool,
+    )
+    context = LegacyContext(context, ServerConfig(2), strategy)
+    DefaultWorkflow()(grid, context)
+
+    history = context.history
+    save(history.losses_distributed, *history.metrics_distributed_fit.values(), *history.metrics_distributed.values())
+
+
 class LegacyClient(NumPyClient):
     def __init__(self, context):
         self.target, self.count = get_target(context)

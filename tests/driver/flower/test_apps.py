@@ -20,6 +20,8 @@ CLIENTS = {
     "impatient": "client",
     "phases": "client",
     "actions": "client",
+    "counting": "counting_client",
+    "legacy_counting": "legacy_counting_client",
     "legacy": "legacy_client",
     "secagg": "secagg_client",
 }
@@ -150,6 +152,15 @@ def test_secure_aggregation_leaves_an_averaging_app_unchanged(server, strategy, 
     np.testing.assert_allclose(read_result(tmp_path), run_on_flower(tmp_path, server, strategy=strategy), atol=1e-5)
     if strategy == "Projected":
         assert (tmp_path / "rounds.txt").read_text() == "1 2 "
+
+
+@pytest.mark.parametrize("server", ["counting", "legacy_counting"])
+def test_secure_aggregation_keeps_counts_and_both_kinds_of_mean(server, tmp_path):
+    # The app samples half of the nodes for its evaluation, but a secure sum covers all of them.
+    output = run_on_hansa(tmp_path, server, "--secure-aggregation", lr=0.5)
+
+    np.testing.assert_allclose(read_result(tmp_path), run_on_flower(tmp_path, server, lr=1.0), rtol=1e-6)
+    assert "is wrong" not in output
 
 
 @pytest.mark.parametrize(

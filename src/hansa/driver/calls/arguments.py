@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from hansa.core.params import Params
@@ -40,7 +40,7 @@ def prepare_settings(
     return encoded
 
 
-def list_departed(parties: Sequence[str], present: Mapping[str, bytes]) -> dict[str, str]:
+def list_departed(parties: Sequence[str], present: Collection[str]) -> dict[str, str]:
     """Return the failures of the parties without which the run was resumed."""
     return {name: GONE for name in parties if name not in present}
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
+from msgspec.structs import replace
 
 from hansa.core.examples import Examples
 from hansa.core.params import Params
@@ -17,7 +18,7 @@ from hansa.core.terms import share_of
 from hansa.driver.calls.arguments import Settings, list_departed, prepare_settings, require_replies
 from hansa.driver.coordinator import Coordinator, get_site
 from hansa.driver.messages import EvaluateCall, PartyMetrics
-from hansa.driver.metric_sums import bind_to_call, collect_metrics
+from hansa.driver.metric_sums import bind_to_call, collect_metrics, collect_names
 from hansa.driver.replies import describe_failures, list_failures, require_quorum
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.learners.evaluation.metric_distribution import distribution
@@ -39,7 +40,7 @@ async def evaluate(
     elif not set(parties) >= set(roster):
         require_replies(coordinator, "evaluates at some of the parties")
 
-    scores, failures = await collect_scores(coordinator, model, parties, settings, per_party)
+    scores, failures = await _collect_scores(coordinator, model, parties, settings, per_party)
     summary = distribution(scores, own_metrics(limits.learner))
     measured = {name: values(own) for name, own in scores.items() if own["examples"]}
     names = dict.fromkeys(name for own in measured.values() for name in own)
@@ -62,7 +63,34 @@ async def evaluate(
     }
 
 
-async def collect_scores(
+async def send_calls(
+    coordinator: Coordinator,
+    model: Params,
+    parties: Sequence[str],
+    settings: Settings,
+    per_party: Mapping[str, Settings],
+) -> tuple[EvaluateCall, list[str]]:
+    """Ask for an evaluation, and return the last call and the parties that got one."""
+    number = _count_evaluation(coordinator)
+    encoded = prepare_settings(coordinator, parties, settings, per_party, is_training=False)
+
+    call = EvaluateCall(number, coordinator.state.rounds, model, b"")
+    for name, own in encoded.items():
+        if own != call.settings:
+            call = replace(call, settings=own)
+        await coordinator.me.send(name, call)
+    return call, list(encoded)
+
+
+def skip_or_raise(coordinator: Coordinator, missed: QuorumNotReached, consequence: str = "no evaluation") -> None:
+    """Note that too few parties sent their metrics if the plan allows that, and otherwise end the run."""
+    if not coordinator.limits.terms.skips:
+        missed.set_round(coordinator.state.rounds)
+        raise missed
+    coordinator.add_note(f"{consequence}: {missed.what}")
+
+
+async def _collect_scores(
     coordinator: Coordinator,
     model: Params,
     parties: Sequence[str],
@@ -72,29 +100,21 @@ async def collect_scores(
     """Return the parties' metrics by name, and the reason for each missing party. A secure sum has the one name ``""``."""
     me = coordinator.me
     limits = coordinator.limits
-    number = _count_evaluation(coordinator)
-    encoded = prepare_settings(coordinator, parties, settings, per_party, is_training=False)
-
-    calls = {own: EvaluateCall(number, coordinator.state.rounds, model, own) for own in encoded.values()}
-    for name, own in encoded.items():
-        await me.send(name, calls[own])
+    call, asked = await send_calls(coordinator, model, parties, settings, per_party)
 
     try:
         if limits.shows_replies:
-            scores, failures = await _gather_scores(coordinator, list(encoded), number)
+            scores, failures = await _gather_scores(coordinator, asked, call.round)
         else:
-            (call,) = calls.values()
-            pooled, failures = await collect_metrics(limits, me, list(encoded), number, bind_to_call(call))
-            scores = {"": pooled}
+            names, failures = await collect_names(limits, me, asked, call.round)
+            pooled, contributors = await collect_metrics(limits, me, names, call.round, bind_to_call(call))
+            scores, failures = {"": pooled}, list_failures(asked, contributors, failures)
     except QuorumNotReached as missed:
-        if not limits.terms.skips:
-            missed.set_round(coordinator.state.rounds)
-            raise
-        coordinator.add_note(f"no evaluation: {missed.what}")
+        skip_or_raise(coordinator, missed)
         return {}, dict.fromkeys(parties, "the evaluation was skipped")
 
     reported = {name: own for name, own in scores.items() if own["examples"] or WITHHELD in own}
-    return reported, failures | list_departed(parties, encoded)
+    return reported, failures | list_departed(parties, asked)
 
 
 def _count_evaluation(coordinator: Coordinator) -> int:

@@ -20,7 +20,7 @@ from hansa.driver.calls.arguments import Settings, list_departed, prepare_settin
 from hansa.driver.client import SETTINGS, make_algorithm
 from hansa.driver.coordinator import Coordinator
 from hansa.driver.messages import pack_memory, wrap_bytes
-from hansa.driver.metric_sums import bind_to_call, collect_metrics
+from hansa.driver.metric_sums import bind_to_call, collect_names
 from hansa.driver.replies import describe_failures, list_failures
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal.engine.algorithm import unwrap_mean
@@ -126,9 +126,11 @@ async def _run_round(
     failures = list_failures(parties, collected.contributors, {**list_departed(parties, settings), **collected.refused})
     contributors = [name for name in parties if name not in failures]
     metrics = {name: float(value) for name, value in sorted(values(unwrap_mean(collected).scalars).items())}
-    if limits.sums_train_metrics:
+    held = {}
+    if limits.sums_train_metrics:  # the caller sums them
         number = limits.train_metrics_numbers[task.round - 1]
-        metrics, _ = await collect_metrics(limits, me, contributors, number, bind_to_call(replace(task, counted=0)))
+        names, _ = await collect_names(limits, me, contributors, number)
+        held["held"] = (names, number, bind_to_call(replace(task, counted=0)))
     else:
         coordinator.record({f"train_{name}": value for name, value in metrics.items()})
 
@@ -144,6 +146,7 @@ async def _run_round(
         "contributors": contributors,
         "failures": failures,
         "updates": updates,
+        **held,
     }
 
 

@@ -22,7 +22,7 @@ from typing import Any, Literal, final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.client.flower import CONTENT, ClientAppError, Reply, Request, call_app, seed_globals
+from hansa.client.flower import CONTENT, ClientAppError, Reply, Request, call_app, escape_metric, seed_globals
 from hansa.client.flower_models import read_arrays, read_roles
 from hansa.config import registry
 from hansa.config.bundles.format import Bundle, Code
@@ -229,14 +229,15 @@ class Flower:
             object.__setattr__(learner, name, getattr(self, name))
         return learner
 
-    def with_raw_metrics(self) -> Flower:
+    def with_raw_metrics(self, *, loss_key: str | None = None) -> Flower:
         """Return a learner whose metrics can be turned back into the app's ``MetricRecord``; see :meth:`with_config`.
 
-        Names keep their prefixes, and a list becomes ``name[0]``, ``name[1]`` and so on. The metric ``loss_key`` is also
-        reported as ``loss``, unless the app has a metric of that name.
+        Names keep their prefixes, and a list becomes ``name[0]``, ``name[1]`` and so on. The metric ``loss_key``, by
+        default the learner's, is also reported as ``loss``, unless the app has a metric of that name.
         """
         learner = self.with_config({})
         object.__setattr__(learner, "_raw_metrics", True)
+        object.__setattr__(learner, "loss_key", loss_key or self.loss_key)
         return learner
 
     @property
@@ -362,7 +363,7 @@ class Flower:
         if self._raw_metrics:
             if self.loss_key in reply.metrics:
                 reply.metrics.setdefault("loss", reply.metrics[self.loss_key])
-            return Update(Tensor(delta), reply.weight, reply.metrics)
+            return Update(Tensor(delta), reply.weight, _escape_metrics(reply.metrics))
 
         # The loss is taken out first, so that it is not also reported under its own name.
         loss = {}
@@ -390,7 +391,7 @@ class Flower:
                 "the ClientApp changed context.state in an evaluation outside the rounds; that change is discarded"
             )
 
-        metrics = reply.metrics if self._raw_metrics else _strip_prefix("eval_", reply.metrics)
+        metrics = _escape_metrics(reply.metrics) if self._raw_metrics else _strip_prefix("eval_", reply.metrics)
         return metrics | {"examples": reply.weight}
 
     def deliver(
@@ -609,6 +610,10 @@ def _load(setting: str, reference: Any) -> Any:
 
 def _draw_seed(rng: Key) -> int:
     return int(rng.generator().integers(2**63))
+
+
+def _escape_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
+    return {escape_metric(name): value for name, value in metrics.items()}
 
 
 def _strip_prefix(prefix: str, metrics: Mapping[str, float]) -> dict[str, float]:

@@ -1,15 +1,17 @@
 """The exchange in which the parties' replies pass through Hansa's secure aggregation, and the app gets only their mean.
 
 The app still expects one reply for each of its messages, so every reply carries that mean. Averaging them changes
-nothing, and whatever the strategy does next, such as a step of a server optimizer, works as before.
+nothing, and whatever the strategy does next, such as a step of a server optimizer, works as before. A metric that the
+strategy adds up is divided among the replies instead; see :mod:`hansa.client.driver.flower.metrics`.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import cycle, islice
 from typing import Any, Final
 
 import numpy as np
@@ -17,12 +19,13 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.common import Code, EvaluateRes, FitRes, Status, ndarrays_to_parameters
 
 from hansa.client.driver.channel import Channel
-from hansa.client.driver.flower.averaging import NeedsSingleReplies, find_strategy, require_averaging
+from hansa.client.driver.flower.averaging import find_strategy, require_averaging
+from hansa.client.driver.flower.metrics import choose_totals, make_reports, restore_metrics
 from hansa.client.driver.flower.results import read_numeric_arrays
+from hansa.client.driver.flower.trial import ASSERT_AVERAGING, NeedsSingleReplies, Report, Trial
 from hansa.client.flower import import_compat
 from hansa.client.flower_records import encode_records
 
-_LIST_ITEM: Final = re.compile(r"(?P<name>.+)\[(?P<index>\d+)\]")
 _LEGACY_KEYS: Final = ("fitins.parameters", "evaluateins.parameters")
 
 
@@ -50,11 +53,13 @@ class AggregateExchange:
         self._parties = parties
         self._start = start
         self._keys: Mapping[str, str] = start["keys"]
-        self._checked: list[Any] = []  # the strategies that are known to average
+        self._tried: list[tuple[Any, Any]] = []  # each strategy that has passed, with the kind of replies that it got
+        self._is_total: dict[str, dict[str, bool]] = {"train": {}, "evaluate": {}}  # by message type and metric
+        self._may_have_older_parties = True
         self._notes: set[str] = set()
 
     def send(self, messages: Sequence[Any], timeout: float | None) -> list[Any]:
-        """Return one reply with the mean for each message; none if there is no mean.
+        """Return the replies that stand for the secure sum; none if there is no sum.
 
         Raises:
             NeedsSingleReplies: the messages or the strategy would give another result with a mean.
@@ -71,23 +76,29 @@ class AggregateExchange:
                 f"the plan's {len(result['invited'])} parties {method}, and not the app's sample, because a server that"
                 " chooses the members of a sum can single one out"
             )
+
+        # The parties have only named their metrics so far, because the strategy decides how each must be summed.
+        pending = result.get("pending")
+        if pending is not None:
+            self._may_have_older_parties = pending["may_have_older_parties"]
+            totals = self._choose_totals(messages, instruction, pending["metrics"])
+            result |= self._channel.call("sum_metrics", pending=pending, totals=totals)
+        elif result["examples"]:
+            self._choose_totals(messages, instruction, {"": list(result["metrics"])})
+
         if not result["examples"]:
             self._note(f"a round of {method} messages had no replies with examples, and the app got none")
             return []
+        if instruction.is_training and any(array.dtype.kind != "f" for array in instruction.arrays.values()):
+            self._note("the model's integer arrays, such as BatchNorm's counters, stay with each party")
 
-        metrics = _restore_lists(result["metrics"])
-        make_reply = partial(self._make_reply, instruction)
-        if instruction.is_training:
-            self._check_strategy(messages, instruction, metrics)
-            if any(array.dtype.kind != "f" for array in instruction.arrays.values()):
-                self._note("the model's integer arrays, such as BatchNorm's counters, stay with each party")
-
-        # The counts add up to the true total, since an app may report that.
-        share, remainder = divmod(max(round(result["examples"]), len(messages)), len(messages))
-        counts = [share + 1] * remainder + [share] * (len(messages) - remainder)
+        # A total gives both the right sum and the right mean only if each party behind it has one reply.
+        holders = result.get("holders", {})
+        size = result["parties"] if holders else len(messages)
+        reports = make_reports(size, round(result["examples"]), result["metrics"], holders)
         return [
-            make_reply(message, result["arrays"], metrics, count)
-            for message, count in zip(messages, counts, strict=True)
+            self._make_reply(instruction, message, result["arrays"], report)
+            for message, report in zip(cycle(messages), reports, strict=False)
         ]
 
     def _read_instruction(self, messages: Sequence[Any]) -> _Instruction:
@@ -128,63 +139,86 @@ class AggregateExchange:
         if used != self._keys[setting]:
             raise ValueError(f"the app's messages use the key {used!r}; add --set learner.{setting}={used}")
 
-    def _check_strategy(self, messages: Sequence[Any], instruction: _Instruction, metrics: Mapping[str, Any]) -> None:
+    def _choose_totals(
+        self, messages: Sequence[Any], instruction: _Instruction, reported: Mapping[str, Collection[str]]
+    ) -> list[str]:
+        """Try the app's strategy unless it is known, and return the metrics of which it needs the plain totals.
+
+        Args:
+            messages, instruction: the round's messages.
+            reported: the names of each party's metrics.
+        """
+        holders = Counter(name for names in reported.values() for name in names)
+        names = sorted(holders)
+        if not (names or instruction.is_training):
+            return []
+        if self._start["assume_averaging"]:
+            if names:
+                self._note(
+                    "assume_averaging gives each reply the weighted mean of a metric, so a sum of counts is wrong"
+                )
+            return []
+
         strategy = find_strategy()
-        if self._start["assume_averaging"] or any(strategy is known for known in self._checked):
-            return
+        if strategy is None:
+            subject = "its models" if instruction.is_training else f"the metrics {list(restore_metrics(holders))}"
+            reason = f"the app aggregates {subject} in a loop of its own, which cannot be checked"
+            raise NeedsSingleReplies(reason, ASSERT_AVERAGING)
 
-        require_averaging(
-            strategy,
-            messages,
-            instruction.arrays,
-            metrics,
-            make_reply=partial(self._make_reply, instruction),
-            is_weighted=self._start["is_weighted"],
-        )
-        self._checked.append(strategy)
+        is_total = self._is_total[messages[0].metadata.message_type]
+        optional = [name for name in names if holders[name] < len(reported)]
+        replies = (instruction.is_training, names, optional)
+        if not any(strategy is known and replies == known_replies for known, known_replies in self._tried):
+            # Three replies are the fewest whose median can differ from their mean.
+            answered = list(islice(cycle(messages), max(3, len(messages))))
+            trial = Trial(strategy, answered, instruction.arrays, partial(self._make_reply, instruction))
+            if instruction.is_training:
+                require_averaging(trial, names, is_weighted=self._start["is_weighted"])
+            if names:
+                is_total |= self._try_metrics(trial, names, optional, is_total)
+            self._tried.append((strategy, replies))
 
-    def _make_reply(
-        self, instruction: _Instruction, message: Any, arrays: Mapping[str, Any], metrics: Mapping[str, Any], count: int
-    ) -> Any:
-        """Return the reply that a ``ClientApp`` with this model, these metrics and this many examples would send."""
+        return [name for name in names if is_total[name]]
+
+    def _try_metrics(
+        self, trial: Trial, names: Sequence[str], optional: Sequence[str], earlier: Mapping[str, bool]
+    ) -> dict[str, bool]:
+        is_total, misreported = choose_totals(trial, names, optional, earlier)
+        for metric in misreported:
+            self._note(
+                f"{trial.name} returns the right metrics, but what else it prints, saves or keeps of the metric {metric!r}"
+                " is wrong, because no reply holds a node's own value"
+            )
+        return is_total
+
+    def _make_reply(self, instruction: _Instruction, message: Any, arrays: Mapping[str, Any], report: Report) -> Any:
+        """Return the reply that a ``ClientApp`` with this model and this report would send."""
+        count, flat = report
         if instruction.is_legacy:
-            return Message(_pack_legacy_result(instruction.is_training, arrays, metrics, count), reply_to=message)
+            return Message(self._pack_legacy_result(instruction.is_training, arrays, flat, count), reply_to=message)
 
         content = RecordDict()
         if instruction.is_training:
             record = ArrayRecord({name: Array(np.asarray(array)) for name, array in arrays.items()})
             content[self._keys["arrays_key"]] = record
-        content["metrics"] = MetricRecord({**metrics, self._keys["weight_key"]: count})
+        content["metrics"] = MetricRecord({**restore_metrics(flat), self._keys["weight_key"]: count})
         return Message(content, reply_to=message)
+
+    def _pack_legacy_result(
+        self, is_training: bool, arrays: Mapping[str, Any], flat: Mapping[str, float], count: int
+    ) -> Any:
+        status = Status(Code.OK, "Success")
+        if is_training:
+            result = FitRes(status, ndarrays_to_parameters(list(arrays.values())), count, restore_metrics(flat))
+            return import_compat().fitres_to_recorddict(result, keep_input=False)
+
+        # The name loss stands for the result's own field. Before 0.5.0, a party used it for the app's metric too.
+        metrics = {name: value for name, value in flat.items() if name != "loss" or self._may_have_older_parties}
+        loss = float(flat.get("loss", "nan"))
+        return import_compat().evaluateres_to_recorddict(EvaluateRes(status, loss, count, restore_metrics(metrics)))
 
     def _note(self, text: str) -> None:
         """Tell the user of a difference from Flower, once."""
         if text not in self._notes:
             self._notes.add(text)
             self._channel.call("log", metrics={}, note=text)
-
-
-def _pack_legacy_result(is_training: bool, arrays: Mapping[str, Any], metrics: Mapping[str, Any], count: int) -> Any:
-    status = Status(Code.OK, "Success")
-    if is_training:
-        result = FitRes(status, ndarrays_to_parameters(list(arrays.values())), count, dict(metrics))
-        return import_compat().fitres_to_recorddict(result, keep_input=False)
-
-    loss = metrics.get("loss", float("nan"))
-    return import_compat().evaluateres_to_recorddict(EvaluateRes(status, loss, count, dict(metrics)))
-
-
-def _restore_lists(flat: Mapping[str, float]) -> dict[str, Any]:
-    """Return the metrics with the items ``name[0]``, ``name[1]`` and so on joined into a list again."""
-    metrics: dict[str, Any] = {}
-    for key, value in flat.items():
-        match = _LIST_ITEM.fullmatch(key)
-        if match is None:
-            metrics[key] = value
-            continue
-
-        items = metrics.setdefault(match["name"], [])
-        index = int(match["index"])
-        items += [float("nan")] * (index + 1 - len(items))
-        items[index] = value
-    return metrics
