@@ -46,9 +46,16 @@ def preserve_generators() -> Iterator[None]:
 
 def call_seeded(factory: Callable[[], Any], seed: int) -> Any:
     """Call a model's factory with the generators seeded, so that the seed determines the model."""
+    has_torch = "torch" in sys.modules
     with preserve_generators():
         random.seed(seed)
         np.random.seed(seed)
-        if "torch" in sys.modules:
+        if has_torch:
             sys.modules["torch"].default_generator.manual_seed(seed)
-        return factory()
+        model = factory()
+
+    if has_torch or "torch" not in sys.modules:
+        return model
+
+    del model  # the factory has imported PyTorch itself, whose generator was therefore not seeded
+    return call_seeded(factory, seed)

@@ -19,6 +19,7 @@ from hansa.client.answers import flatten_metrics, name_paths
 from hansa.client.description import take_snapshot
 from hansa.client.doorbell import Doorbell
 from hansa.client.frozen import FrozenWeights
+from hansa.client.initial import build_snapshot, import_factory
 from hansa.client.models.tree import TreeView, load_tree
 from hansa.client.round_spec import Receipt, RoundSpec
 from hansa.client.task import Task as Task  # noqa: PLC0414 - also imported from here
@@ -120,7 +121,7 @@ class Session:
             self.last = task
             self._requests.clear()
             if task.header["kind"] == "initialize":
-                self._send_initial_model()
+                self._send_initial_model(task)
 
         return self.task
 
@@ -228,14 +229,19 @@ class Session:
 
         return Task(header, tensors, folder / f"{self._number}.state", spec=spec, model=self.model)
 
-    def _send_initial_model(self) -> None:
-        if self.model is None:
+    def _send_initial_model(self, task: Task) -> None:
+        """Answer with the model of the plan's ``initial`` if the task names it, and otherwise with the declared one."""
+        if task.header.get("initial"):
+            snapshot = build_snapshot(import_factory(task.header["initial"]), task.seed, task.header["roles"])
+        elif self.model is not None:
+            snapshot = take_snapshot(self.model)
+        else:
             raise RuntimeError(
                 "the run has no initial model, and only rounds() and patch() can supply one; set the learner's initial,"
                 " or the plan's [inputs] model"
             )
 
-        arrays, statistics, description = take_snapshot(self.model)
+        arrays, statistics, description = snapshot
         self.answer(arrays, 0, {}, names=list(arrays), statistics=statistics, description=description.encode().decode())
 
     def _finish(self, task: Task) -> None:

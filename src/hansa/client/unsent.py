@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import importlib
 import sys
-from functools import lru_cache, reduce
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
 from hansa.client.description import Description
 from hansa.client.frozen import compute_sketch, is_same_sketch
 from hansa.client.generators import call_seeded
+from hansa.client.initial import import_factory
 from hansa.client.models.views import make_view
 from hansa.client.tensors import to_array
 
@@ -54,10 +54,8 @@ def _build_large_tensors(encoded: bytes, initial: str) -> dict[str, Any]:
     built = {}
     reason = 'the plan has no initial = "module:name" that builds the same values here'
     if initial and description.seed is not None:
-        module, _, attributes = initial.partition(":")
         try:
-            factory: Any = reduce(getattr, attributes.split("."), importlib.import_module(module))
-            built = make_view(call_seeded(factory, description.seed)).get_all()
+            built = make_view(call_seeded(import_factory(initial), description.seed)).get_all()
         except Exception as error:  # the factory may need the server's files, and the script may have the values itself
             reason = f"{initial} cannot be built here ({error!r})"
 

@@ -16,12 +16,12 @@ from hansa.errors import ConfigError, ProgramFailed
 from hansa.plan import Plan
 from hansa.simulation.plan_data import load_data
 from hansa.simulation.settings import Simulation
-from hansa.simulation.sites import request_initial_model
+from hansa.simulation.sites import request_initial_model, set_launcher
 
 
-def save_initial_model(plan: Plan, plan_file: Path | str, file: Path) -> Params:
-    """Write the plan's untrained model to ``file``, and return it."""
-    params = _build_initial_model(plan, plan_file)
+def save_initial_model(plan: Plan, plan_file: Path | str, file: Path, *, settings: Simulation | None = None) -> Params:
+    """Write the plan's untrained model to ``file``, and return it. ``settings`` has the program of a script."""
+    params = _build_initial_model(plan, plan_file, settings or Simulation())
     model_file.write(file, params, plan.learner, with_digest=False)
     return params
 
@@ -38,6 +38,7 @@ def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
     learner = plan.learner
     data = None if plan.data is None else load_data(plan)
     example = LocalData.empty() if data is None else data.example
+    set_launcher(plan, settings, data)
     params = learner.init(Key.root(plan.seed).child("server/init"), example)
 
     lineage = ""
@@ -76,7 +77,7 @@ def _launch_for_initial_model(plan: Plan, settings: Simulation, data: FederatedD
         raise explained from error
 
 
-def _build_initial_model(plan: Plan, plan_file: Path | str) -> Params:
+def _build_initial_model(plan: Plan, plan_file: Path | str, settings: Simulation) -> Params:
     """Return the plan's untrained model, using its ``[data]`` table if it has one.
 
     Raises:
@@ -92,6 +93,7 @@ def _build_initial_model(plan: Plan, plan_file: Path | str) -> Params:
         raise ConfigError(f"{type(learner).__name__} needs the shape of an example; add a [data] table to {plan_file}")
 
     example: Examples = LocalData.empty() if data is None else data.example
+    set_launcher(plan, settings, data)
     if not (isinstance(learner, SupportsAddedLayers) and isinstance(learner, SupportsGivenLayout)):
         return learner.init(rng, example)
 

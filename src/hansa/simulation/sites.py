@@ -238,6 +238,18 @@ def _choose_launcher(plan: Plan, settings: Simulation) -> Program:
     return program
 
 
+def set_launcher(plan: Plan, settings: Simulation, data: FederatedData | None) -> None:
+    """Have a script's ``initial`` built with the simulation's program, as the first party of ``data`` would launch it."""
+    learner = plan.learner
+    if not isinstance(learner, RunsScripts):
+        return
+
+    (name,) = (LAUNCHER,) if plan.bundles_learner else list_programs(learner)
+    examples = data.shard(0).train if data else None
+    options = examples.options if isinstance(examples, LocalData) else {}
+    learner.set_launcher(resolve_programs(plan, settings).get(name), options)
+
+
 def request_initial_model(plan: Plan, settings: Simulation, data: FederatedData | None) -> Params:
     """Return the initial model that the first party's program builds; without ``data``, a party that has none."""
     assert isinstance(plan.learner, SupportsGivenLayout)

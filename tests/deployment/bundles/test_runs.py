@@ -101,7 +101,7 @@ def test_new_code_waits_for_approval_and_runs_only_through_the_launcher(tmp_path
         # The hub's and the nodes' workers run in this process, where the bundle is not importable for them.
         async with start(tmp_path) as fed:
             first = await submit(fed, project)
-            assert marker.read_text() == "this process\n"  # the submitter built the initial model
+            assert marker.read_text() == "submitter\n"  # a launched process built the initial model
             marker.unlink()
             assert [file.status for file in (await review(fed, first)).files] == ["added", "added"]
             assert not marker.exists() and not list((tmp_path / "homes").rglob("*.py"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -13,9 +14,11 @@ from hansa.cli.output import Json, emit, show
 from hansa.cli.plan_file import load_plan
 from hansa.cli.plan_summary import explanation
 from hansa.core.durations import EstimatesDuration
-from hansa.errors import HansaError, MissingExtra
+from hansa.core.learner.script_reports import RunsScripts
+from hansa.errors import ConfigError, HansaError, MissingExtra
 from hansa.plan import Plan, load
 from hansa.simulation.settings import TABLES, build_settings
+from hansa.simulation.sites import set_launcher
 
 
 def explain(
@@ -24,6 +27,10 @@ def explain(
 ) -> None:
     """Show a plan's data flows, threat model and privacy guarantee."""
     plan = load_plan(file, TABLES)
+    if isinstance(plan.learner, RunsScripts):
+        with suppress(ConfigError):  # a plan is also explained if its launcher is invalid
+            set_launcher(plan, build_settings(load(file, TABLES)[1]), None)
+
     summary = explanation(plan)
     attacks = _explain_attacks(file)
     if json:

@@ -42,6 +42,7 @@ from hansa.simulation.plan_data import load_role_data
 from hansa.simulation.run import Run, has_skipped_every_round
 from hansa.simulation.secure_sums import suggest_emulation
 from hansa.simulation.settings import TABLES, Simulation, build_settings
+from hansa.simulation.sites import set_launcher
 
 _EXIT_CODES = {"completed": 0, "stopped": 0, "interrupted": 130, "failed": 1}
 
@@ -102,6 +103,7 @@ def simulate(
         hint("loading the data")
     data = load_role_data(plan)
     if isinstance(data, FederatedData):
+        set_launcher(plan, settings, data)
         _check_data(plan, data)
         suggestion = suggest_emulation(plan.for_parties(len(data)), len(data))
         if suggestion and not settings.emulate_secure_sums:

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from hansa.cli.needs import require_for_plan
 from hansa.cli.output import emit, show
-from hansa.cli.plan_file import load_plan
 from hansa.errors import ConfigError
+from hansa.plan import load
 from hansa.simulation.initial_model import save_initial_model
-from hansa.simulation.settings import TABLES
+from hansa.simulation.settings import TABLES, build_settings
 
 
 def write_initial_model(plan_file: Path, file: Path, json: bool) -> None:
@@ -19,11 +19,11 @@ def write_initial_model(plan_file: Path, file: Path, json: bool) -> None:
         ConfigError: the plan trains no model, its learner needs examples that it does not name, or writing fails.
     """
     require_for_plan(plan_file)
-    plan = load_plan(plan_file, TABLES)
+    plan, tables = load(plan_file, TABLES)
     if not file.parent.is_dir() or file.is_dir():
         raise ConfigError(f"{file} cannot be written; name a file in an existing folder")
 
-    params = save_initial_model(plan, plan_file, file)
+    params = save_initial_model(plan, plan_file, file, settings=build_settings(tables))
     if json:
         emit({"file": str(file), "parameters": params.size})
     else:

@@ -40,6 +40,10 @@ class RunsScripts(Protocol):
         """Check that the options of a party's data fill its script's placeholders, and return any warnings."""
         ...
 
+    def set_launcher(self, program: Any, options: Mapping[str, Any]) -> None:
+        """Name the program in which the initial model is built on this machine, and the values of its placeholders."""
+        ...
+
     def finish_script(self, params: Params, data: Examples) -> Mapping[str, float]:
         """Hand the final model to the party's script, wait for its end, and return that as :data:`ENDING`."""
         ...

@@ -23,6 +23,8 @@ from typing import Any, Final
 FAILURE: Final = "failure"
 """The file in the exchange folder with a JSON list: an exception's class, a path in the bundle, and a line number."""
 
+INITIAL_RUNNER: Final = "hansa.client.initial_runner"
+
 
 def main() -> None:
     """Run the script, Flower app or learner that ``launch.json`` names."""
@@ -52,6 +54,10 @@ def main() -> None:
 
 
 def _run(launch: dict[str, Any], code: Path) -> None:
+    if launch["runner"] == INITIAL_RUNNER:  # the launcher's Python may have a release of Hansa that lacks this module
+        hansa = importlib.import_module("hansa")
+        hansa.__path__ = [str(code.parent / "lib" / "hansa"), *hansa.__path__]
+
     if launch["runner"]:
         importlib.import_module(launch["runner"]).serve(launch["target"])
         return

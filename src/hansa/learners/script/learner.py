@@ -8,16 +8,14 @@ import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from functools import reduce
 from pathlib import Path
 from typing import Any, Final, final
 
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.client.description import Description, Snapshot
+from hansa.client.description import Snapshot
 from hansa.client.frozen import is_same_sketch
-from hansa.config import registry
 from hansa.config.bundles.format import Code
 from hansa.config.programs import Program, read_program
 from hansa.config.settings import coerce_fields
@@ -40,17 +38,18 @@ from hansa.core.site import Site
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
+from hansa.learners.script.bundle_code import attach_code, find_launcher, require_provided
 from hansa.learners.script.dp_sgd import verify_private_update
+from hansa.learners.script.initial import InitialBuilder
 from hansa.learners.script.model import (
     OWN_ROLES,
-    build_initial,
     build_params,
     check_frozen,
     check_tensor_names,
     compute_delta,
     has_trained,
     read_description,
+    read_initial_model,
 )
 from hansa.learners.script.placeholders import list_undefined
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
@@ -90,8 +89,9 @@ class Script(TrainsWithOpacus):
             the placeholders of :class:`~hansa.config.programs.Program`. An undefined one is an error here, and
             ``{{name}}`` gives literal braces.
         initial: a function that returns the initial model, in any form that :func:`hansa.client.rounds` takes; or its name
-            as ``"package.module:name"``. The server calls it. So does a script that asks for a whole ``state_dict``, if the
-            frozen weights are too large to send.
+            as ``"package.module:name"``. In a plan with ``code``, the launcher calls it on the submitter's machine, and
+            otherwise the server does. So does a script that asks for a whole ``state_dict``, if the frozen weights are too
+            large to send.
         roles: tensor roles by name or glob pattern, such as ``{"*.running_*": "statistic", "head.*": "local"}``; see
             :mod:`hansa.core.model.roles`. A framework's model declares its own. In a dict or a foreign file, every
             floating-point tensor is trainable by default.
@@ -114,6 +114,7 @@ class Script(TrainsWithOpacus):
     nvflare: bool = False
     code: Code | None = field(default=None, init=False, repr=False, compare=False)
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _builder: InitialBuilder = field(default_factory=InitialBuilder, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self, "program", "args", "read_only", "dp_sgd", "nvflare")
@@ -147,7 +148,10 @@ class Script(TrainsWithOpacus):
 
         if code is None and self.code is None:
             return self
-        return attach_code(self, code)
+
+        learner = attach_code(self, code)
+        object.__setattr__(learner, "_builder", self._builder)
+        return learner
 
     def with_config(self, config: Mapping[str, Any]) -> Script:
         """Return a learner that sends these further ``config`` entries to the same running scripts."""
@@ -194,8 +198,9 @@ class Script(TrainsWithOpacus):
         return (self.program,)
 
     def close(self) -> None:
-        """End all scripts."""
+        """End all scripts, and forget the initial model."""
         stop_processes(self._processes)
+        self._builder.models.clear()
 
     def capabilities(self) -> Capabilities:
         """Return what a script can support. Only its answers show what it does support, so :meth:`fit` verifies each."""
@@ -213,9 +218,13 @@ class Script(TrainsWithOpacus):
         if self.initial is None or lacks_bundle_files:
             return Params.of({})
 
-        with importing(self.code):
-            factory = _import_factory(self.initial) if isinstance(self.initial, str) else self.initial
-            return build_initial(factory, int(rng.generator().integers(2**31)), self.roles)
+        seed = int(rng.generator().integers(2**31))
+        return self._builder.build(self.initial, seed, self.roles, self.code, self.nvflare)
+
+    def set_launcher(self, program: Program | None, options: Mapping[str, Any]) -> None:
+        """Name the program in which :meth:`init` builds the model on this machine, and the values of its placeholders."""
+        self._builder.program = program
+        self._builder.options = options
 
     def adopt(self, given: Params) -> Params:
         """Return a model from a file or an earlier run, with the roles that this learner declares."""
@@ -247,10 +256,7 @@ class Script(TrainsWithOpacus):
         """Return the model that a party's script builds."""
         process, header, _ = self._prepare_task("initialize", data, round=0, seed=0)
         with process.request(header, {}, None) as answer:
-            tensors = {name: answer.file.get_tensor(name) for name in answer.header["names"]}
-            floats = {name: tensor for name, tensor in tensors.items() if tensor.dtype.kind == "f"}
-            description = Description.decode(answer.header.get("description", "").encode())
-            return build_params(Snapshot(floats, answer.header["statistics"], description), self.roles)
+            return read_initial_model(answer, self.roles)
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Have the script train from ``params``, and commit its state.
@@ -460,11 +466,3 @@ def _name_factory(initial: str | Callable[[], Any] | None) -> str:
     module = getattr(initial, "__module__", "__main__")
     name = getattr(initial, "__qualname__", "<unnamed>")
     return "" if module == "__main__" or "<" in name else f"{module}:{name}"
-
-
-def _import_factory(name: str) -> Callable[[], Any]:
-    try:
-        factory: Any = reduce(getattr, name.partition(":")[2].split("."), registry.module_of(name))
-    except (ImportError, AttributeError) as error:
-        raise ConfigError(f"Script.initial: {name!r} cannot be imported as package.module:name: {error}") from error
-    return factory

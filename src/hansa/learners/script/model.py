@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import fnmatch
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
-from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
-from hansa.client.description import Description, Snapshot, take_snapshot
+from hansa.client.description import Description, Snapshot
 from hansa.client.frozen import HALF_RTOL, RTOL, is_same_sketch
-from hansa.client.generators import call_seeded
-from hansa.client.models.views import make_view
 from hansa.core.learner.script_reports import describe_frozen
 from hansa.core.model.roles import TensorRole, TensorSpec, make_layout, match_role, override_roles
 from hansa.core.params import Params
@@ -26,29 +23,14 @@ Roles = Mapping[str, TensorRole]
 OWN_ROLES: Final = ("constant", "counter", "local")
 """The roles with which a plan lets a frozen tensor differ between the parties."""
 _UNSENT_ROLES: Final = ("frozen", "constant", "counter")
-_MAX_REBUILT_ELEMENTS: Final = 200_000_000
-"""The size up to which a frozen part is built twice, to see whether it is random. A larger one counts as pretrained."""
 
 
-def build_initial(factory: Callable[[], Any], seed: int, roles: Roles) -> Params:
-    """Return the model that a plan's ``initial`` builds with this seed."""
-
-    def build(seed: int) -> Snapshot:
-        return take_snapshot(make_view(call_seeded(factory, seed)), partial(match_role, patterns=roles))
-
-    snapshot = build(seed)
-    snapshot.description.seed = seed
-
-    # A model class often draws its backbone at random, and each script then loads the pretrained weights.
-    unsent = snapshot.description.unsent
-    n_frozen = sum(math.prod(entry.shape) for entry in unsent.values() if entry.sketch is not None)
-    if 0 < n_frozen <= _MAX_REBUILT_ELEMENTS:
-        others = build(seed + 1).description.unsent
-        is_random = any(name in others and others[name].sketch != entry.sketch for name, entry in unsent.items())
-        for entry in unsent.values():  # this includes the backbone's zeros and ones, such as its biases
-            entry.is_random = is_random and entry.sketch is not None
-
-    return build_params(snapshot, roles)
+def read_initial_model(answer: Answer, roles: Roles) -> Params:
+    """Return the model with which a script has answered a task of the kind ``initialize``."""
+    tensors = {name: answer.file.get_tensor(name) for name in answer.header["names"]}
+    floats = {name: tensor for name, tensor in tensors.items() if tensor.dtype.kind == "f"}
+    description = Description.decode(answer.header.get("description", "").encode())
+    return build_params(Snapshot(floats, answer.header["statistics"], description), roles)
 
 
 def build_params(snapshot: Snapshot, roles: Roles) -> Params:
