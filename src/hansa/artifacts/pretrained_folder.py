@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
+from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
 from hansa.core.protocol import Protocol
 from hansa.core.renames.interfaces import with_standard_names
@@ -20,26 +21,42 @@ def write(
     Raises:
         ConfigError: the model is of neither library or is incomplete, or the folder cannot be written.
     """
-    if not isinstance(learner, SupportsNativeModel):
+    if not isinstance(learner, SupportsNativeModel | RunsScripts):
         raise ConfigError(f"{type(learner).__name__} has no peft or transformers model; export a .safetensors file")
 
     has_personal_layers = protocol is not None and protocol.list_personal_layers(learner, params.layout)
     if has_personal_layers or has_local_statistics(learner, params):
         raise ConfigError("the global model is incomplete, because some of its layers stay with the parties")
 
+    if folder.is_file():
+        raise ConfigError(f"{folder} is a file; name a folder")
+
+    try:
+        if isinstance(learner, SupportsNativeModel):
+            _save_native_model(folder, learner, params, merge, classes)
+        elif merge:
+            raise ConfigError(
+                "a script's result lacks the base, so it cannot be written as a whole model; export its adapter with"
+                " --format peft, and call merge_and_unload() after loading that"
+            )
+        else:
+            from hansa.artifacts import adapter_folder  # it imports the learner's package
+
+            adapter_folder.write(folder, params)
+    except OSError as error:
+        raise ConfigError(f"{folder} cannot be written: {error.strerror or error}") from None
+
+    return folder
+
+
+def _save_native_model(
+    folder: Path, learner: SupportsNativeModel, params: Params, merge: bool, classes: Sequence[str]
+) -> None:
+    """Restore the model in this process, and let its library write it."""
     try:
         from hansa.learners.torch.model.hf_export import save_pretrained
     except ModuleNotFoundError as error:
         raise MissingExtra("save_pretrained", "lora") from error
 
-    if folder.is_file():
-        raise ConfigError(f"{folder} is a file; name a folder")
-
-    try:
-        save_pretrained(
-            getattr(learner, "model", None), with_standard_names(learner).to_native, params, folder, merge, classes
-        )
-    except OSError as error:
-        raise ConfigError(f"{folder} cannot be written: {error.strerror or error}") from None
-
-    return folder
+    restore = with_standard_names(learner).to_native
+    save_pretrained(getattr(learner, "model", None), restore, params, folder, merge, classes)

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, final
 import numpy as np
 
 from hansa.client import trees
+from hansa.client.adapters import describe_adapters
 from hansa.client.frozen import compute_sketch, has_values
 from hansa.client.tensors import EXCHANGED_ROLES, ModelView, get_dtype, is_float, is_torch, to_array
 
@@ -63,12 +64,14 @@ class Description:
         unsent: the tensors that are not exchanged, by name.
         is_torch: whether the initial model holds torch tensors.
         seed: the seed with which the plan's ``initial`` built the model, if a script may have to repeat that.
+        adapters: see :func:`hansa.client.adapters.describe_adapters`.
     """
 
     structure: Any = None
     unsent: dict[str, UnsentTensor] = field(default_factory=dict)
     is_torch: bool = False
     seed: int | None = None
+    adapters: dict[str, Any] = field(default_factory=dict)
 
     @classmethod
     def decode(cls, encoded: bytes) -> Description:
@@ -78,14 +81,22 @@ class Description:
 
         fields = json.loads(encoded.removeprefix(_MAGIC))
         unsent = {name: UnsentTensor(**entry) for name, entry in fields.pop("unsent").items()}
+        if isinstance(fields.get("is_torch"), dict):
+            fields |= {"adapters": fields["is_torch"]["adapters"], "is_torch": True}
         return cls(**fields, unsent=unsent)
 
     def encode(self) -> bytes:
         """Return the description as ASCII text."""
         has_ties = any(path != name for path, name in self.list_names().items())
-        if not (self.unsent or self.is_nested or has_ties):
+        if not (self.unsent or self.is_nested or has_ties or self.adapters):
             return b""
-        return _MAGIC + json.dumps(asdict(self), separators=(",", ":"), default=str).encode()
+
+        # Release 0.4.0 rejects an unknown field. It only tests whether is_torch is true, and passes its value on.
+        fields = asdict(self)
+        adapters = fields.pop("adapters")
+        if adapters:
+            fields["is_torch"] = {"adapters": adapters}
+        return _MAGIC + json.dumps(fields, separators=(",", ":"), default=str).encode()
 
     @property
     def is_nested(self) -> bool:
@@ -133,7 +144,7 @@ def take_snapshot(model: ModelView, override: Callable[[str], str | None] = lamb
     with model.gathered():
         tensors = model.list_tensors()
         holds_torch = any(is_torch(tensor.value) for tensor in tensors.values())
-        description = Description(model.encode_structure(), is_torch=holds_torch)
+        description = Description(model.encode_structure(), is_torch=holds_torch, adapters=describe_adapters(model))
 
         exchanged: dict[str, dict[str, Any]] = {role: {} for role in EXCHANGED_ROLES}
         unsent = {}

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from hansa.client.adapters import scales_differently
 from hansa.client.answers import SplitModel, flatten_metrics, split_model, split_tensors
 from hansa.client.description import save_initial_model, take_snapshot
 from hansa.client.fl_model import FLModel, MetaKey, ParamsType
@@ -112,6 +113,7 @@ def send(
         validation=flatten_metrics({**task.validation, **(validation or {})}),
         sketches=split.sketches,
         supplied=list(task.supplied),
+        scales_differently=scales_differently(session.model or given, task.description.adapters),
     )
 
 

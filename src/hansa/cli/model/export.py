@@ -10,7 +10,7 @@ import typer
 import hansa.export as exporting
 from hansa.artifacts.saved_run import read_run
 from hansa.cli.model_choice import Best, Data, Party, TrustCode, choose_model
-from hansa.cli.needs import export_needs
+from hansa.cli.needs import export_needs, read_tables, subtable
 from hansa.cli.output import Json, emit, show
 from hansa.config.extras import Need, require
 from hansa.core.platforms import require_posix
@@ -81,7 +81,8 @@ def export(
         raise ConfigError("a model card describes the whole run, so --party, --data and --best do not apply")
 
     if format:
-        read_run(run).save_pretrained(file, merge=format == "transformers", party=party, best=best)
+        saved = read_run(run, trust_code=trust_code)
+        saved.save_pretrained(file, merge=format == "transformers", party=party, best=best)
     else:
         check_extension(file)
         # A model card and a copy of the run's final weights need no loaded model.
@@ -108,10 +109,10 @@ def export(
 
 def _require_libraries(run: Path, file: Path, format: str, *, uses_home: bool) -> None:
     """Check that the optional libraries for this export are installed."""
-    if format:
-        require("hansa export", [Need("lora", ("torch", "transformers"))])
-    else:
+    if not format:
         require("hansa export", export_needs(run, file.suffix, home=uses_home))
+    elif subtable(read_tables(run / "plan.toml"), "learner").get("name") != "script":  # its adapter needs no library
+        require("hansa export", [Need("lora", ("torch", "transformers"))])
 
 
 def _parse_shape(text: str) -> tuple[int, ...]:

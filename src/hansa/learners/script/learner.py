@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import logging
 import math
 import re
 from collections.abc import Callable, Collection, Mapping
@@ -61,7 +62,13 @@ _UNVERIFIED_FROZEN: Final = (
     "the initial model does not determine the script's frozen weights. The server compares them between the parties,"
     " except under secure aggregation or DP"
 )
+_OTHER_SCALING: Final = (
+    "the script's adapter has another lora_alpha, alpha_pattern or use_rslora than the initial model's, which an exported"
+    " adapter would get; build both from one LoraConfig"
+)
 _SCRIPT_PATH: Final = re.compile(r"[\w/-]+\.py")
+
+_log = logging.getLogger(__name__)
 
 
 @final
@@ -290,6 +297,9 @@ class Script(TrainsWithOpacus):
             frozen_scalars = check_frozen(answer, read_description(params.layout.frozen), self.roles)
             if frozen_scalars and not process.last_round:
                 process.log(_UNVERIFIED_FROZEN)
+            if answer.header.get("scales_differently") and not process.last_round:
+                process.log(_OTHER_SCALING)
+                _log.warning("at %s, %s", site.name, _OTHER_SCALING)
             receipt = read_receipt(answer, spec, has_trained=weight > 0)
 
             delta = compute_delta(params, answer, work.returns_model)

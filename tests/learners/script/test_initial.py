@@ -1,0 +1,100 @@
+"""Where a plan's ``initial`` is built."""
+
+import os
+import sys
+
+import pytest
+
+import hansa as hs
+from hansa.artifacts import model_file
+from hansa.core.examples import LocalData
+from hansa.core.rng import Key
+from hansa.errors import ConfigError
+from hansa.learners import Script
+from hansa.simulation.initial_model import save_bundle_model
+from hansa.simulation.settings import Simulation
+from tests.config.test_bundles import write
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")]
+
+TRAIN = """
+from hansa import client
+while task := client.receive():
+    client.send({name: array + 1 for name, array in task.tensors.items()}, examples=1)
+"""
+ONE_ROUND = hs.FedAvg(rounds=1, cohort=1)
+SITE = hs.data.local({"a": {"start": "4"}})
+
+
+def make_plan(folder, model, **settings):
+    write(folder / "code", {"train.py": TRAIN, "network.py": model})
+    return hs.Plan(ONE_ROUND, Script(program="train.py", initial="network:build", **settings), code=folder / "code")
+
+
+def test_launcher_builds_the_model_once_with_its_own_libraries_and_nvflare(tmp_path):
+    write(tmp_path / "libraries", {"only_in_launcher.py": "import os\nSTART = float(os.environ['START'])"})
+    model = f"""
+import os, numpy, only_in_launcher
+from nvflare.app_common.np.constants import NPConstants
+print(os.getpid(), file=open({str(tmp_path / "importers")!r}, "a"))
+def build():
+    return {{NPConstants.NUMPY_KEY: numpy.full(1, only_in_launcher.START)}}
+"""
+    environment = {"PYTHONPATH": str(tmp_path / "libraries"), "START": "{start}"}
+    programs = {"launcher": {"command": ["{python}", "{entry}"], "environment": environment}}
+    run = hs.simulate(make_plan(tmp_path, model, nvflare=True), SITE, programs=programs).raise_if_failed()
+
+    assert run.params["numpy_key"].tolist() == [5]
+    (importer,) = (tmp_path / "importers").read_text().split()
+    assert int(importer) != os.getpid()
+
+
+def test_model_has_the_bytes_that_this_process_would_build(tmp_path):
+    model = """
+import numpy
+def build():
+    tensors = {name: numpy.random.normal(size=3).astype("f4") for name in ("body", "body_norm", "head", "mean")}
+    return {"net": tensors, "steps": numpy.zeros(1, int)}
+"""
+    roles = {"net.body*": "frozen", "net.body_n*": "trainable", "net.mean": "statistic"}
+    learner = make_plan(tmp_path, model, roles=roles).learner
+    namespace = {}
+    exec(model, namespace)
+
+    launched = learner.init(Key.root(3), LocalData.empty())
+    assert launched.equals(
+        Script(program="p", initial=namespace["build"], roles=roles).init(Key.root(3), LocalData.empty())
+    )
+    assert launched.layout.names == ("net.body_norm", "net.head", "net.mean")
+    assert not launched.equals(learner.init(Key.root(4), LocalData.empty()))
+
+
+def test_seed_also_determines_a_model_that_imports_pytorch_late(tmp_path):
+    model = "def build():\n    import torch\n    return torch.nn.Linear(2, 1)"
+    first, second = (make_plan(tmp_path, model).learner.init(Key.root(0), LocalData.empty()) for _ in range(2))
+    assert first.equals(second)
+
+
+def test_model_finds_the_files_and_modules_of_the_submitter_who_has_no_data(tmp_path, monkeypatch):
+    write(tmp_path, {"checkpoint.txt": "1 2", "modules/beside.py": "FILE = 'checkpoint.txt'"})
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path / "modules")
+    plan = make_plan(tmp_path, "import beside, numpy\ndef build():\n    return {'w': numpy.loadtxt(beside.FILE)}")
+
+    needs_data = Simulation(programs={"launcher": ["env", "--chdir={path}", "{python}", "{entry}"]})
+    save_bundle_model(plan, needs_data, tmp_path / "initial.safetensors")
+    assert model_file.load_initial_model(tmp_path / "initial.safetensors").params.flat.tolist() == [1, 2]
+
+
+def test_failing_model_stops_the_run_before_it_starts(tmp_path):
+    with pytest.raises(ConfigError, match=r"Script\.initial.*KeyError: 'width'"):
+        hs.simulate(make_plan(tmp_path, "def build():\n    return {}['width']"), SITE, folder=tmp_path / "run")
+    assert not (tmp_path / "run").exists()
+
+
+def test_installed_script_builds_the_model_that_only_it_can_import(tmp_path):
+    model = "import numpy, nvflare.client\ndef build():\n    return {'w': numpy.full(1, 4.0)}"
+    write(tmp_path, {"train.py": TRAIN, "network.py": model})
+    plan = hs.Plan(ONE_ROUND, Script(program="p", initial="network:build", nvflare=True))
+    programs = {"p": {"command": ["python", "train.py"], "folder": tmp_path}}
+    assert hs.simulate(plan, SITE, programs=programs).raise_if_failed().params["w"].tolist() == [5]
