@@ -9,7 +9,7 @@ import pytest
 import hansa as hs
 from hansa.artifacts import model_file
 from hansa.errors import ProgramFailed
-from hansa.simulation.initial_model import save_bundle_model
+from hansa.simulation.initial_model import save_bundle_model, save_initial_model
 from hansa.simulation.settings import Simulation
 
 SCRIPT = """
@@ -51,6 +51,14 @@ def test_script_that_lacks_data_at_the_submitter_fails_with_a_remedy_that_works(
     (tmp_path / "sample.txt").write_text("1 2 3")
     file = build_model(tmp_path, PLAN + SAMPLE)
     assert model_file.load_initial_model(file).params.flat.tolist() == [1, 2, 3]
+
+
+@pytest.mark.slow
+def test_model_init_asks_the_script(tmp_path: Path) -> None:
+    (tmp_path / "sample.txt").write_text("1 2 3")
+    submitted = build_model(tmp_path, PLAN + SAMPLE)
+    save_initial_model(hs.Plan.load(tmp_path / "plan.toml"), "plan.toml", tmp_path / "written.safetensors")
+    assert (tmp_path / "written.safetensors").read_bytes() == submitted.read_bytes()
 
 
 @pytest.mark.slow

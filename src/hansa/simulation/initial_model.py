@@ -8,6 +8,7 @@ from hansa.artifacts import model_file
 from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import SupportsAddedLayers, SupportsGivenLayout
+from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
 from hansa.core.party import apply_inputs
 from hansa.core.rng import Key
@@ -95,7 +96,10 @@ def _build_initial_model(plan: Plan, plan_file: Path | str, settings: Simulation
     example: Examples = LocalData.empty() if data is None else data.example
     set_launcher(plan, settings, data)
     if not (isinstance(learner, SupportsAddedLayers) and isinstance(learner, SupportsGivenLayout)):
-        return learner.init(rng, example)
+        params = learner.init(rng, example)
+        if params.size or not isinstance(learner, RunsScripts):
+            return params
+        return _launch_for_initial_model(plan, settings, data)
 
     party_examples = example
     if data is not None:

@@ -75,6 +75,22 @@ def test_seed_also_determines_a_model_that_imports_pytorch_late(tmp_path):
     assert first.equals(second)
 
 
+def test_seed_determines_the_model_of_a_script_that_seeds_nothing(tmp_path):
+    script = """
+import random, numpy, torch
+from hansa import client
+next(client.rounds([torch.rand(1), numpy.random.rand(1), numpy.full(1, random.random())]))
+"""
+    plan = hs.Plan(ONE_ROUND, Script(program="train.py"), code=write(tmp_path / "code", {"train.py": script}))
+
+    def build(seed):
+        save_bundle_model(plan.with_seed(seed), Simulation(), tmp_path / "initial.safetensors")
+        return model_file.load_initial_model(tmp_path / "initial.safetensors").params.flat
+
+    first = build(1)
+    assert (build(1) == first).all() and (build(2) != first).all()
+
+
 def test_model_finds_the_files_and_modules_of_the_submitter_who_has_no_data(tmp_path, monkeypatch):
     write(tmp_path, {"checkpoint.txt": "1 2", "modules/beside.py": "FILE = 'checkpoint.txt'"})
     monkeypatch.chdir(tmp_path)

@@ -10,9 +10,9 @@ import typer
 import hansa.export as exporting
 from hansa.artifacts.saved_run import read_run
 from hansa.cli.model_choice import Best, Data, Party, TrustCode, choose_model
-from hansa.cli.needs import export_needs, read_tables, subtable
+from hansa.cli.needs import export_needs, read_tables
 from hansa.cli.output import Json, emit, show
-from hansa.config.extras import Need, require
+from hansa.config.extras import Need, require, subtable
 from hansa.core.platforms import require_posix
 from hansa.errors import ConfigError
 from hansa.export.run_model import check_extension

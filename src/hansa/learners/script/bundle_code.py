@@ -44,6 +44,7 @@ class Launch:
         target: a script's path in the bundle, or the argument of the runner.
         runner: the Hansa module whose ``serve(target)`` answers the tasks; empty for a script.
         args: a script's arguments. They are not on the launcher's command line, where they could act as its options.
+        seed: for the global random generators of a script; None leaves them unseeded.
     """
 
     digest: str
@@ -51,6 +52,7 @@ class Launch:
     target: Any
     runner: str = ""
     args: tuple[str, ...] = ()
+    seed: int | None = None
 
     def install(self, folder: Path, environment: Mapping[str, str]) -> Path:
         """Verify the bundle and unpack it into a new exchange folder. Return the file that ``{entry}`` stands for.
@@ -70,7 +72,7 @@ class Launch:
             (work / path.name).symlink_to(Path("..", "code", path.name))
 
         launch = {"runner": self.runner, "target": self.target, "args": self.args, "environment": dict(environment)}
-        (start / "launch.json").write_text(json.dumps(launch), encoding="utf-8")
+        (start / "launch.json").write_text(json.dumps({**launch, "seed": self.seed}), encoding="utf-8")
         return Path(shutil.copyfile(entry.__file__, start / "main.py"))
 
     def read_failure(self, folder: UntrustedFolder) -> str:

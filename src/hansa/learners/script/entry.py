@@ -2,7 +2,7 @@
 
 The bundle is not in the launcher's own working directory, ``PATH`` or ``PYTHONPATH``. Otherwise a launcher that is
 written in Python could import it before it has entered its sandbox. This file is copied into the exchange folder, and
-imports only the standard library there.
+imports only the standard library before it runs anything.
 
 If the bundle raises an exception, this file tells the node its built-in class and its line, in the file :data:`FAILURE`.
 """
@@ -14,6 +14,7 @@ import contextlib
 import importlib
 import json
 import os
+import random  # noqa: TID251 - only to seed the script
 import runpy
 import sys
 import traceback
@@ -62,10 +63,29 @@ def _run(launch: dict[str, Any], code: Path) -> None:
         importlib.import_module(launch["runner"]).serve(launch["target"])
         return
 
+    if launch["seed"] is not None:
+        _seed_generators(launch["seed"])
+
     script = code / launch["target"]
     sys.path.insert(0, str(script.parent))
     sys.argv += launch["args"]
     runpy.run_path(str(script), run_name="__main__")
+
+
+def _seed_generators(seed: int) -> None:
+    """Seed the global generators of Python and NumPy, and that of PyTorch as soon as the script imports it."""
+    random.seed(seed)
+    importlib.import_module("numpy.random").seed(seed)
+    is_torch_seeded = False
+
+    def seed_torch(event: str, _: object) -> None:
+        nonlocal is_torch_seeded
+        # PyTorch creates its generator early, and then imports many more modules.
+        if event == "import" and not is_torch_seeded and hasattr(sys.modules.get("torch"), "default_generator"):
+            is_torch_seeded = True
+            sys.modules["torch"].default_generator.manual_seed(seed)
+
+    sys.addaudithook(seed_torch)
 
 
 def _locate(error: BaseException, code: Path) -> tuple[str, str, int]:

@@ -409,7 +409,9 @@ class Script(TrainsWithOpacus):
                 launch = None
             else:
                 program, launch = find_launcher(self.code, site, self.entry)
-                launch = dataclasses.replace(launch, args=self.args)
+                # Owners approve the initial model by its digest, so each submission must build the same one.
+                launch_seed = site.run.seed % 2**32 if kind == "initialize" else None
+                launch = dataclasses.replace(launch, args=self.args, seed=launch_seed)
 
             if self.nvflare:
                 program = dataclasses.replace(program, nvflare=True)
