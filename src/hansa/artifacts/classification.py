@@ -20,6 +20,7 @@ from hansa.core.patterns.progress import PooledProgress
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.pooled_roc import list_tasks, split_counts, trace_roc
+from hansa.learners.training.minibatches import join_batches
 
 MAX_CLASSES: Final = 40
 """The maximum number of classes that are tabulated."""
@@ -140,11 +141,9 @@ def _compute_confusion(labels: Array, predicted: Array, weights: Array, class_co
 
 
 def _predict_in_batches(learner: Any, params: Params, test: Examples) -> Array:
-    outputs = []
-    for start in range(0, len(test), _BATCH_SIZE):
-        rows = np.arange(start, min(start + _BATCH_SIZE, len(test)))
-        outputs.append(np.asarray(learner.predict(params, test.subset(rows).x)))
-    return np.concatenate(outputs)
+    starts = range(0, len(test), _BATCH_SIZE)
+    batches = (test.subset(np.arange(start, min(start + _BATCH_SIZE, len(test)))) for start in starts)
+    return join_batches((np.asarray(learner.predict(params, batch.x)) for batch in batches), len(test))
 
 
 def read_pooled(progress: PooledProgress) -> Classification | None:

@@ -27,6 +27,7 @@ from hansa.data.readers import inference_rows
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.signature.signature import Signature, describe
 from hansa.errors import ConfigError
+from hansa.learners.training.minibatches import join_batches
 
 FILE: Final = "features.json"
 """The run folder's feature schema: feature shape and names, preprocessing recipe and class names."""
@@ -208,7 +209,7 @@ def _predict_independently(learner: SupportsPredict, params: Params, x: Array) -
 
     trial_rows = {0, len(x) // 2, len(x) - 1}
     if len(x) > 1 and not all(agrees_with_batch(row) for row in trial_rows):
-        return np.concatenate([predict_row(row) for row in range(len(x))])
+        return join_batches(map(predict_row, range(len(x))), len(x))
 
     return output
 

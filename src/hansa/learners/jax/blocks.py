@@ -11,7 +11,7 @@ import numpy as np
 from hansa.core.tensor import Array
 from hansa.learners.jax.training import TrainConfig, bucket_size, pad_and_stack
 from hansa.learners.jax.workload import trace_workload
-from hansa.learners.training.minibatches import choose_evaluation_batch_size
+from hansa.learners.training.minibatches import choose_evaluation_batch_size, join_batches
 
 
 def choose_block_size(config: TrainConfig, batch_size: int, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
@@ -23,12 +23,13 @@ def choose_block_size(config: TrainConfig, batch_size: int, shape: tuple[int, ..
 
 def map_blocks(function: Callable[..., Any], size: int, *arrays: Array) -> Array:
     """Apply a compiled function to the rows of ``arrays`` in blocks of ``size``, padded to bucketed lengths."""
-    results = []
-    for first in range(0, max(len(arrays[0]), 1), size):
+
+    def apply(first: int) -> Array:
         parts = [array[first : first + size] for array in arrays]
         rows = len(parts[0])
         length = bucket_size(max(rows, 1))
         padded = [pad_and_stack([part], 1, length)[0] for part in parts]
-        results.append(np.asarray(function(*padded))[:rows])
+        return np.asarray(function(*padded))[:rows]
 
-    return np.concatenate(results)
+    total = len(arrays[0])
+    return join_batches(map(apply, range(0, max(total, 1), size)), total)

@@ -306,8 +306,7 @@ class Jax:
         The outputs may be large, so they are kept only for configured metrics, and are otherwise empty.
         """
         size = self._choose_block_size(config, x)
-        blocks = []
-        outputs = []
+        columns: dict[str, Array] = {}
         for start in range(0, len(x), size):
             output = map_blocks(partial(training.outputs, config, params.flat), size, x[start : start + size])
             target = y[start : start + size]
@@ -315,11 +314,16 @@ class Jax:
             if self.metrics is None:
                 block |= config.loss.compute_default_metrics(output, target)
             else:
-                outputs.append(output)
-            blocks.append(block)
+                block["outputs"] = output
 
-        per_example = {name: np.concatenate([block[name] for block in blocks]) for name in blocks[0]}
-        return per_example, np.concatenate(outputs) if outputs else np.zeros(0)
+            # A list of the blocks would fragment the heap; see join_batches.
+            for name, values in block.items():
+                if not start:
+                    columns[name] = np.empty((len(x), *values.shape[1:]), values.dtype)
+                columns[name][start : start + size] = values
+
+        outputs = columns.pop("outputs", np.zeros(0))
+        return columns, outputs
 
     def check_weights(self) -> None:
         """Reject explicit metrics, which ignore sample weights."""

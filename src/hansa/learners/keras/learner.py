@@ -10,7 +10,8 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, ClassVar, Final, final
 
 import numpy as np
@@ -31,12 +32,16 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError, MissingExtra
 from hansa.learners.keras.state import SEED_BYTES, read_state, write_state
+from hansa.learners.training.minibatches import join_batches
 
 if TYPE_CHECKING:
     from hansa.learners.keras.model import LocalModel
 
 _EPOCHS: Final = "epochs"
 """The key of the number of finished epochs in a party's state."""
+
+_BATCHES_PER_PREDICTION: Final = 16
+"""Keras keeps a list of the batches of a call, which fragments the heap; see ``join_batches``."""
 
 
 @final
@@ -215,7 +220,14 @@ class Keras:
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the model's outputs for features ``x``: shape (n, ...)."""
-        return np.asarray(self._load(params).model.predict(x, batch_size=self.batch_size, verbose=0))
+        predict = partial(self._load(params).model.predict, batch_size=self.batch_size, verbose=0)
+        size = _BATCHES_PER_PREDICTION * self.batch_size
+        first = predict(x[:size])
+        if not isinstance(first, np.ndarray):  # the model has several outputs
+            return np.asarray(predict(x))
+
+        others = (predict(x[start : start + size]) for start in range(size, len(x), size))
+        return join_batches(chain([first], others), len(x))
 
     def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale on which the compiled loss reads the outputs."""

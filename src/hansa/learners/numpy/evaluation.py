@@ -20,6 +20,7 @@ from hansa.learners.metrics import Metric, measure, probabilities
 from hansa.learners.numpy import inputs
 from hansa.learners.numpy.batches import Pool
 from hansa.learners.numpy.network import Network, backward, backward_from_features, forward, loss_and_grad
+from hansa.learners.training.minibatches import join_batches
 
 _EVAL_BATCH_SIZE = 8192
 """The number of examples per forward pass."""
@@ -137,6 +138,13 @@ def outputs(name: str, network: Network, params: Params, x: Array) -> list[Array
     features = inputs.features(name, network, x).astype(params.flat.dtype, copy=False)
     with np.errstate(over="ignore", invalid="ignore"):
         return [value[0] for value in forward(network, network.layers(params.flat[None]), features[None])]
+
+
+def predict(name: str, network: Network, params: Params, x: Array) -> Array:
+    """Return the network's output, in batches so that the hidden layers of only one are in memory."""
+    starts = range(0, max(len(x), 1), _EVAL_BATCH_SIZE)
+    batches = (outputs(name, network, params, x[start : start + _EVAL_BATCH_SIZE])[-1] for start in starts)
+    return join_batches(batches, len(x))
 
 
 def backpropagate(name: str, network: Network, params: Params, x: Array, grad_output: Array) -> tuple[Array, Array]:

@@ -32,7 +32,7 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.metrics import AUTO_METRICS, Metric, MetricSpec, resolved
 from hansa.learners.numpy import dp_sgd, inputs, reference
-from hansa.learners.numpy.evaluation import backpropagate, evaluate_parties, mean_loss_and_grad, outputs
+from hansa.learners.numpy.evaluation import backpropagate, evaluate_parties, mean_loss_and_grad, predict
 from hansa.learners.numpy.initializers import init_params
 from hansa.learners.numpy.network import Network
 from hansa.learners.numpy.rules import make_runners
@@ -195,7 +195,7 @@ class NetworkLearner(ABC):
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return regression predictions or class logits, shape (n, outputs)."""
-        return outputs(self._name, self.network(params), params, x)[-1]
+        return predict(self._name, self.network(params), params, x)
 
     def output_type(self, params: Params, x: Array) -> Scale:
         """Return whether the outputs are regression values or logits."""

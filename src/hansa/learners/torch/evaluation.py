@@ -22,12 +22,14 @@ from hansa.errors import DataError
 from hansa.learners.torch.activations import choose_batch_size
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.global_rng import forked
+from hansa.learners.torch.growing_tensor import GrowingTensor
 from hansa.learners.torch.losses.named import Loss, count_terms, labelled_fraction
 from hansa.learners.torch.metrics import Metric, compute_dataset_metrics
 from hansa.learners.torch.model.module import CachedModule, array_of
 from hansa.learners.torch.model.trials import mixes_rows
 from hansa.learners.torch.running_metrics import RunningMetrics
 from hansa.learners.training.global_rng import Seeding
+from hansa.learners.training.minibatches import join_batches
 
 _MAX_HELD_ELEMENTS: Final = 2**26
 """The most output elements that are held in order to call a loss once on a party's entire dataset."""
@@ -63,11 +65,10 @@ def _evaluate_together(
     functions = {"loss": loss.each} | {metric.name: metric.each for metric in metrics}
     per_example_functions = {name: function for name, function in functions.items() if function is not None}
 
-    # Each list gets one tensor per batch.
-    columns: dict[str, list[torch.Tensor]] = {name: [] for name in per_example_functions}
-    outputs: list[torch.Tensor] = []
-    targets: list[torch.Tensor] = []
-    label_fractions: list[torch.Tensor] = []
+    columns = {name: GrowingTensor() for name in per_example_functions}
+    outputs = GrowingTensor()
+    targets = GrowingTensor()
+    label_fractions = GrowingTensor()
     with torch.no_grad(), forked(cached.device, cached.runs_user_code or hold_outputs) as seed:
         for x, y in iter_batches(cached, loss, datas, size, seed):
             with config.make_autocast():
@@ -87,8 +88,8 @@ def _evaluate_together(
         results = [{name: values[party] for name, values in means.items()} for party in range(len(datas))]
 
         if hold_outputs:
-            all_outputs = torch.cat(outputs)
-            all_targets = torch.cat(targets)
+            all_outputs = outputs.get()
+            all_targets = targets.get()
             for result, start, end in zip(results, offsets[:-1], offsets[1:], strict=True):
                 party_outputs = all_outputs[start:end]
                 party_targets = all_targets[start:end]
@@ -145,18 +146,13 @@ def predict_outputs(config: TrainConfig, cached: CachedModule, x: Array) -> Arra
     size = choose_batch_size(config, cached, x.shape[1:])
     cached.set_training(False)
 
-    # This is the result for no examples. Otherwise the first batch gives the shape and the dtype.
-    outputs = np.zeros((0, *cached.output_shape(x.shape[1:])), np.float32)
+    if not len(x):
+        return np.zeros((0, *cached.output_shape(x.shape[1:])), np.float32)
+
     with torch.no_grad(), config.make_autocast(), forked(cached.device, cached.runs_user_code) as seed:
         seed(0)
-        for first in range(0, len(x), size):
-            x_batch = cached.features(x[first : first + size])
-            output = array_of(cached.module(x_batch).to(cached.loss_dtype))
-            if first == 0:
-                outputs = np.empty((len(x), *output.shape[1:]), output.dtype)
-            outputs[first : first + size] = output
-
-    return outputs
+        batches = (cached.features(x[first : first + size]) for first in range(0, len(x), size))
+        return join_batches((array_of(cached.module(batch).to(cached.loss_dtype)) for batch in batches), len(x))
 
 
 def iter_batches(
@@ -196,17 +192,17 @@ def iter_batches(
 
 
 def _means(
-    columns: Mapping[str, list[torch.Tensor]], label_fractions: list[torch.Tensor], offsets: npt.NDArray[np.int64]
+    columns: Mapping[str, GrowingTensor], label_fractions: GrowingTensor, offsets: npt.NDArray[np.int64]
 ) -> dict[str, list[float]]:
     """Return each column's mean per party, weighting each example by its fraction of labelled positions."""
     if not columns:
         return {}
 
-    def sum_by_party(batches: list[torch.Tensor]) -> npt.NDArray[np.float64]:
-        return np.add.reduceat(torch.cat(batches).cpu().double().numpy(), offsets[:-1])
+    def sum_by_party(column: GrowingTensor) -> npt.NDArray[np.float64]:
+        return np.add.reduceat(column.get().cpu().double().numpy(), offsets[:-1])
 
     weights = sum_by_party(label_fractions)
     if not weights.all():
         raise DataError("the evaluation examples have no labels; exclude parties without labels")
 
-    return {name: (sum_by_party(batches) / weights).tolist() for name, batches in columns.items()}
+    return {name: (sum_by_party(column) / weights).tolist() for name, column in columns.items()}

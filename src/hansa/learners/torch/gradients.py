@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import numpy as np
 import torch
 
 from hansa.core.examples import Examples
@@ -15,10 +14,12 @@ from hansa.learners.torch.activations import choose_batch_size
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.evaluation import can_hold_outputs, iter_batches
 from hansa.learners.torch.global_rng import forked, seed_from
+from hansa.learners.torch.growing_tensor import GrowingTensor
 from hansa.learners.torch.losses.named import Loss, count_terms
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.module import CachedModule, array_of, tensor_of
 from hansa.learners.torch.model.representation import capture_representation, find_last_layers
+from hansa.learners.training.minibatches import join_batches
 
 
 def compute_gradient(config: TrainConfig, cached: CachedModule, loss: Loss, data: Examples) -> Array:
@@ -35,12 +36,15 @@ def compute_gradient(config: TrainConfig, cached: CachedModule, loss: Loss, data
         if loss.each is None and size < len(data) and can_hold_outputs(cached, [data]):
             # The loss need not be a mean over examples, so differentiate it once, with respect to all outputs.
             start = cached.flat.clone()
+            outputs = GrowingTensor()
+            targets = GrowingTensor()
             with torch.no_grad():
-                pairs = [(cached.module(x), y) for x, y in iter_batches(cached, loss, [data], size, seed)]
+                for x, y in iter_batches(cached, loss, [data], size, seed):
+                    outputs.append(cached.module(x))
+                    targets.append(y)
 
-            output, target = (torch.cat(parts) for parts in zip(*pairs, strict=True))
-            output = output.to(cached.loss_dtype).requires_grad_()
-            output_grads = torch.split(torch.autograd.grad(loss.mean(output, target), output)[0], size)
+            output = outputs.get().to(cached.loss_dtype).requires_grad_()
+            output_grads = torch.split(torch.autograd.grad(loss.mean(output, targets.get()), output)[0], size)
             cached.load(start)
             for (x, _), output_grad in zip(iter_batches(cached, loss, [data], size, seed), output_grads, strict=True):
                 total += _backpropagate(cached.module(x).to(cached.loss_dtype), cached.trained, output_grad)
@@ -66,7 +70,7 @@ def compute_representation(config: TrainConfig, cached: CachedModule, x: Array) 
     with torch.no_grad(), forked(cached.device, cached.runs_user_code) as seed:
         seed(0)
         starts = range(0, max(len(x), 1), size)
-        return np.concatenate([array_of(_represent(config, cached, x[first : first + size])) for first in starts])
+        return join_batches((array_of(_represent(config, cached, x[first : first + size])) for first in starts), len(x))
 
 
 def backpropagate_representation(config: TrainConfig, cached: CachedModule, x: Array, output_grad: Array) -> Array:

@@ -8,6 +8,7 @@ from typing import final
 import torch
 
 from hansa.errors import DataError
+from hansa.learners.torch.growing_tensor import GrowingTensor
 from hansa.learners.torch.losses.named import Loss, labelled_fraction
 from hansa.learners.torch.metrics import Metric, compute_dataset_metrics
 
@@ -32,7 +33,9 @@ class RunningMetrics:
         self._terms = 0.0
         self._positions = 0.0
         self._sums = {metric.name: 0.0 for metric in metrics if metric.each is not None}
-        self._retained: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self._outputs = GrowingTensor()
+        self._targets = GrowingTensor()
+        self._is_by_position = False
 
     def add_loss(self, value: float, terms: float) -> None:
         """Add the loss of a batch, which is a mean over ``terms`` terms."""
@@ -49,7 +52,7 @@ class RunningMetrics:
 
         needs_all_outputs = len(self._sums) < len(self._metrics)
         if needs_all_outputs:
-            self._retained.append((output.cpu(), target.cpu()))
+            self._retain(output.cpu(), target.cpu())
 
     def compute(self) -> dict[str, float]:
         """Return the loss and the metrics; only the loss if no outputs were added.
@@ -63,20 +66,24 @@ class RunningMetrics:
         results = {"loss": self._loss_sum if self._loss.is_sum else self._loss_sum / self._terms}
         if self._positions:
             results |= {name: total / self._positions for name, total in self._sums.items()}
-        if self._retained:
-            results |= compute_dataset_metrics(self._metrics, self._loss, *self._concatenate())
+        if self._targets:
+            results |= compute_dataset_metrics(self._metrics, self._loss, self._outputs.get(), self._targets.get())
 
         return results
 
-    def _concatenate(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Concatenate the retained batches; if their shapes differ, each position becomes an example."""
-        batches = self._retained
-        if len({target.shape[1:] for _, target in batches}) > 1:
-            batches = [_flatten_positions(output, target) for output, target in batches]
+    def _retain(self, output: torch.Tensor, target: torch.Tensor) -> None:
+        """Keep a batch. Once the shapes of the batches differ, each position becomes an example."""
+        if self._targets and not self._is_by_position and target.shape[1:] != self._targets.get().shape[1:]:
+            earlier = self._outputs.get(), self._targets.get()
+            self._outputs = GrowingTensor()
+            self._targets = GrowingTensor()
+            self._is_by_position = True
+            self._retain(*earlier)
 
-        outputs = torch.cat([output for output, _ in batches])
-        targets = torch.cat([target for _, target in batches])
-        return outputs, targets
+        if self._is_by_position:
+            output, target = _flatten_positions(output, target)
+        self._outputs.append(output)
+        self._targets.append(target)
 
 
 def _flatten_positions(output: torch.Tensor, target: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
 from operator import is_
@@ -13,6 +13,7 @@ import numpy.typing as npt
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key, concatenate_permutations, permutations
+from hansa.core.tensor import Array
 from hansa.learners.optimizers import Optimizer, learning_rate
 
 # The bounds of an evaluation batch; see choose_evaluation_batch_size.
@@ -116,6 +117,26 @@ def choose_evaluation_batch_size(batch_size: int, inputs: int, activations: int)
     small_model_rows = _SMALL_ELEMENTS // activations
     rows = max(batch_size, medium_model_rows, small_model_rows)
     return max(1, min(rows, _MAX_ROWS, _MAX_ELEMENTS // max(inputs, 1)))
+
+
+def join_batches(batches: Iterable[Array], rows: int) -> Array:
+    """Concatenate at least one batch, with ``rows`` rows in all, without holding on to any.
+
+    A list of small results can cost gigabytes: ``malloc`` puts each into the space that its batch's activations have just
+    freed. That space is then too small for the next batch, which gets new memory.
+
+    >>> join_batches((np.arange(size) for size in (2, 1)), rows=3).tolist()
+    [0, 1, 0]
+    """
+    joined = np.zeros(0)
+    first = 0
+    for batch in batches:
+        if not first:
+            joined = np.empty((rows, *batch.shape[1:]), batch.dtype)
+        joined[first : first + len(batch)] = batch
+        first += len(batch)
+
+    return joined
 
 
 def rates(optimizer: Optimizer, work: LocalWork, schedule: Minibatches) -> list[float]:

@@ -29,6 +29,7 @@ from hansa.learners.torch.engines.step.objective import Objective
 from hansa.learners.torch.engines.step.optimizer import make_optimizer_step
 from hansa.learners.torch.engines.step.rule import DrawBatches, StepGradients
 from hansa.learners.torch.global_rng import forked, seed_from
+from hansa.learners.torch.growing_tensor import GrowingTensor
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.module import CachedModule
 from hansa.learners.training.minibatches import Minibatches, draw_batch, list_orders, rates
@@ -175,34 +176,31 @@ class _LocalTraining:
         changes_objective = work.has_callables or work.logit_offsets is not None or party.data.weights is not None
         changes_passes = config.accumulate > 1 or config.autocast is not None or cached.loss_dtype != cached.dtype
         self._is_plain = not changes_objective and not changes_passes and work.trainable is None
+        self._is_plain &= cached.device.type == "cpu"
 
     def run(self) -> float:
         """Train the loaded module, and return the mean training loss."""
-        losses = self._run_plain_steps() if self._is_plain else self._run_steps()
-
-        # On a GPU, one transfer of all losses avoids a synchronization for each.
-        on_cpu = self._cached.device.type == "cpu"
-        values = [value.item() for value in losses] if on_cpu else torch.stack(losses).tolist()
+        values = self._run_plain_steps() if self._is_plain else self._run_steps()
         total: float = sum(map(mul, values, self._sizes))
         return total / max(1, sum(self._sizes))
 
-    def _run_steps(self) -> list[torch.Tensor]:
+    def _run_steps(self) -> list[float]:
         """Take the steps with any objective and step rule, and return their losses."""
         config = self._config
         caller = ArrayCaller(self._cached, config.loss, counts_terms=config.accumulate > 1)
         objective = Objective(config, self._cached, caller, self.origin, self.work)
         gradients = StepGradients(objective, self.work.step_rule, self._draw_batches, self._rng)
 
-        losses = []
+        losses = GrowingTensor()  # on a GPU, one transfer of all losses avoids a synchronization for each
         for index, (batches_of_step, rate) in enumerate(zip(self._steps, self._rates, strict=True)):
             result = gradients.compute(index, batches_of_step, rate)
             if objective.trainable:
                 self._take_step(result.gradients, rate)
-            losses.append(result.loss)
+            losses.append(result.loss.reshape(1))
 
-        return losses
+        return losses.get().tolist()
 
-    def _run_plain_steps(self) -> list[torch.Tensor]:
+    def _run_plain_steps(self) -> list[float]:
         """Do what :meth:`_run_steps` does for the learner's own loss on one batch, without the layers of calls between."""
         cached = self._cached
         compute_loss = self._config.loss.mean
@@ -218,7 +216,7 @@ class _LocalTraining:
             gradients = differentiate_loss(loss, parameters)
             cached.sync_storage()
             self._take_step(gradients, rate)
-            losses.append(loss.detach())
+            losses.append(loss.item())
 
         return losses
 

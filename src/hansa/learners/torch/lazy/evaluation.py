@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
 import torch
 
 from hansa.core.examples import LocalData
@@ -15,6 +14,7 @@ from hansa.errors import ConfigError, DataError
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.step.autograd import GradientAccumulator
 from hansa.learners.torch.global_rng import forked
+from hansa.learners.torch.growing_tensor import GrowingTensor
 from hansa.learners.torch.lazy.forward import ModelCaller
 from hansa.learners.torch.loop.batches import open_batches
 from hansa.learners.torch.metrics import Metric
@@ -58,14 +58,14 @@ def evaluate_batches(
 
 def predict_batches(caller: ModelCaller, batches: Iterable[Any]) -> Array:
     """Return the model's logits for all batches, in their order: shape (n, ...)."""
-    outputs = []
+    outputs = GrowingTensor()
     for batch in map(caller.prepare, batches):
         _, logits = caller.call(batch)
         if logits is None:
             raise ConfigError(f"model {name_of(caller.module)} returns no logits; call run.model() yourself")
-        outputs.append(array_of(logits))
+        outputs.append(logits.detach().cpu())
 
-    return np.concatenate(outputs) if outputs else np.zeros(0, np.float32)
+    return array_of(outputs.get())
 
 
 def evaluate_lazy(
