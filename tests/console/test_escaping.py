@@ -14,7 +14,7 @@ from hansa.data.site.binding import Binding
 from hansa.deployment import client
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.policy import Policy
-from hansa.deployment.guard.release.owner_messages import PendingRelease
+from hansa.deployment.guard.release.owner_messages import PendingLog, PendingRelease
 from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, DefinitionFacts
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.machine.settings import NodeSettings
@@ -46,6 +46,7 @@ PATHS = [
     "/requests",
     "/results",
     f"/results/{RUN}",
+    f"/results/{RUN}/log",
     "/audit",
     f"/audit?run={QUOTED}&kind={QUOTED}",
     "/sent",
@@ -92,6 +93,7 @@ def open_console(home, patch, name):
 
     held = PendingRelease(HeldResult(RUN, name, name, name, name, "withheld"))
     patch.setattr(Member, "list_releases", lambda *_: [held])
+    patch.setattr(Member, "read_log", lambda *_: PendingLog(held, name))
     patch.setattr(preview, "read_preview", lambda *_: preview.Preview((name,), {name: name}, {name: 1.0}, (name,)))
 
     answers = {

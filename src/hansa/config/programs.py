@@ -17,6 +17,8 @@ from hansa.errors import ConfigError
 Seconds = Annotated[float, schema.Text(in_seconds)]
 LAUNCHER: Final = "@launcher"
 """The name under which a run's programs hold the launcher of code bundles. No plan can name it."""
+PYTHON_VARIABLE: Final = "HANSA_DRIVER_PYTHON"
+"""The environment variable that names another interpreter for a driver than Hansa's own."""
 ENTRY: Final = "{entry}"
 """The placeholder, in a launcher's command, for the Python file that starts a bundle."""
 

@@ -7,12 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, final
 
 from hansa.core.message import Message
+from hansa.core.site import LOG_FOLDER
 from hansa.errors import ConfigError, NotAuthorized, VersionMismatch
 
 if TYPE_CHECKING:
     from hansa.console.audit_files import AuditFiles
     from hansa.deployment.bundles.review import PendingBundle
-    from hansa.deployment.guard.release.owner_messages import PendingRelease
+    from hansa.deployment.guard.release.owner_messages import PendingLog, PendingRelease
     from hansa.deployment.identity.credentials import Credentials
     from hansa.deployment.identity.oidc_users import OidcUser
     from hansa.deployment.machine.settings import NodeSettings
@@ -189,6 +190,13 @@ class Member:
         self._require_owner()
         return owner_socket.read_pending_bundle(self._home, run)
 
+    def check_requirements(self, run: str) -> str:
+        """Return which of a pending run's requirements the launcher lacks. Raises as :meth:`list_requests` does."""
+        from hansa.deployment.node import owner_socket
+
+        self._require_owner()
+        return owner_socket.check_requirements(self._home, run)
+
     def answer(self, run: str, answer: str, reason: str = "") -> None:
         """Approve a run, or reject it with a reason that its submitter sees.
 
@@ -299,6 +307,30 @@ class Member:
         if not self.may_decide:
             raise NotAuthorized("an auditor may read results, but not release or withhold them")
         owner_socket.ask(self._home, AnswerRelease(run, release, reason, user=self._officer), owner_messages.Approved)
+
+    def has_log(self, run: str) -> bool:
+        """Return whether this is the console of a node at which a run has launched a program."""
+        return self.may_decide and self.kind == "node" and (self._home / LOG_FOLDER / run).is_dir()
+
+    def read_log(self, run: str) -> PendingLog:
+        """Return the log of a run's program at this node. Raises as :meth:`list_requests` does."""
+        from hansa.deployment.guard.release.owner_messages import PendingLog, ShowLog
+        from hansa.deployment.node import owner_socket
+
+        self._require_log_reader()
+        return owner_socket.ask(self._home, ShowLog(run), PendingLog)
+
+    def release_log(self, run: str, digest: str) -> None:
+        """Release the log that had this digest when it was shown. Raises as :meth:`answer` does."""
+        from hansa.deployment.guard.release.owner_messages import AnswerLog
+        from hansa.deployment.node import owner_messages, owner_socket
+
+        self._require_log_reader()
+        owner_socket.ask(self._home, AnswerLog(run, digest, user=self._officer), owner_messages.Approved)
+
+    def _require_log_reader(self) -> None:
+        if not self.may_decide:
+            raise NotAuthorized("a log may quote the data, so only the node's owner and its approvers may read it")
 
     def _require_owner(self) -> None:
         if self._is_guest:

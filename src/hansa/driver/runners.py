@@ -13,7 +13,7 @@ from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, Final, Protocol, final
+from typing import Any, Protocol, final
 
 import numpy as np
 
@@ -21,15 +21,12 @@ from hansa.client.driver.channel import FRAME, Channel, Main, RunEnded, encode_c
 from hansa.client.driver.encoding import decode_value
 from hansa.client.generators import get_generator_states, set_generator_states
 from hansa.config.bundles.format import Bundle, Code
-from hansa.config.programs import Program
+from hansa.config.programs import PYTHON_VARIABLE, Program
 from hansa.core.log_echo import echo_log
 from hansa.core.site import Site
 from hansa.driver.values import EXTENSIONS
 from hansa.learners.script.bundle_code import find_launcher
 from hansa.learners.script.process import ScriptProcess
-
-PYTHON_VARIABLE: Final = "HANSA_DRIVER_PYTHON"
-"""The environment variable that names another interpreter for the driver than Hansa's own."""
 
 
 class Runner(Protocol):

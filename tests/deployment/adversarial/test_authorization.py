@@ -19,7 +19,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.charges import ReadHistory
 from hansa.deployment.wire.health import ListHealth, ReportHealth
-from hansa.deployment.wire.releases import DecideRelease, ListHeld
+from hansa.deployment.wire.releases import DecideRelease, ListHeld, ReleaseLog
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
 from hansa.errors import HansaError, NotAuthorized
@@ -42,6 +42,7 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     api.ForgetRun: api.ForgetRun,
     ListHeld: lambda _: ListHeld(),
     DecideRelease: lambda _: DecideRelease(ABSENT, release=True),
+    ReleaseLog: lambda run: ReleaseLog(run, "a log"),
     api.ReadEvents: api.ReadEvents,
     api.Invite: lambda _: api.Invite("somebody-new"),
     api.Revoke: lambda _: api.Revoke("nobody-known"),
@@ -65,6 +66,7 @@ REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     api.RecordBackup: ("record", "audit"), api.ListCredentials: ("see", "invitation"),
     api.Enrol: ("enrol", "invitation"), api.Renew: ("renew", "member"),
     ReadHistory: ("link", "link"), ListHeld: ("link", "link"), DecideRelease: ("link", "link"),
+    ReleaseLog: ("link", "link"),
     api.Attest: ("link", "link"), ListNodes: ("see", "catalogue"), api.EnrolCoordinator: ("submit", "run"),
 }  # fmt: skip
 """The permission that each request needs. Other requests are open to all identities or checked separately."""
@@ -143,6 +145,8 @@ def test_authorization_matrix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
                             if (verb, thing) in (("invite", "invitation"), ("revoke", "member"), ("see", "member")):
                                 scope = "federation"
                             permitted = not verb or allowed(kind, verb, thing, scope)
+                            if request is ReleaseLog:  # only for a run of that node
+                                permitted &= whose == "part"
                             if permitted and request in (api.StopRun, api.Submit):
                                 continue  # skipped because it would have side effects
                             answer = await send_request(caller, make(run))

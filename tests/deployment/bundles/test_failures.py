@@ -10,11 +10,14 @@ from hansa.config.bundles.format import Bundle
 from hansa.config.sandbox import find_sandbox_problem
 from hansa.core.untrusted_folder import UntrustedFolder
 from hansa.deployment.bundles.settings import BundleSettings
-from hansa.errors import RunError
+from hansa.deployment.guard.release.owner_messages import AnswerLog, ShowLog
+from hansa.deployment.node.owner_handlers import handle_owner_request
+from hansa.errors import ConfigError, RunError
 from hansa.learners.script.bundle_code import Launch
 from tests.config.test_bundles import write
 from tests.deployment.bundles.test_runs import ENABLED, PLAN, review, start, submit
 from tests.deployment.federation import ANYTHING, drive
+from tests.deployment.guard.test_approvals import BOTH, INES, JAN, sign
 
 MODEL = "import numpy as np\ndef build():\n    return {'w': np.zeros(1, np.float32)}\n"
 HELPERS = """import json
@@ -125,5 +128,52 @@ def test_site_reports_the_line_where_its_policy_allows_and_never_the_message(tmp
             assert "Smith" not in seen
             assert ("LookupError in helpers.py, line 3" in seen) == is_reported
             assert ("helpers.py" in seen) == is_reported
+
+    drive(scenario())
+
+
+@pytest.mark.slow
+def test_log_reaches_the_submitter_alone_and_only_as_the_owner_saw_it(tmp_path):
+    project = write_project(tmp_path, "print('\\x1b[2J'); helpers.own()")
+
+    async def scenario():
+        async with start(tmp_path) as fed, fed.person("eve", "observer") as observer:
+            run, _ = await fail(fed, project)
+            node = fed.nodes["node-0"]
+            outdated = await handle_owner_request(node, ShowLog(run[:6]))
+            with (tmp_path / f"homes/node-0/logs/{run}/party-node-0.log").open("a") as file:
+                file.write("later\n")
+            with pytest.raises(ConfigError):
+                await handle_owner_request(node, AnswerLog(run, outdated.release.result.digest))
+            assert "Smith" not in str(await fed.events(run))
+
+            log = await handle_owner_request(node, ShowLog(run))
+            digest = log.release.result.digest
+            assert "Smith: Smith" in log.text and "\x1b" not in log.text and "launching" not in log.text
+            await handle_owner_request(node, AnswerLog(run, digest))
+
+            released = [(event.party, event.code.text) for event in await fed.events(run) if event.kind == "log"]
+            assert released == [("node-0", log.text)]
+            assert "Smith" not in str([event async for event in observer.events(run, follow=False)])
+            for machine in ("node-0", "hub"):
+                records = map(json.loads, (tmp_path / "homes" / machine / "audit.log").read_text().splitlines())
+                assert [record["fields"]["sha256"] for record in records if record.get("kind") == "log-released"] == [
+                    digest
+                ]
+
+            # With approvers, a release needs all their signatures.
+            node = fed.nodes["node-1"]
+            node.settings = replace(node.settings, policy=BOTH)
+            pending = (await handle_owner_request(node, ShowLog(run))).release
+            with pytest.raises(ConfigError):
+                await handle_owner_request(node, AnswerLog(run, pending.result.digest))
+            for key, missing in ((INES, ("jan",)), (JAN, ())):
+                answer = await handle_owner_request(
+                    node, AnswerLog(run, pending.result.digest, sign(key, pending.text))
+                )
+                assert answer.missing == missing
+                assert any(event.kind == "log" and event.party == "node-1" for event in await fed.events(run)) != bool(
+                    missing
+                )
 
     drive(scenario())

@@ -69,7 +69,7 @@ OTHER_REQUESTS = {
     "ListRuns", "StopRun", "ReleaseParty", "ResumeRun", "ResumeWithParties", "ForgetRun", "Invite", "Revoke",
     "EnrolCoordinator",
     "RecordBackup", "ListMembers", "Enrol", "Renew", "Greet", "Attest", "ReportHealth", "ListNodes", "ListCredentials",
-    "ListHealth", "ListResults", "ReadHistory", "ListHeld", "DecideRelease",
+    "ListHealth", "ListResults", "ReadHistory", "ListHeld", "DecideRelease", "ReleaseLog",
 }  # fmt: skip
 """The requests whose answers have no field for either."""
 

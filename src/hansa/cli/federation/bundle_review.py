@@ -28,10 +28,10 @@ def review_code(home: Path, run: str, save: Path | None, *, quiet: bool = False)
         ConfigError: ``save`` is given, but the run has no bundle, or the folder exists or cannot be written.
     """
     from hansa.deployment.bundles.review import build_review
-    from hansa.deployment.node.owner_socket import read_pending_bundle
+    from hansa.deployment.node.owner_socket import check_requirements, read_pending_bundle
 
     pending = read_pending_bundle(home, run)
-    review = build_review(pending)
+    review = build_review(pending, check_requirements(home, run))
     if review is None:
         if save is not None:
             raise ConfigError(f"run {run} has no code bundle")
@@ -56,6 +56,8 @@ def review_code(home: Path, run: str, save: Path | None, *, quiet: bool = False)
 def _print_summary(review: Review) -> None:
     """Print the facts about the bundle, and one line for each file."""
     typer.echo("\n" + "\n".join(f"{label:<22} {text}" for label, text in review.facts))
+    if review.warning:
+        typer.secho(f"{'Requirements':<22} Warning: {review.warning}", fg="yellow")
     for file in review.files:
         typer.echo(f"  {file.size:>7,} bytes  {file.path}: {file.summary}")
         if file.warning:

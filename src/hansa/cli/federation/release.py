@@ -1,4 +1,4 @@
-"""``hansa release`` and ``hansa withhold``: a node's owner decides on the results that wait for release."""
+"""``hansa release`` and ``hansa withhold``: a node's owner decides on the results that wait, and on programs' logs."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ import typer
 
 from hansa.cli.federation.approvals import Run, require_node, sign_with_ssh
 from hansa.cli.federation.waiting_results import list_results, print_results
+from hansa.cli.federation.watch import show_log_lines
 from hansa.cli.home import Home, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import unmistakable
 from hansa.errors import ConfigError, Unreachable
 
 if TYPE_CHECKING:
-    from hansa.deployment.guard.release.owner_messages import PendingRelease
+    from hansa.deployment.guard.release.owner_messages import PendingLog, PendingRelease
     from hansa.deployment.outputs.preview import Preview
 
 
@@ -26,7 +27,8 @@ def release(
         str, typer.Argument(metavar="RUN", help="A run ID, or a unique prefix. Without it, list the waiting results.")
     ] = "",
     *,
-    yes: Annotated[bool, typer.Option("--yes", help="Release the result without asking.")] = False,
+    log: Annotated[bool, typer.Option("--log", help="Show and release the log of the run's program instead.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Release it without asking.")] = False,
     text: Annotated[bool, typer.Option("--text", help="Print the statement that approvers of RUN sign.")] = False,
     key: Annotated[
         Path | None,
@@ -39,19 +41,21 @@ def release(
     home: Home = None,
     json: Json = False,
 ) -> None:
-    """Show a result that waits for you, and release it.
+    """Show a result that waits for you, or a program's log, and release it.
 
-    Results wait if the node's policy has release = "manual". A release cannot be undone, so the command asks first.
-    Outside a terminal it only shows the result, unless --yes is given.
+    Results wait if the node's policy has release = "manual". A log always stays at the node until you release it.
+    A release cannot be undone, so the command asks first. Outside a terminal it only shows them, unless --yes is given.
     """
     home_dir = home_of(home, "hansa release")
+    output = "log" if log else "result"
     if not run:
-        if yes or text or key or signature:
-            raise ConfigError("name the run whose result to release; see: hansa release")
+        if log or yes or text or key or signature:
+            raise ConfigError(f"name the run whose {output} to release; see: hansa release")
         _print_list(_list_waiting(home_dir, ""), home, json)
         return
 
-    pending = _select(home_dir, run)
+    pending_log = _read_log(home_dir, run) if log else None
+    pending = _select(home_dir, run) if pending_log is None else pending_log.release
     if (text or key or signature) and not pending.text:
         raise ConfigError("this node has no [policy] approvers, so no release is signed; use: hansa release RUN")
     if text:
@@ -59,8 +63,11 @@ def release(
         return
 
     if not yes:
-        _show_result(home_dir, pending, home, json)
-        if json or not _confirm(pending, home):
+        if pending_log is None:
+            _show_result(home_dir, pending, home, json)
+        else:
+            _show_log(pending_log, json)
+        if json or not _confirm(pending, output, home):
             return
 
     signed = ""
@@ -68,7 +75,7 @@ def release(
         signed = read_text(signature)
     elif key is not None:
         signed = sign_with_ssh(pending.text, key)
-    _release(home_dir, pending, signed, json)
+    _release(home_dir, pending, output, signed, json)
 
 
 def withhold(
@@ -96,11 +103,16 @@ def withhold(
         show(f"withheld the result of {_name(pending)}")
 
 
-def _release(home_dir: Path, pending: PendingRelease, signature: str, json: bool) -> None:
-    from hansa.deployment.guard.release.owner_messages import AnswerRelease
+def _release(home_dir: Path, pending: PendingRelease, output: str, signature: str, json: bool) -> None:
+    from hansa.deployment.guard.release.owner_messages import AnswerLog, AnswerRelease
     from hansa.deployment.node import owner_messages, owner_socket
 
-    decision = AnswerRelease(pending.result.run, release=True, signature=signature)
+    held = pending.result
+    decision = (
+        AnswerLog(held.run, held.digest, signature)
+        if output == "log"
+        else AnswerRelease(held.run, release=True, signature=signature)
+    )
     missing = owner_socket.ask(home_dir, decision, owner_messages.Approved).missing
 
     if json:
@@ -108,7 +120,7 @@ def _release(home_dir: Path, pending: PendingRelease, signature: str, json: bool
     elif missing:
         show(f"signed the release of {_name(pending)}; it waits for {' and '.join(missing)}")
     else:
-        show(f"released the result of {_name(pending)}")
+        show(f"released the {output} of {_name(pending)}")
 
 
 def _print_list(waiting: tuple[PendingRelease, ...], home: Path | None, json: bool) -> None:
@@ -120,6 +132,27 @@ def _print_list(waiting: tuple[PendingRelease, ...], home: Path | None, json: bo
         return
 
     print_results(waiting, home)
+
+
+def _read_log(home_dir: Path, prefix: str) -> PendingLog:
+    from hansa.deployment.guard.release.owner_messages import PendingLog, ShowLog
+    from hansa.deployment.node import owner_socket
+
+    require_node(home_dir)
+    return owner_socket.ask(home_dir, ShowLog(prefix), PendingLog)
+
+
+def _show_log(log: PendingLog, json: bool) -> None:
+    if json:
+        emit(msgspec.to_builtins(log))
+        return
+
+    show(f"the end of the log of {_name(log.release)}, on the dataset {unmistakable(log.release.result.data)}\n")
+    show_log_lines(log.text)
+    show(
+        "\nthe submitter and the hub's operators would read this text. It may quote your data, and neither your"
+        " disclosure rules nor a privacy budget apply to it"
+    )
 
 
 def _show_result(home_dir: Path, pending: PendingRelease, home: Path | None, json: bool) -> None:
@@ -156,16 +189,19 @@ def _print_preview(preview: Preview) -> None:
     show("")
 
 
-def _confirm(pending: PendingRelease, home: Path | None) -> bool:
-    """Ask whether to release a result that was shown. If the answer is not yes, say how to decide later."""
+def _confirm(pending: PendingRelease, output: str, home: Path | None) -> bool:
+    """Ask whether to release a result or a log that was shown. If the answer is not yes, say how to decide later."""
     if sys.stdin.isatty():
-        hint("release this result? Type yes, or nothing to decide later")
+        hint(f"release this {output}? Type yes, or nothing to decide later")
         if sys.stdin.readline().strip().lower() in ("y", "yes"):
             return True
 
     run = f"{pending.result.run[:6]}{same_home(home)}"
     options = "--yes --key FILE" if pending.text else "--yes"
-    hint(f"nothing was released; decide with: hansa release {run} {options}, or: hansa withhold {run}")
+    if output == "log":
+        hint(f"nothing was released; release it with: hansa release {run} --log {options}")
+    else:
+        hint(f"nothing was released; decide with: hansa release {run} {options}, or: hansa withhold {run}")
     return False
 
 

@@ -171,10 +171,11 @@ def _emit_end_event(view: RunView) -> None:
 
 
 def logs(run: Run, home: Home = None, json: Json = False) -> None:
-    """Print a run's event log."""
+    """Print a run's events, with the logs that the sites' owners have released."""
     home_dir = home_of(home, "hansa logs")
     from hansa.cli.federation.watch_view import event_to_json, format_event
     from hansa.deployment import client
+    from hansa.deployment.wire.events import LogReleased
 
     credentials = client.credentials_at(home_dir)
     run_id = client.find_run(credentials, run).run
@@ -189,6 +190,14 @@ def logs(run: Run, home: Home = None, json: Json = False) -> None:
     for event, progress in zip(events, reports, strict=True):
         line = format_event(event) if progress is None else _format_round(event, progress)
         show(f"{date(event.time)}  {line}".rstrip())
+        if isinstance(code := event.code, LogReleased):
+            show_log_lines(code.text)
+
+
+def show_log_lines(log: str) -> None:
+    """Print a program's log. A gutter precedes every line, so that the program cannot imitate the command's output."""
+    for line in log.splitlines():
+        show(f"  | {line}")
 
 
 def _format_round(event: Event, progress: Progress) -> str:

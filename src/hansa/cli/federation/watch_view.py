@@ -110,7 +110,8 @@ class WatchView:
             return
 
         self._stopwatch.observe(event)
-        if self._held_end is not None:  # another event follows it, so the run was resumed
+        # Any event but a released log means that the run was resumed after its end.
+        if self._held_end is not None and not isinstance(event.code, events.LogReleased):
             self.show_text(self._held_end.text)
             self._held_end = None
             self._held_refusals.clear()
@@ -226,6 +227,8 @@ def event_to_json(event: Event, progress: Progress | None) -> dict[str, object]:
         "round": event.round,
         "text": event.text,
     }
+    if isinstance(code := event.code, events.LogReleased):
+        data["log"] = code.text
     if progress is None:
         return data
 

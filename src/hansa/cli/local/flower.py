@@ -15,8 +15,8 @@ import typer
 from hansa.cli.home import Home, hint
 from hansa.cli.output import Json, show, write
 from hansa.cli.plan_file import Overrides
+from hansa.config.programs import PYTHON_VARIABLE
 from hansa.config.toml import to_toml
-from hansa.driver.runners import PYTHON_VARIABLE
 from hansa.errors import ConfigError
 from hansa.learners.flower.project import PROGRAM
 from hansa.learners.flower.pyproject import Pyproject, parse_run_config, read_pyproject

@@ -6,6 +6,7 @@ the rules here err towards leaving a file out, and record the reason so that :fu
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 import unicodedata
@@ -208,8 +209,11 @@ def _read_source(path: str, file: Path) -> str:
     if size > 2 * MAX_FILE_BYTES:  # converting the line ends may halve it
         raise ConfigError(f"{path!a} has {size:,} bytes, limit {MAX_FILE_BYTES:,}")
 
+    # In Windows PowerShell, `pip freeze > requirements.txt` writes UTF-16, which pip reads.
+    content = file.read_bytes()
+    is_utf_16 = path.endswith(".txt") and content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        text = file.read_bytes().decode("utf-8-sig").replace("\r\n", "\n")
+        text = content.decode("utf-16" if is_utf_16 else "utf-8-sig").replace("\r\n", "\n")
     except UnicodeDecodeError:
         raise ConfigError(f"{path!a} is not UTF-8 text") from None
 

@@ -32,6 +32,9 @@ MAX_FILES: Final = 500
 MAX_PATH_BYTES: Final = 200
 FILE: Final = "code.bundle"
 """The bundle's name in a run folder."""
+REQUIREMENTS_FILE: Final = "requirements.txt"
+PROJECT_FILE: Final = "pyproject.toml"
+"""The two files in which a bundle declares the packages that it needs."""
 UPLOAD: Final = "code"
 """The bundle's name among the files of a submission."""
 DIGEST: Final = re.compile(rf"{SCHEME}[0-9a-f]{{64}}")

@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from hansa.deployment.bundles.review import PendingBundle
 
 
-def render_code(pending: PendingBundle) -> Markup:
+def render_code(pending: PendingBundle, warning: str = "") -> Markup:
     """Render a bundle's facts and each of its files; empty if the run has no bundle. Changed files are expanded."""
     from hansa.deployment.bundles.review import build_review
 
-    review = build_review(pending)
+    review = build_review(pending, warning)
     if review is None:
         return EMPTY
 

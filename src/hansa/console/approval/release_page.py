@@ -1,4 +1,7 @@
-"""``GET /results`` lists the results that wait for the node's owner, and ``/results/RUN`` shows and decides on one."""
+"""``GET /results`` lists the results that wait for the node's owner, and ``/results/RUN`` shows and decides on one.
+
+``/results/RUN/log`` shows and releases the log of the run's program.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,11 @@ from hansa.console.routing import Context, Route, redirect
 from hansa.core.escaping import unmistakable
 from hansa.errors import ConfigError
 
-_OUTCOMES: Final = {"release": "You released the result.", "withhold": "You withheld the result."}
+_OUTCOMES: Final = {
+    "release": "You released the result.",
+    "withhold": "You withheld the result.",
+    "log": "You released the log.",
+}
 
 
 def _show_list(context: Context) -> str:
@@ -44,7 +51,7 @@ def _show_result(context: Context) -> str:
 
 def _answer(context: Context) -> Response:
     answer = context.form.get("answer", "")
-    if answer not in _OUTCOMES:
+    if answer not in ("release", "withhold"):
         return context.error("the answer must be 'release' or 'withhold'", 400)
 
     reason = read_reason(context)
@@ -52,8 +59,20 @@ def _answer(context: Context) -> Response:
     return redirect(f"/results?done={answer}")
 
 
+def _show_log(context: Context) -> str:
+    log = context.view.member.read_log(context.path["run"])
+    return context.render("console/approval/log.html", log=log, result=log.release.result)
+
+
+def _release_log(context: Context) -> Response:
+    context.view.member.release_log(context.path["run"], context.form.get("digest", ""))
+    return redirect("/results?done=log")
+
+
 ROUTES: Final = (
     Route("/results", _show_list),
     Route("/results/{run}", _show_result),
+    Route("/results/{run}/log", _show_log),
+    Route("/results/{run}/log", _release_log, methods=["POST"]),
     Route("/results/{run}/decision", _answer, methods=["POST"]),
 )

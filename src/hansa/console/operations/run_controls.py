@@ -25,7 +25,7 @@ _ACTIONS: Final = {"queued": "stop", "joining": "stop", "running": "stop", "stop
 
 
 def render_run_controls(context: Context, run: str, status: str, owner: str) -> Markup:
-    """Render the Stop or Resume button of a run, if the user may press it.
+    """Render the Stop or Resume button of a run if the user may press it, or at a node the link to its log.
 
     Args:
         context: the request.
@@ -34,11 +34,17 @@ def render_run_controls(context: Context, run: str, status: str, owner: str) -> 
     """
     verb = _ACTIONS.get(status)
     is_hub_run = bool(owner and context.view.federation)
-    if verb is None or not is_hub_run or not context.view.member.may(verb, "run", owner):
+    if is_hub_run and context.view.member.has_log(run):  # a node can neither stop nor resume a run
+        verb = "read log"
+    elif verb is None or not is_hub_run or not context.view.member.may(verb, "run", owner):
         return EMPTY
 
     return render(
-        "console/operations/run_controls.html", verb=verb, url=pages.make_run_url(run), csrf_token=context.csrf_token
+        "console/operations/run_controls.html",
+        verb=verb,
+        run=run,
+        url=pages.make_run_url(run),
+        csrf_token=context.csrf_token,
     )
 
 

@@ -64,6 +64,24 @@ class PendingBundle(Message, frozen=True):
     accepted: float = 0.0
 
 
+class CheckRequirements(Message, frozen=True):
+    """Request to compare the requirements of a pending run with the launcher's packages as they are now."""
+
+    tag = "hansa.control.check-requirements/1"
+    discloses = "only the caller's identity"
+
+    run: str
+
+
+class RequirementWarning(Message, frozen=True):
+    """Response to :class:`CheckRequirements`; ``text`` is empty if the launcher has all that the bundle declares."""
+
+    tag = "hansa.control.requirement-warning/1"
+    discloses = "the packages that a node's launcher lacks, to the node's owner"
+
+    text: str = ""
+
+
 @final
 @dataclass(frozen=True)
 class FileReview:
@@ -94,11 +112,12 @@ class FileReview:
 @final
 @dataclass(frozen=True)
 class Review:
-    """A bundle's digest, the labelled facts about it, and its files."""
+    """A bundle's digest, the labelled facts about it, its files, and which of its requirements the launcher lacks."""
 
     digest: str
     facts: tuple[tuple[str, str], ...]
     files: tuple[FileReview, ...]
+    warning: str = ""
 
 
 def find_pending_bundle(
@@ -132,7 +151,7 @@ def find_pending_bundle(
     )
 
 
-def build_review(pending: PendingBundle) -> Review | None:
+def build_review(pending: PendingBundle, warning: str = "") -> Review | None:
     """Compare a pending bundle with its baseline; None if the run has no bundle."""
     if not pending.bundle:
         return None
@@ -158,7 +177,7 @@ def build_review(pending: PendingBundle) -> Review | None:
     )
     files = (_compare(path, old.get(path), new.get(path)) for path in sorted({*old, *new}))
 
-    return Review(bundle.digest, facts, tuple(files))
+    return Review(bundle.digest, facts, tuple(files), warning)
 
 
 def _compare(path: str, old: str | None, new: str | None) -> FileReview:

@@ -176,6 +176,10 @@ class Offers:
         self.on_pending: Callable[[str], None] = lambda _: None
         self.settle_settings: Callable[[], Awaitable[None]] | None = None
 
+        # This hook returns which of a run's requirements the launcher lacks. The run's next answer tells the submitter.
+        self.check_requirements: Callable[[str], Awaitable[str]] | None = None
+        self._warnings: dict[str, str] = {}  # by run
+
     def add(self, offer: Offer) -> None:
         """Queue an offer from the hub for evaluation.
 
@@ -447,6 +451,10 @@ class Offers:
 
         settings = self._settings()
         refusal = await self._find_refusal(offer)
+        if not refusal and self.check_requirements is not None:
+            self._warnings.pop(run, None)
+            if warning := await self.check_requirements(run):
+                self._warnings[run] = warning
 
         if self._examiner.is_current(offer):
             if self._have_terms_changed(settings, offer):
@@ -683,12 +691,17 @@ class Offers:
         shape = self._runs.shape(offer.run) if verdict == "accepted" else None
         review = self._runs.review(offer.run) if verdict == "accepted" else None
         holds_result = verdict == "accepted" and self._record_hold(offer)
+
+        sentence = str(reason)
+        if warning := self._warnings.pop(offer.run, ""):
+            sentence = f"{sentence} (warning: {warning})" if sentence else f"warning: {warning}"
+
         self._egress.send_to_hub(
             Answer(
                 run=offer.run,
                 attempt=offer.attempt,
                 verdict=verdict,
-                reason=packets.sentence(str(reason)),
+                reason=packets.sentence(sentence),
                 address=advertised,
                 shape=shape,
                 data_version=self._disclose_version(offer.run) if verdict == "accepted" else "",

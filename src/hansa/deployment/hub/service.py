@@ -15,6 +15,7 @@ import contextlib
 import errno
 import os
 from collections.abc import AsyncIterator, Iterator
+from hashlib import sha256
 from typing import Final, final
 
 import grpc
@@ -47,11 +48,11 @@ from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import lanes_received, read_hello, welcome
 from hansa.deployment.transport.idle_connections import IdleConnections
 from hansa.deployment.transport.tunnel import FILES_PER_TUNNEL, serve_tunnel
-from hansa.deployment.wire import api, packets, translation, versions
+from hansa.deployment.wire import api, events, packets, translation, versions
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.charges import ReadHistory
 from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
-from hansa.deployment.wire.releases import DecideRelease, ListHeld
+from hansa.deployment.wire.releases import DecideRelease, ListHeld, ReleaseLog
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage, NotAuthorized
@@ -278,7 +279,7 @@ class Service:
                 kind, name = who.identity.kind, who.identity.name
                 allow(kind, name, "link", Resource("link", (kind, name)))
                 return self._hub.runs.node_history.read(name, request)
-            case ListHeld() | DecideRelease():
+            case ListHeld() | DecideRelease() | ReleaseLog():
                 return self._answer_about_holds(who, request)
             case api.StopRun() | api.ReleaseParty() | api.ResumeRun() | api.ForgetRun():
                 return self._control_run(who, request, through)
@@ -299,8 +300,8 @@ class Service:
         self._coordinators.count(name, "coordinators")
         return self._hub.enrol_coordinator(caller, request)
 
-    def _answer_about_holds(self, who: Actor, request: ListHeld | DecideRelease) -> Message:
-        """List the results that wait for a node's owner, or apply that owner's decision on one."""
+    def _answer_about_holds(self, who: Actor, request: ListHeld | DecideRelease | ReleaseLog) -> Message:
+        """List the results that wait for a node's owner, or apply that owner's decision on a result or a log."""
         kind = who.identity.kind
         name = who.identity.name
         allow(kind, name, "link", Resource("link", (kind, name)))
@@ -310,6 +311,12 @@ class Service:
             return holds.list_held(name, request)
 
         self._decisions.count(name, "decisions on results")
+        if isinstance(request, ReleaseLog):
+            run = self._get_authorized_run(who, request.run, "see").run
+            self._hub.record("log-released", who, run=run, sha256=sha256(request.text.encode()).hexdigest())
+            self._hub.runs.run_events.record(run, events.LogReleased(run, request.text), party=name)
+            return api.Done()
+
         result = holds.decide(name, request)
         outcome = "result-released" if request.release else "result-withheld"
         self._hub.record(outcome, who, run=result.run, sha256=result.digest, reason=request.reason or None)

@@ -55,6 +55,7 @@ from hansa.deployment.machine.supervisor import RunSpec, Supervisor, Workers
 from hansa.deployment.machine.tracing import ProgramSpans
 from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.node.owner_requests import OwnerRequests
+from hansa.deployment.node.requirement_check import RequirementCheck
 from hansa.deployment.node.witness import MAX_INITIAL_DELAY, REQUEST_INTERVAL, Witness
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
@@ -342,6 +343,8 @@ class Node:
             clock=self.clock,
             spawn=self._spawn,
         )
+        self.requirements = RequirementCheck(self.name, home.resolve(), lambda: self.settings, self.runs, self.log)
+        self.offers.check_requirements = self.requirements.find_warning
         self.active_runs = ActiveRuns(
             name=self.name,
             settings=lambda: self.settings,

@@ -6,7 +6,13 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from hansa.core.message import Message
-from hansa.deployment.bundles.review import PendingBundle, ShowBundle, find_pending_bundle
+from hansa.deployment.bundles.review import (
+    CheckRequirements,
+    PendingBundle,
+    RequirementWarning,
+    ShowBundle,
+    find_pending_bundle,
+)
 from hansa.deployment.guard.definitions.owner_messages import (
     ApproveDefinitions,
     DefinitionList,
@@ -16,7 +22,7 @@ from hansa.deployment.guard.definitions.owner_messages import (
 from hansa.deployment.guard.ledger.owner_messages import ConfirmBudget, ShowBudgets
 from hansa.deployment.guard.offers import PendingOffer
 from hansa.deployment.guard.policy import importable
-from hansa.deployment.guard.release.owner_messages import AnswerRelease, ListReleases
+from hansa.deployment.guard.release.owner_messages import AnswerLog, AnswerRelease, ListReleases, ShowLog
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.node.budget_handlers import confirm_budget, list_budgets
 from hansa.deployment.node.node import Node
@@ -38,7 +44,7 @@ from hansa.deployment.node.owner_messages import (
     Waiting,
 )
 from hansa.deployment.node.refusals.messages import AcceptChange, ListRefused
-from hansa.deployment.node.release_handlers import answer_release, list_releases
+from hansa.deployment.node.release_handlers import answer_release, list_releases, release_log, show_log
 from hansa.deployment.store.digests import list_results, list_states, require_intact
 from hansa.deployment.wire.api import Done, RecordBackup
 from hansa.privacy.statement import Statement
@@ -64,11 +70,20 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
     if isinstance(request, ShowBundle):
         return _show_bundle(node, request.run)
 
+    if isinstance(request, CheckRequirements):
+        return RequirementWarning(await node.requirements.find_warning(request.run))
+
     if isinstance(request, ListReleases):
         return await list_releases(node, request)
 
     if isinstance(request, AnswerRelease):
         return await answer_release(node, request)
+
+    if isinstance(request, ShowLog):
+        return show_log(node, request.prefix)
+
+    if isinstance(request, AnswerLog):
+        return await release_log(node, request)
 
     if isinstance(request, ListRefused | AcceptChange):
         from hansa.deployment.node.refusals import handlers  # only these requests need a TOML editor

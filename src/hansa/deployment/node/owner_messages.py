@@ -11,11 +11,11 @@ from typing import Any, Final
 import msgspec
 
 from hansa.core.message import Message
-from hansa.deployment.bundles.review import ShowBundle
+from hansa.deployment.bundles.review import CheckRequirements, ShowBundle
 from hansa.deployment.guard.approvals import Approval
 from hansa.deployment.guard.definitions.owner_messages import ApproveDefinitions, ListDefinitions, RevokeDefinitions
 from hansa.deployment.guard.ledger.owner_messages import ConfirmBudget, ShowBudgets
-from hansa.deployment.guard.release.owner_messages import AnswerRelease, ListReleases
+from hansa.deployment.guard.release.owner_messages import AnswerLog, AnswerRelease, ListReleases, ShowLog
 from hansa.deployment.guard.run_facts import RunFacts
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.node.refusals.messages import AcceptChange, ListRefused
@@ -216,8 +216,11 @@ OWNER_REQUESTS: Final = (
     RecordBackup,
     AskProgram,
     ShowBundle,
+    CheckRequirements,
     ListReleases,
     AnswerRelease,
+    ShowLog,
+    AnswerLog,
     ApproveDefinitions,
     ListDefinitions,
     RevokeDefinitions,

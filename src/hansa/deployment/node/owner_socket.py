@@ -25,7 +25,7 @@ from typing import Final, TypeVar
 from msgspec.structs import asdict
 
 from hansa.core.message import Message, decode, encode
-from hansa.deployment.bundles.review import PendingBundle, ShowBundle
+from hansa.deployment.bundles.review import CheckRequirements, PendingBundle, RequirementWarning, ShowBundle
 from hansa.deployment.node.former_messages import PendingListV2
 from hansa.deployment.node.node import Node
 from hansa.deployment.node.owner_handlers import handle_owner_request
@@ -191,6 +191,14 @@ def read_pending_bundle(home: Path, run: str) -> PendingBundle:
         return ask(home, ShowBundle(run), PendingBundle)
     except VersionMismatch:  # a node of 0.2.0 is never offered a bundle
         return PendingBundle()
+
+
+def check_requirements(home: Path, run: str) -> str:
+    """Return which of a pending run's requirements the node's launcher lacks. Raises as :func:`ask` does."""
+    try:
+        return ask(home, CheckRequirements(run), RequirementWarning).text
+    except VersionMismatch:  # the node has not been restarted since an upgrade
+        return ""
 
 
 def _version_mismatch(home: Path, detail: str) -> VersionMismatch:

@@ -19,7 +19,7 @@ from hansa.deployment.wire.events import EVENT_CODES, EventCode
 from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
 from hansa.deployment.wire.packets import Count, Name, RunName
 from hansa.deployment.wire.reasons import ANSWER_CODES, PROBLEM_CODES
-from hansa.deployment.wire.releases import DecideRelease, HeldList, Hold, ListHeld
+from hansa.deployment.wire.releases import DecideRelease, HeldList, Hold, ListHeld, ReleaseLog
 from hansa.deployment.wire.results import ListResults, ResultList
 from hansa.deployment.wire.summaries import RunSummaries, SummarizeRuns
 
@@ -688,6 +688,7 @@ REQUESTS: Final[tuple[type[Message], ...]] = (
     ReadHistory,
     ListHeld,
     DecideRelease,
+    ReleaseLog,
     EnrolCoordinator,
 )
 DELEGABLE: Final = (

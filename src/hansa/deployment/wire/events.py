@@ -386,6 +386,19 @@ class ReleaseDecided(EventCode, frozen=True, tag="release-decided"):
         return f"{sentence}: {self.reason}" if self.reason else sentence
 
 
+@final
+class LogReleased(EventCode, frozen=True, tag="log-released"):
+    """The owner of the event's party has released this `text`, which is the end of its program's log."""
+
+    kind: ClassVar[str] = "log"
+
+    run: str
+    text: str
+
+    def __str__(self) -> str:
+        return f"its owner released the log, which this command prints: hansa logs {self.run[:6]}"
+
+
 EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     Queued,
     PublishedSelected,
@@ -413,4 +426,5 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     Ended,
     ResultHeld,
     ReleaseDecided,
+    LogReleased,
 )

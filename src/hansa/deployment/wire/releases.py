@@ -1,6 +1,6 @@
 """The messages with which a node lists the results that wait for its owner, and releases or withholds one.
 
-All of them need protocol 3. :mod:`hansa.deployment.hub.result_holds` explains what a hold is.
+They need protocol 3, and the release of a log needs protocol 4. :mod:`hansa.deployment.hub.result_holds` explains what a hold is.
 """
 
 from __future__ import annotations
@@ -14,6 +14,10 @@ from hansa.deployment.wire.packets import Name, RunName
 
 RELEASE_PROTOCOL: Final = 3
 """The first protocol version in which a hub holds results."""
+LOG_PROTOCOL: Final = 4
+"""The first protocol version in which a node can release a log."""
+MAX_LOG_CHARS: Final = 50_000
+"""Maximum length of a released log, which is the end of the whole one."""
 MAX_REASON_CHARS: Final = 500
 MAX_LISTED: Final = 200
 """Maximum number of results in one list."""
@@ -95,3 +99,18 @@ class DecideRelease(Message, frozen=True):
     run: RunName
     release: bool
     reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON_CHARS)] = ""
+
+
+class ReleaseLog(Message, frozen=True):
+    """The end of a program's log, which a node's owner has released; from protocol 4 on. It becomes an event of the run.
+
+    Args:
+        run: the run ID.
+        text: the log, as the owner saw it.
+    """
+
+    tag = "hansa.api.release-log/1"
+    discloses = "the output of a run's program at a node, which may quote its data, to the submitter and the operators"
+
+    run: RunName
+    text: Annotated[str, msgspec.Meta(max_length=MAX_LOG_CHARS)]

@@ -200,6 +200,17 @@ class ScriptProcess:
         endings = {0: Ending.FINISHED, guardian.STATUS_TIMED_OUT: Ending.TIMED_OUT}
         return endings.get(status, Ending.FAILED), was_taken
 
+    def run_to_end(self) -> None:
+        """Launch a program that takes no task, and wait until it has ended. Its log says how."""
+        try:
+            self._launch()
+            assert self._guardian is not None
+            self.log(f"exit status {self._guardian.wait()}")
+        except Fault as fault:
+            self.log(f"the program {self._name!r} {fault.summary}: {fault.detail}")
+        finally:
+            self.stop()
+
     def signal_stop(self) -> None:
         """Ask the script to end, without waiting."""
         if self._guardian is not None:
@@ -480,7 +491,11 @@ class ScriptProcess:
         path = self._site.log
         if not self._site.run.is_simulated:
             path_in_home = Path(*path.parts[-3:])
-            return ProgramFailed(summary, remedy=f"its owner finds the cause in {path_in_home} in the node's home")
+            command = f"hansa release {self._site.run.id[:6]} --log"
+            remedy = (
+                f"its owner can read {path_in_home} in the node's home, and send it to the submitter with: {command}"
+            )
+            return ProgramFailed(summary, remedy=remedy)
 
         output = self._read_last_output()
         last_line = f"; its last output: {output[-1].strip()}" if output else ""

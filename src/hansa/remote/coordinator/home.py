@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from hansa.config import registry
-from hansa.config.programs import ENTRY
+from hansa.config.programs import ENTRY, PYTHON_VARIABLE
 from hansa.config.toml import to_toml
 from hansa.deployment import client
 from hansa.deployment.blocking import run_blocking
@@ -37,7 +37,6 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.worker_messages import Described, Result, Unusable
 from hansa.deployment.worker.setup import describe
-from hansa.driver.runners import PYTHON_VARIABLE
 from hansa.errors import ConfigError
 
 READY_FILE: Final = "ready"

@@ -184,6 +184,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.summarize-runs/1", {"runs": [RUN]}),
         ("hansa.api.list-held/1", {"prefix": "00"}),
         ("hansa.api.decide-release/1", {"run": RUN, "release": False, "reason": "too few patients"}),
+        ("hansa.api.release-log/1", {"run": RUN, "text": "KeyError: 'dose'\n"}),
         ("hansa.api.read-history/1", {"after": 3, "under_way": [RUN]}),
     ],
     "fetch": [("hansa.api.fetch/1", {"run": RUN, "model": True})],

@@ -60,3 +60,44 @@ class AnswerRelease(Message, frozen=True):
     reason: str = ""
     signature: str = ""
     user: OidcUser | None = None
+
+
+class ShowLog(Message, frozen=True):
+    """Request for the log of the program that ran in the run whose ID starts with ``prefix``."""
+
+    tag = "hansa.control.show-log/1"
+    discloses = "only the caller's identity"
+
+    prefix: str
+
+
+class PendingLog(Message, frozen=True):
+    """Response to :class:`ShowLog`.
+
+    Args:
+        release: the run, and what its approvers sign. The digest is that of ``text``.
+        text: what a release would send, which is safe for a terminal.
+    """
+
+    tag = "hansa.control.pending-log/1"
+    discloses = "the output of a run's program, to the node's owner"
+
+    release: PendingRelease
+    text: str
+
+
+class AnswerLog(Message, frozen=True):
+    """Request to release a log. The response is an ``Approved``, with the approvers still missing.
+
+    Args:
+        run, signature, user: as in :class:`AnswerRelease`.
+        digest: that of the text which the owner saw.
+    """
+
+    tag = "hansa.control.answer-log/1"
+    discloses = "the identity of the console's user, to this node's audit log"
+
+    run: str
+    digest: str
+    signature: str = ""
+    user: OidcUser | None = None
