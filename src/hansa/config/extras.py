@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -136,6 +137,21 @@ def plan_needs(table: Mapping[str, Any]) -> Iterator[Need]:
 
     for source in list_sources(table):
         yield from source_needs(source)
+
+
+def require_model_libraries(plan: str, machine: str) -> None:
+    """Check that this machine can build a plan's LoRA adapters or pretrained model, whose libraries load only then.
+
+    Raises:
+        ConfigError: it cannot. The message names ``machine`` and the extra, but no local path.
+    """
+    learner = subtable(to_standard(tomllib.loads(plan)), "learner")
+    if learner.get("name") in ("script", "flower"):  # these may run in another Python
+        return
+
+    for need in _model_needs(learner):
+        if not need.optional and not need.met:
+            raise ConfigError(f"{machine} lacks Hansa's extra '{need.extra}', which it needs to build the plan's model")
 
 
 def _model_needs(learner: Mapping[str, Any]) -> Iterator[Need]:

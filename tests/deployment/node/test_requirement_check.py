@@ -1,5 +1,6 @@
 """Before the approval, the submitter and the owner learn what the launcher's own Python lacks."""
 
+import sys
 from dataclasses import replace
 
 import pytest
@@ -9,11 +10,14 @@ from hansa.config.sandbox import Sandbox, find_sandbox_problem
 from hansa.console.approval.code_review import render_code
 from hansa.deployment.bundles.review import CheckRequirements, ShowBundle
 from hansa.deployment.bundles.settings import BundleSettings
+from hansa.deployment.hub import runs as hub_runs
+from hansa.deployment.machine.settings import HubPolicy, HubSettings
 from hansa.deployment.node import requirement_check
 from hansa.deployment.node.owner_handlers import handle_owner_request
+from hansa.errors import ConfigError
 from tests.config.test_bundles import write
 from tests.deployment.bundles.test_runs import review, start, submit, write_project
-from tests.deployment.federation import drive
+from tests.deployment.federation import ANYTHING, TWO, drive, federation
 
 pytestmark = pytest.mark.slow
 
@@ -79,5 +83,29 @@ def test_launcher_that_gives_no_list_does_not_block_the_request(tmp_path, monkey
             run = await submit(fed, project)
             await review(fed, run)
             assert all(expected in answer for answer in (await list_answers(fed, run)).values())
+
+    drive(scenario())
+
+
+LORA = """
+protocol = { name = "fedavg", rounds = 1, cohort = 2 }
+learner = { name = "torch", model = { name = "lora", base = "hf:/models/base", classes = 3 } }
+"""
+
+
+def test_machine_without_peft_says_so_before_any_approval(tmp_path, monkeypatch):
+    pytest.importorskip("torch")
+    monkeypatch.setitem(sys.modules, "peft", None)
+    allowing = replace(ANYTHING, code=("hf:/models/base",), approval="manual")
+
+    async def scenario():
+        async with federation(tmp_path, TWO, hub=HubSettings(policy=HubPolicy(code=allowing.code))) as fed:
+            with pytest.raises(ConfigError, match=r"the hub lacks .* 'lora'"):
+                await fed.submit(LORA)
+
+            monkeypatch.setattr(hub_runs, "require_model_libraries", lambda *_: None)
+            for node in fed.nodes.values():
+                node.settings = replace(node.settings, policy=allowing)
+            assert "lacks Hansa's extra 'lora'" in (await fed.end(await fed.submit(LORA))).cause
 
     drive(scenario())

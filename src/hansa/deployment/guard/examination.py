@@ -11,6 +11,7 @@ from typing import final
 
 from msgspec.structs import replace
 
+from hansa.config.extras import require_model_libraries
 from hansa.deployment.guard.driver_runs import select_local_code
 from hansa.deployment.guard.hub_attestation import AttestedHub
 from hansa.deployment.guard.offer_checks import (
@@ -97,6 +98,9 @@ class Examiner:
         # Check the other machines' keys, and the hub's attestation.
         self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))
         await self._attested_hub.verify_plan(offer.run, offer.digest)
+
+        if owns_data and not described.bundle:
+            require_model_libraries(described.plan, self._name)
 
         if owns_data:
             self._budgets.require_budget(offer, described.summary)

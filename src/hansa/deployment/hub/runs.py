@@ -26,6 +26,7 @@ from typing import final
 
 from msgspec.structs import replace
 
+from hansa.config.extras import require_model_libraries
 from hansa.core.codes import encode_code
 from hansa.core.message import encode
 from hansa.deployment.hub.coordinators import list_coordinators_of
@@ -268,6 +269,12 @@ class Runs:
         """Validate a run, store it with its parties and files, queue it, and return its ID."""
         plan, hosts = self._place(owner, plan, request, lineage)
         self._require_capacity(owner)  # the owner may have submitted others meanwhile
+
+        # Otherwise the hub would fail only after all owners have approved the run.
+        has_server = any(host == HUB and plan.roles[plan.role_of(party)].starts for party, host in hosts.items())
+        if has_server and not plan.inputs and not plan.bundle:
+            require_model_libraries(plan.plan, "the hub")
+
         run = secrets.token_hex(8)
         name = request.name or plan.name or run
         self.joining.require_sendable(name, owner, plan, request, hosts, bundle)
