@@ -5,6 +5,9 @@ them, so these stages accept only buffers that are constant or stay with the cli
 
 That is enforced twice. Before the run, :func:`require_constant_buffers` asks the learner which buffers change, which
 it may find out by a *trial* on example data. After training, :func:`zero_buffers` catches what the trial missed.
+
+Encoded buffers, such as flags and step counts, need no such check. If training changes one, the client keeps the change for its own
+later rounds, and the global model keeps the initial value.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ def require_constant_buffers(me: Party, learner: Learner, params: Params, local:
         ConfigError: it does, or the learner cannot tell.
     """
     example = me.data.train if len(me.data.train) else me.data.test
-    changing_buffers = params.layout.buffers  # If the learner cannot tell, all of them may change.
+    changing_buffers = params.layout.statistics  # If the learner cannot tell, all of them may change.
     if isinstance(learner, SupportsConstantBuffers):
         if not len(example):
             # An aggregator without examples leaves the check to its clients if it does not know the shape of the
@@ -48,7 +51,7 @@ def require_constant_buffers(me: Party, learner: Learner, params: Params, local:
             can_run_trial = uses_site(learner) or (example.shape and all(example.shape))
             if not can_run_trial or params.layout.omits_base:
                 return
-        changing_buffers = learner.list_running_statistics(params, example)
+        changing_buffers &= learner.list_running_statistics(params, example)
 
     names = [name for name in params.layout.names if name in changing_buffers and name not in local]
     if names:
@@ -70,15 +73,17 @@ def zero_buffers(update: Update, layout: Layout, aggregation: Aggregation[Any, A
 
     delta = update.delta.array.copy()
     tensors = layout.views(delta[model_start:])
-    changed = [name for name, tensor in tensors.items() if name in layout.buffers and tensor.any()]
-    if not is_noisy(aggregation):
+    changed = [name for name, tensor in tensors.items() if name in layout.statistics and tensor.any()]
+    if changed and not is_noisy(aggregation):
         raise _make_error(changed)
 
-    _log.warning(
-        "training changed the buffer %r, which DP noise cannot cover, so the change is discarded; make it 'local' in the"
-        " learner's roles to keep it with this party",
-        changed[0],
-    )
+    if changed:
+        _log.warning(
+            "training changed the buffer %r, which DP noise cannot cover, so the change is discarded; make it 'local' in the"
+            " learner's roles to keep it with this party",
+            changed[0],
+        )
+
     delta[buffers_start:] = 0
     return Update(Tensor(delta), update.weight, update.scalars)
 

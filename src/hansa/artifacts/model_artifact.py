@@ -22,6 +22,7 @@ from hansa.artifacts import model_file, prediction
 from hansa.artifacts.prediction import Prediction, Predictions
 from hansa.config import registry, schema
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
+from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.scaling import Scaling, remove_scaling
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
@@ -93,7 +94,7 @@ class ModelArtifact:
         learner = self.learner
         if isinstance(learner, SupportsNativeModel):
             return with_standard_names(learner).to_native(self.params)
-        return remove_scaling(learner, self.params).tensors()
+        return decode_tensors(remove_scaling(learner, self.params))
 
     def transform(self, table: Any, *, scale: bool = True, strict: bool = False) -> Array:
         """Return a table's features, in the order of ``signature.features``, without rows that ``missing=drop`` skips.

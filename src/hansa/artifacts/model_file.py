@@ -34,6 +34,7 @@ from hansa.artifacts import formats, model_digest
 from hansa.core.file_format import TENSORS_KEY
 from hansa.core.initial_model import LAYOUT_KEY, InitialModel, serialize_layout
 from hansa.core.learner import Learner, SupportsUnsharedTensors
+from hansa.core.model.encoding import decode_tensors, encode_tensors, mark_encoded
 from hansa.core.params import Layout, Params
 from hansa.core.platforms import replacing
 from hansa.core.renames.interfaces import with_standard_names
@@ -75,7 +76,7 @@ def write(
         with_digest: whether the file holds its own digest. A submitted initial model needs none, because the plan names
             the SHA-256 of its bytes. It must have none, because owners have approved the bytes that 0.3.0 wrote.
     """
-    tensors = {**unshared, **collect_unshared(params, learner), **params.tensors()}
+    tensors = {**unshared, **collect_unshared(params, learner), **decode_tensors(params)}
 
     entries = {**metadata, **_serialize_format(params.layout)}
     if lineage:
@@ -139,7 +140,7 @@ def read_signature(path: Path) -> Signature | None:
 
 
 def collect_unshared(params: Params, learner: Learner | None) -> dict[str, Array]:
-    """Return the tensors that a model file holds beside ``params``: counters, masks and aliases of tied weights."""
+    """Return the tensors that a model file holds beside ``params``: counters, constants and aliases of tied weights."""
     if not isinstance(learner, SupportsUnsharedTensors) or params.layout.omits_base:
         return {}
 
@@ -231,7 +232,7 @@ def copy(source: Path, target: Path, params: Params) -> None:
     with safe_open(source, framework="np") as file:
         metadata = {**(file.metadata() or {}), **_serialize_format(params.layout)}
     try:
-        save(target, {**load_file(source), **params.tensors()}, metadata)
+        save(target, {**load_file(source), **decode_tensors(params)}, metadata)
     except (OSError, SafetensorError) as error:
         raise ConfigError(f"{target} cannot be written: {error}") from None
 
@@ -323,7 +324,14 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
         tensors |= _read_bfloat16(path)
 
     has_float64 = any(tensor.dtype == np.float64 for tensor in tensors.values())
-    return InitialModel(Params.of(tensors, dtype="float64" if has_float64 else "float32"))
+    params = Params.of(tensors, dtype="float64" if has_float64 else "float32")
+
+    # The file does not say which tensors are trained, but whole numbers cannot be.
+    whole_numbers = [name for name, tensor in tensors.items() if tensor.dtype.kind in "biu"]
+    if whole_numbers:
+        params = Params.of(tensors, whole_numbers, params.layout.dtype)
+        params = Params(params.flat, mark_encoded(params.layout, tensors))
+    return InitialModel(params)
 
 
 def _read_bfloat16(path: Path) -> dict[str, Array]:
@@ -375,6 +383,7 @@ def _read_unverified(path: Path) -> Params:
             formats.SCALED_MODEL.check(metadata.get(TENSORS_KEY), path)
             layout_json = json.loads(metadata[LAYOUT_KEY])
             tensors = [file.get_tensor(name) for name in layout_json["names"]]
-        return build_params(layout_json, tensors)
+        params = build_params(layout_json, tensors)
+        return encode_tensors(params.layout, params.tensors()) if params.layout.encoded else params
     except (OSError, SafetensorError, KeyError, ValueError, TypeError) as error:
         raise ConfigError(f"{path} is not a valid Hansa model file: {error}") from None

@@ -33,6 +33,7 @@ from hansa.artifacts.strict_json import finite
 from hansa.config.bundles.folder import read_bundle
 from hansa.config.toml import Lines, respell_text, tables_of
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
+from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.scaling import remove_scaling
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
@@ -444,7 +445,7 @@ class SavedRun:
         resolved = learner or self.learner
         if isinstance(resolved, SupportsNativeModel):
             return with_standard_names(resolved).to_native(params)
-        return remove_scaling(resolved, params).tensors()
+        return decode_tensors(remove_scaling(resolved, params))
 
     def save_pretrained(
         self,

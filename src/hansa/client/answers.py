@@ -48,7 +48,7 @@ def split_model(model: ModelView, given: Mapping[str, Any] | None, task: Task, f
 
         for path, own_name in name_paths(tensors, task, model).items():
             name = run_names.get(own_name, own_name)
-            is_trained = name in own and own[name].role in EXCHANGED_ROLES
+            is_trained = name in own and own[name].role in EXCHANGED_ROLES and is_float(own[name].value)
             if name in task.arrays or is_trained or name not in known:  # the node rejects those that the run lacks
                 result.sent.setdefault(name, tensors[path])
 

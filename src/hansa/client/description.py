@@ -18,6 +18,7 @@ import numpy as np
 from hansa.client import trees
 from hansa.client.adapters import describe_adapters
 from hansa.client.frozen import compute_sketch, has_values
+from hansa.client.state import choose_roles
 from hansa.client.tensors import EXCHANGED_ROLES, ModelView, get_dtype, is_float, is_torch, to_array
 
 _MAGIC: Final = b"hansa.script-model/1\n"
@@ -146,13 +147,17 @@ def take_snapshot(model: ModelView, override: Callable[[str], str | None] = lamb
         holds_torch = any(is_torch(tensor.value) for tensor in tensors.values())
         description = Description(model.encode_structure(), is_torch=holds_torch, adapters=describe_adapters(model))
 
+        roles = choose_roles(tensors)
         exchanged: dict[str, dict[str, Any]] = {role: {} for role in EXCHANGED_ROLES}
         unsent = {}
-        for name, (tensor, own_role) in tensors.items():
+        for name, (tensor, _) in tensors.items():
             # Only whether a tensor is exchanged is decided here. The learner applies the remaining overrides.
+            own_role = roles[name]
             role = override(name) or own_role
-            if role == "local" or not is_float(tensor) or (role in exchanged) == (own_role in exchanged):
+            if role == "local" or (role in exchanged) == (own_role in exchanged):
                 role = own_role
+            elif not is_float(tensor):
+                role = "counter"
 
             if role in exchanged:
                 exchanged[role][name] = to_array(tensor)[0].copy()  # a factory may reuse its tensors
@@ -168,7 +173,7 @@ def save_initial_model(path: str, snapshot: Snapshot) -> None:
     """Write a model as a file for ``[inputs] model``."""
     arrays = snapshot.arrays
     dtype = "float64" if any(array.dtype == np.float64 for array in arrays.values()) else "float32"
-    layout = {
+    layout: dict[str, Any] = {
         "names": list(arrays),
         "shapes": [array.shape for array in arrays.values()],
         "dtype": dtype,
@@ -176,7 +181,12 @@ def save_initial_model(path: str, snapshot: Snapshot) -> None:
         "frozen": snapshot.description.encode().hex(),
     }
 
+    # The layout lists each statistic that is not a finite float under its dtype; see hansa.core.model.encoding.
+    for name in snapshot.statistics:
+        if not is_float(arrays[name]) or not np.isfinite(arrays[name]).all():
+            layout.setdefault("groups", {}).setdefault(arrays[name].dtype.name, []).append(name)
+
     from safetensors.numpy import save_file
 
-    arrays = {name: array.astype(dtype, copy=False) for name, array in arrays.items()}
+    arrays = {name: array.astype(dtype, copy=False) if is_float(array) else array for name, array in arrays.items()}
     save_file(arrays, path, {"hansa.layout": json.dumps(layout)})

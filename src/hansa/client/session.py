@@ -158,7 +158,7 @@ class Session:
             with self.model.gathered():
                 self.frozen.inspect(self.model, task.arrays)
 
-            local = read_local_tensors(task.state)
+            local = _read_initial_counters(task, self.model) | read_local_tensors(task.state)
             if local:
                 self.model.load(local)
             self._has_local_tensors = True
@@ -270,6 +270,19 @@ def get_session() -> Session:
     """Return this process's session."""
     folder = os.environ.get(exchange.FOLDER_VARIABLE)
     return Session(Path(folder) if folder else None)
+
+
+def _read_initial_counters(task: Task, model: ModelView) -> dict[str, Any]:
+    """Return the initial values of the model's state that does not fit into the flat vector, such as large random seeds."""
+    with model.gathered():
+        own = model.list_tensors()
+
+    values = {}
+    for name, entry in task.description.unsent.items():
+        is_state = name in own and own[name].role == "statistic" and name not in task.header["own_tensors"]
+        if is_state and entry.role == "counter" and entry.values is not None:
+            values[name] = entry.read()
+    return values
 
 
 def _list_tasks(folder: Path) -> Sequence[int]:

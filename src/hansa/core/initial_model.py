@@ -20,9 +20,11 @@ import numpy as np
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, SupportsNativeModel, SupportsUnsharedTensors
 from hansa.core.message import Message
+from hansa.core.model.encoding import decode_tensors, encode_tensors
 from hansa.core.params import Layout, Params, mark_base_omitted
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
+from hansa.core.site import uses_site
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -140,14 +142,14 @@ def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:
     if fresh.layout.omits_base and has_fingerprint:  # the file holds an adapter that Hansa trained
         return load_trained_tensors(learner, fresh, given)
 
-    loaded = given.tensors()
+    loaded = decode_tensors(given)
     layout = fresh.layout
     is_peft_adapter = layout.omits_base and all(name.startswith(_PEFT_PREFIX) for name in loaded)
     if is_peft_adapter and not set(layout.names).issubset(loaded):
         loaded = _rename_from_peft(loaded, layout)
 
     _check_sent_tensors(loaded, fresh)
-    model = fresh.replaced(np.concatenate([np.ravel(loaded[name]) for name in layout.names]))
+    model = encode_tensors(layout, loaded)
 
     # What remains is to verify the parts of the model that are not in the flat vector.
     has_same_frozen_parts = is_peft_adapter or layout.frozen == given.layout.frozen
@@ -162,6 +164,11 @@ def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:
     expected: Mapping[str, Array] = {}
     if isinstance(learner, SupportsUnsharedTensors):
         expected = with_standard_names(learner).to_state_dict(model)
+
+    # The user's own code loads its frozen weights at each party, so the file need not hold them.
+    if uses_site(learner):
+        expected = {name: tensor for name, tensor in expected.items() if name in loaded}
+
     _check_unsent_tensors(loaded, expected, model)
     return model
 
@@ -203,7 +210,7 @@ def _check_sent_tensors(loaded: Mapping[str, Array], fresh: Params) -> None:
             raise _make_mismatch_error(f"it has no {name!r}; its first tensor is {first_name!r}")
         if loaded[name].shape != tensor.shape:
             raise _make_mismatch_error(f"{name!r} has the shape {loaded[name].shape} there and {tensor.shape} here")
-        if not np.isfinite(loaded[name]).all():
+        if name not in fresh.layout.encoded and not np.isfinite(loaded[name]).all():
             raise ConfigError(f"[inputs] model: {name!r} has values in the file that are no finite numbers")
 
 
@@ -243,14 +250,7 @@ def load_trained_tensors(learner: Learner, fresh: Params, given: Params) -> Para
         raise _make_mismatch_error(f"it trains {given!r}, and the plan {fresh!r}")
 
     # Release 0.2.0 stored the base after the trained tensors, so only the leading tensors are kept.
-    names = layout.names[:n_tensors]
-    trained = Layout(
-        names=names,
-        shapes=layout.shapes[:n_tensors],
-        dtype=layout.dtype,
-        buffers=layout.buffers.intersection(names),
-        frozen=mark_base_omitted(layout.frozen),
-    )
+    trained = replace(layout.without(layout.names[n_tensors:]), frozen=mark_base_omitted(layout.frozen))
     model = require_finite(Params(given.flat[: trained.size].copy(), trained))
     if isinstance(learner, SupportsNativeModel):
         with_standard_names(learner).to_native(model)  # verifies the names and the base

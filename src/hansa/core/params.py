@@ -7,7 +7,7 @@ into it.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, final
 
@@ -18,6 +18,8 @@ from hansa.errors import join_names, nearest
 
 _MAX_REPR_TENSORS: Final = 6
 """The maximum number of tensors listed in a ``repr``."""
+_ENCODED_DTYPES: Final = frozenset(np.dtype(code).name for code in "?bhiqBHIQefd")
+"""The keys of ``Layout.groups`` that list encoded tensors."""
 _BASE_MARK: Final = b"base is omitted."
 _BASE_MARK_BYTES: Final = slice(7, 135, 8)
 """Where a fingerprint holds the mark: the lowest byte of each float64 of its sketch. Sketches are compared up to
@@ -38,6 +40,7 @@ class Layout:
     Attributes:
         trained: the number of trainable elements. The running statistics after them are averaged, but neither
             optimized nor clipped.
+        encoded: the dtype of each buffer whose values are not finite floats; see :mod:`hansa.core.model.encoding`.
 
     Args:
         names: the unique name of each tensor.
@@ -48,7 +51,8 @@ class Layout:
         frozen: the learner's fingerprint of the model's frozen parts, which are not in the buffer. A party uses it to
             rebuild and verify them. Empty if there are none.
         groups: the tensors of layers that the run's algorithm needs, such as ``"head"``, as the learner declared them;
-            see :mod:`hansa.core.model.layers`. They take no part in comparisons.
+            see :mod:`hansa.core.model.layers`. A dtype's name lists the encoded tensors of that dtype. Groups take no part
+            in comparisons.
         scaling: the model's serialized :class:`~hansa.core.model.scaling.Scaling`; empty if it takes features as they are.
     """
 
@@ -61,6 +65,7 @@ class Layout:
     scaling: bytes = field(default=b"", repr=False, kw_only=True)
     offsets: tuple[int, ...] = field(init=False, compare=False)
     trained: int = field(init=False, compare=False)
+    encoded: Mapping[str, str] = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         if self.scaling and len(self.scaling) % 32 != 16:
@@ -76,6 +81,11 @@ class Layout:
             raise ValueError(f"the buffers {sorted(self.buffers)} must follow the trained tensors")
         object.__setattr__(self, "trained", offsets[n_trained_tensors])
 
+        encoded = {name: group for group in self.groups if group in _ENCODED_DTYPES for name in self.groups[group]}
+        if not encoded.keys() <= self.buffers:
+            raise ValueError(f"the encoded tensors {sorted(encoded)} must be buffers")
+        object.__setattr__(self, "encoded", encoded)
+
     @property
     def size(self) -> int:
         """Number of elements of the flat buffer."""
@@ -85,6 +95,18 @@ class Layout:
     def omits_base(self) -> bool:
         """Whether the frozen parts are a base that results and model files omit, and that a server need not build."""
         return self.frozen[_BASE_MARK_BYTES] == _BASE_MARK
+
+    @property
+    def statistics(self) -> frozenset[str]:
+        """The buffers that are plain floats, such as BatchNorm's running variance."""
+        return self.buffers.difference(self.encoded)
+
+    def without(self, names: Collection[str]) -> Layout:
+        """Return the layout of the other tensors."""
+        shapes = {name: shape for name, shape in zip(self.names, self.shapes, strict=True) if name not in names}
+        groups = {group: tuple(name for name in listed if name in shapes) for group, listed in self.groups.items()}
+        buffers = self.buffers.difference(names)
+        return replace(self, names=tuple(shapes), shapes=tuple(shapes.values()), buffers=buffers, groups=groups)
 
     def list_dense_weights(self) -> list[str]:
         """Return the matrices that a bias of their first dimension follows, as PyTorch stores a dense layer."""

@@ -27,6 +27,7 @@ from hansa.core.capabilities import TRAINING_OPTIONS, Feature, Requirements, che
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count
+from hansa.core.model.encoding import omit_buffers
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.patterns.phase import at_least, gather
@@ -299,6 +300,8 @@ class _Server:
 
         params, _ = await agreement.scale(me, me.roster["client"], params)
 
+        if self.method.has_global_model:
+            params = omit_buffers(params, params.layout.encoded)
         if self.method.has_global_model and params.layout.buffers:
             raise ConfigError(
                 f"{type(self.protocol).__name__}: a model's running statistics cannot be sent along with logits; use layers without them, such as GroupNorm"

@@ -108,7 +108,7 @@ def _get_role(variable: Any, layer: Any, is_frozen: bool) -> str:
     keras = sys.modules["keras"]
     if isinstance(layer, keras.layers.Normalization):
         return "constant"
-    if "float" not in str(variable.dtype):
+    if variable.name == "seed_generator_state":
         return "counter"
 
     if isinstance(layer, keras.layers.BatchNormalization):  # only its own flag selects inference mode
@@ -118,7 +118,9 @@ def _get_role(variable: Any, layer: Any, is_frozen: bool) -> str:
     # A custom layer may update any of its variables in training, so they count as running statistics.
     is_built_in = type(layer).__module__.startswith("keras.")
     is_updated = not is_built_in or isinstance(layer, keras.layers.SpectralNormalization)
-    return "statistic" if is_updated and not is_frozen else "frozen"
+    if is_updated and not is_frozen:
+        return "statistic"
+    return "frozen" if "float" in str(variable.dtype) else "counter"  # the parties compare only floats
 
 
 def _walk(layer: Any, prefix: str, is_frozen: bool) -> Iterator[tuple[str, Any, bool]]:

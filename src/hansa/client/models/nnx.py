@@ -10,7 +10,7 @@ from hansa.client.tensors import ModelTensor, ModelView, is_float
 
 @final
 class NnxView(ModelView):
-    """Each ``Param`` is trainable, and any other floating-point variable is a running statistic. Random keys are left out."""
+    """Each ``Param`` is trainable, and any other variable is a statistic. Random keys are left out, and their counts are counters."""
 
     def __init__(self, model: Any) -> None:
         self._model = model
@@ -22,9 +22,9 @@ class NnxView(ModelView):
             if not isinstance(node, nnx.Variable) or isinstance(node, nnx.RngKey) or not hasattr(node, "shape"):
                 continue
 
-            role = "counter"
-            if is_float(node):
-                role = "trainable" if isinstance(node, nnx.Param) else "statistic"
+            role = "counter" if isinstance(node, nnx.RngCount) else "statistic"
+            if isinstance(node, nnx.Param) and is_float(node):
+                role = "trainable"
             tensors[".".join(map(str, path))] = ModelTensor(node, role)
 
         return tensors

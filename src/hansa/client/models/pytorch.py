@@ -13,8 +13,8 @@ from hansa.client.tensors import WRAPPER_NAMES, ModelTensor, ModelView, is_torch
 class TorchView(ModelView):
     """Names the tensors as the model would without its wrappers, after an optional ``prefix``.
 
-    Parameters are trainable if they require gradients, and otherwise frozen. Persistent buffers are running statistics if
-    they are floating-point, and otherwise counters.
+    Parameters are trainable if they require gradients, and otherwise frozen. Persistent buffers have the role that
+    :func:`get_buffer_role` gives them.
     """
 
     def __init__(self, model: Any, prefix: str = "") -> None:
@@ -65,6 +65,19 @@ class TorchView(ModelView):
         )
 
 
+def get_buffer_role(layer: Any, name: str) -> str:
+    """Return the role of one of a layer's persistent buffers.
+
+    Each is part of the model, except the count of batches in a library's normalization layer that has a momentum, which
+    has no effect.
+    """
+    if name != "num_batches_tracked" or getattr(layer, "momentum", None) is None:
+        return "statistic"
+
+    is_library_layer = getattr(type(layer).forward, "__module__", "").startswith(("torch.", "timm."))
+    return "counter" if is_library_layer else "statistic"
+
+
 def _unwrap(module: Any) -> Any:
     """Return the module inside any number of wrappers."""
     parallel = sys.modules["torch"].nn.parallel
@@ -88,7 +101,7 @@ def _walk(module: Any, prefix: str) -> Iterator[tuple[str, ModelTensor]]:
 
     for name, buffer in get_own_buffers(module).items():
         if buffer is not None and is_persistent(module, name):
-            yield prefix + name, ModelTensor(buffer, "statistic" if buffer.is_floating_point() else "counter")
+            yield prefix + name, ModelTensor(buffer, get_buffer_role(module, name))
 
     for name, child in get_children(module).items():
         if child is not None:

@@ -14,12 +14,16 @@ from typing import Any, final
 import numpy as np
 
 from hansa.client import trees
+from hansa.client.state import is_random_state
 from hansa.client.tensors import ModelTensor, ModelView, assign, convert_like, fit_arrays, is_float, is_jax
 
 
 @final
 class TreeView(ModelView):
-    """Floating-point tensors are trainable, except for Flax's ``batch_stats``. The others are counters."""
+    """Floating-point tensors are trainable, except for Flax's ``batch_stats``. The others are statistics too.
+
+    A plain number, a random key and BatchNorm's count of batches are counters.
+    """
 
     def __init__(self, tree: Any) -> None:
         self._trees = {"declared": tree}
@@ -30,9 +34,11 @@ class TreeView(ModelView):
     def list_tensors(self) -> dict[str, ModelTensor]:
         tensors = {}
         for name, tensor in trees.flatten(self.get_tree()).items():
-            role = "counter"
+            is_counter = isinstance(tensor, int) or is_random_state(tensor) or name.endswith("num_batches_tracked")
             if is_float(tensor):
                 role = "statistic" if name.startswith("batch_stats.") else "trainable"
+            else:
+                role = "counter" if is_counter else "statistic"
             tensors[name] = ModelTensor(tensor, role)
         return tensors
 

@@ -24,7 +24,7 @@ def overfit(learner: Learner, params: Params, examples: Examples, key: Key) -> P
     Raises:
         ConfigError: the model has running statistics, which out-of-distribution examples would corrupt.
     """
-    if params.layout.buffers:
+    if params.layout.statistics:
         raise ConfigError(
             "a model with running statistics cannot memorize a few out-of-distribution examples; use a normalization"
             " layer without them, such as GroupNorm"

@@ -1,10 +1,11 @@
 """Tensor roles: what a federation does with each tensor of a model.
 
     trainable   sent; clipped, compressed, noised and stepped by the server optimizer
-    statistic   sent and averaged, but never clipped, compressed, noised or stepped (BatchNorm's running variance)
+    statistic   sent and averaged, but never clipped, compressed, noised or stepped: any other state of the model, such as
+                BatchNorm's running variance, a flag or an index table
     frozen      a parameter that is not trained; never sent, since each party builds it
     constant    a buffer that training does not change; never sent
-    counter     bookkeeping such as a step count or a random state; never sent or averaged
+    counter     bookkeeping such as a random state, or a tensor that does not fit into the flat vector; never sent
     local       trained or estimated by each party for itself; updates omit it
 
 A learner declares the roles from its framework, and its ``roles`` setting overrides them by name. The
@@ -109,7 +110,7 @@ def override_roles(specs: Iterable[TensorSpec], patterns: Mapping[str, TensorRol
     ['frozen', 'counter']
 
     Raises:
-        ConfigError: a pattern matches no tensor, or a tensor that is not floating-point would be averaged.
+        ConfigError: a pattern matches no tensor, or would make a tensor that is not floating-point trainable or a statistic.
     """
     specs = list(specs)
     names = [spec.name for spec in specs]
@@ -126,10 +127,10 @@ def _choose_role(spec: TensorSpec, patterns: Mapping[str, TensorRole]) -> Tensor
     if role is None or role == "local":
         return spec.role
 
-    cannot_average = role in ("trainable", "statistic") and spec.dtype not in _FLOATS
+    cannot_average = role in ("trainable", "statistic") and role != spec.role and spec.dtype not in _FLOATS
     if spec.name in patterns:
         if cannot_average:
-            raise ConfigError(f"roles: {spec.name!r} is {spec.dtype}, so it cannot be averaged; make it a 'counter'")
+            raise ConfigError(f"roles: {spec.name!r} is {spec.dtype}, so it cannot be made {role!r}; remove its entry")
         return role
 
     # A wildcard passes over the tensors that cannot take its role.
@@ -151,7 +152,7 @@ def make_layout(specs: Iterable[TensorSpec], frozen: bytes = b"") -> Layout:
         frozen: as in :class:`~hansa.core.params.Layout`.
 
     Raises:
-        ConfigError: nothing is trainable, or an exchanged tensor is not floating-point.
+        ConfigError: nothing is trainable, or a trainable tensor is not floating-point.
     """
     specs = list(specs)
     trainable = [spec for spec in specs if spec.role == "trainable"]
@@ -159,11 +160,11 @@ def make_layout(specs: Iterable[TensorSpec], frozen: bytes = b"") -> Layout:
     if not trainable:
         raise ConfigError("the model has no parameters to train")
 
-    exchanged = trainable + statistics
-    for spec in exchanged:
+    for spec in trainable:
         if spec.dtype not in _FLOATS:
-            raise ConfigError(f"the tensor {spec.name!r} is {spec.dtype}, so it cannot be averaged; use a float dtype")
+            raise ConfigError(f"the tensor {spec.name!r} is {spec.dtype}, so it cannot be trained; use a float dtype")
 
+    exchanged = trainable + statistics
     dtypes = {spec.dtype for spec in exchanged}
     if len(dtypes) == 1:
         (dtype,) = dtypes

@@ -25,7 +25,8 @@ from hansa.core.initial_model import (
 )
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.message import Message, wire_size
-from hansa.core.params import Params
+from hansa.core.model.encoding import omit_buffers
+from hansa.core.params import Layout, Params
 from hansa.core.party.interface import Party
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
@@ -148,6 +149,8 @@ def _load_whole_model(party: str, earlier: Message, learner: Learner, fresh: Par
     ):
         return learner.adopt(earlier.params)
 
+    if isinstance(earlier, HasParams):
+        fresh = _omit_missing_buffers(fresh, earlier.params.layout)
     if isinstance(earlier, InitialModel):
         return load_into_layout(learner, fresh, earlier.params)
 
@@ -165,6 +168,21 @@ def _load_whole_model(party: str, earlier: Message, learner: Learner, fresh: Par
     if adopt_frozen(learner, fresh, layout.frozen) is None:
         raise ConfigError(f"{problem}: it was trained on other frozen parameters")
     return earlier.params
+
+
+def _omit_missing_buffers(fresh: Params, earlier: Layout) -> Params:
+    """Return ``fresh`` without the buffers that a model of an earlier release lacks because of their dtype.
+
+    Its parties built those themselves, and the trained weights fit only such values.
+    """
+    layout = fresh.layout
+    candidates = frozenset(layout.encoded) if layout.dtype == earlier.dtype else layout.buffers
+    missing = candidates.difference(earlier.names)
+    if not missing:
+        return fresh
+
+    reduced = omit_buffers(fresh, missing)
+    return Params(reduced.flat, replace(reduced.layout, dtype=earlier.dtype)).replaced(reduced.flat)
 
 
 def _copy_layers(party: str, earlier: Message, learner: Learner, fresh: Params) -> Params:

@@ -51,6 +51,7 @@ from hansa.errors import PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, count_update_elements
 from hansa.horizontal.engine.commit import prepare_contribution
 from hansa.horizontal.engine.emulation import needs_emulation
+from hansa.horizontal.engine.encoded_buffers import extract_carried, insert_carried
 from hansa.horizontal.engine.equal_steps import can_set_steps, needs_equal_steps, with_local_steps
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
 from hansa.horizontal.engine.finishing import is_finish_task
@@ -594,6 +595,7 @@ async def _train_and_contribute(client: _Client, me: Party, server: str, task: T
         await send_model(algorithm, learner, me, server, local)
         return
 
+    local = insert_carried(local)
     if client.once:
         update, slots, extras = await _train_or_zero(client, me, local)
     else:
@@ -601,6 +603,8 @@ async def _train_and_contribute(client: _Client, me: Party, server: str, task: T
 
     # Frozen running statistics and local tensors must not reach the server.
     if context.still and client.bounds_buffers:
+        if task.params.layout.encoded and algorithm.sends_model:
+            slots = {**slots, **extract_carried(task.params, local.params, update)}
         update = zero_buffers(update, task.params.layout, aggregation)
     update = reduce_update(update, context)
 

@@ -74,7 +74,7 @@ def guard_emulated_model(algorithm: Algorithm, protocol: Any, learner: Learner) 
 
 
 def _reject_running_statistics(params: Params, capabilities: Capabilities) -> None:
-    if params.layout.buffers:
+    if params.layout.statistics:
         raise ConfigError(
             f"the learner {capabilities.name} does not run step rules itself, so it cannot train a model with running"
             " statistics under this algorithm; use group or layer normalization, or the learner Torch or Jax"

@@ -30,6 +30,7 @@ from hansa.core.terms import PartyCount
 from hansa.core.update import Credit
 from hansa.errors import ConfigError, RunError, nearest
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
+from hansa.horizontal.engine.encoded_buffers import describe_encoded_buffers
 from hansa.horizontal.engine.finishing import finish_scripts
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, share_warm_start
 from hansa.horizontal.engine.sampling import Uniform
@@ -306,6 +307,8 @@ async def report(
                 " use held_out_clients, which fit those parts first"
             )
         notes |= _collect_warnings(learner, me.data, params)
+    if params.layout.encoded:
+        notes |= describe_encoded_buffers(me, params, aggregation, is_initial)
 
     # Centralized evaluation needs a test set and a complete model.
     has_test_set = len(me.data.test) > 0

@@ -33,7 +33,7 @@ def declare_groups(learner: Learner, params: Params, example: Examples, groups: 
         ConfigError: the head is needed, and the user's own program hides the model's graph.
     """
     layout = params.layout
-    declared: dict[str, tuple[str, ...]] = {}
+    declared = {dtype: layout.groups[dtype] for dtype in layout.encoded.values()}
     for group in groups:
         names = learner.find_layers(group, params, example) if isinstance(learner, SupportsLayers) else None
         if names is None and group == "head":
@@ -56,6 +56,11 @@ def require_group_support(me: Party, layout: Layout) -> None:
         return
 
     nodes = ", ".join(me.outdated_nodes)
+    if layout.encoded:
+        raise ConfigError(
+            f"Hansa 0.2.0 on {nodes} cannot exchange the model's buffer {min(layout.encoded)!r}; upgrade {nodes}"
+        )
+
     remedy = ", or set the protocol's head to the names of its tensors" if set(layout.groups) == {"head"} else ""
     raise ConfigError(
         f"Hansa 0.2.0 on {nodes} cannot identify this model's {' and '.join(layout.groups)} layers, which do not"

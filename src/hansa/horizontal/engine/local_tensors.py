@@ -15,7 +15,7 @@ from msgspec.structs import asdict
 from hansa.aggregation.compression.downlink import hash_model
 from hansa.core.learner import Learner
 from hansa.core.model.roles import list_local
-from hansa.core.params import Layout, Params
+from hansa.core.params import Params
 from hansa.core.patterns.reduced_round import ReducedContext
 from hansa.core.protocol import Collected, RoundContext
 from hansa.core.tensor import Array, Tensor
@@ -41,17 +41,7 @@ def omit_local_tensors(context: RoundContext, learner: Learner) -> RoundContext:
     if is_local is None or is_local[: layout.trained].all():  # the stages need a trainable tensor
         return context
 
-    shapes = {name: shape for name, shape in zip(layout.names, layout.shapes, strict=True) if name not in local}
-    groups = {group: tuple(name for name in names if name in shapes) for group, names in layout.groups.items()}
-    sent = Layout(
-        names=tuple(shapes),
-        shapes=tuple(shapes.values()),
-        dtype=layout.dtype,
-        buffers=layout.buffers - local,
-        frozen=layout.frozen,
-        groups=groups,
-        scaling=layout.scaling,
-    )
+    sent = layout.without(local)
     told = {**context.told, _MODEL_HASH: Tensor(np.frombuffer(hash_model(model), np.uint8))}
     fields = asdict(context) | {"params": Params(model.flat[~is_local], sent), "told": told}
 

@@ -33,6 +33,7 @@ from hansa.core.capabilities import (
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.learner.script_reports import RunsScripts
+from hansa.core.model.encoding import omit_buffers
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, require_fits
 from hansa.core.pipeline import Codec, get_stage_state, needs_secret_cohorts, stages
@@ -709,6 +710,9 @@ def _init_state(
     params: Params,
 ) -> RoundState:
     """Return the state before the first round, given the initial model."""
+    if algorithm.has_single_client_coordinates:  # an update has no room for the buffers of several models
+        params = omit_buffers(params, params.layout.encoded)
+
     params = declare_groups(learner, params, me.data.test, [*algorithm.groups, *list_stage_groups(aggregation)])
     require_group_support(me, params.layout)
     algorithm.frozen_layers(params.layout)  # a selection that does not fit the model fails here, not at every client

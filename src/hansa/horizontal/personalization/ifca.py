@@ -86,7 +86,7 @@ class IFCA(Synchronous):
         names = ["cluster_0", *others]
 
         def slots(params: Params) -> Slots:
-            if params.layout.buffers:  # an update has room for only one model's statistics
+            if params.layout.statistics:  # an update has room for only one model's statistics
                 raise ConfigError(
                     "IFCA cannot train a model with running statistics, such as batch normalization;"
                     " use group or layer normalization"

@@ -31,11 +31,11 @@ def find_layers(model: Model, group: LayerGroup, x: Array) -> frozenset[str] | N
     layout = structure.layout
     if group == "batch_norm":
         # Flax and Keras both keep a layer's statistics under the path of its parameters.
-        layers = {_get_layer(name, model) for name in layout.buffers}
+        layers = {_get_layer(name, model) for name in layout.statistics}
         return frozenset(name for name in layout.names if _get_layer(name, model) in layers)
 
     def apply_to_leaves(leaves: list[Any], x: Any) -> Any:
-        return model.apply(jax.tree_util.tree_unflatten(structure.tree, leaves), x)
+        return model.apply(structure.to_variables(dict(zip(structure.leaves, leaves, strict=True))), x)
 
     tensors = layout.views(np.zeros(layout.size, layout.dtype))
     example = np.zeros((1, *x.shape[1:]), x.dtype)

@@ -88,6 +88,14 @@ class KerasAdapter:
         state = [values[id(variable)] for variable in non_trainable]
         output, state, losses = model.stateless_call(trainable, state, x, training=training, return_losses=True)
 
+        for variable, value in zip(non_trainable, state, strict=True):
+            is_whole_number = "float" not in str(variable.dtype) and variable.name != "seed_generator_state"
+            if is_whole_number and value is not values[id(variable)]:
+                raise ConfigError(
+                    f"the Keras model {model.name} updates {variable.path!r}, which is {variable.dtype}; only the learner"
+                    " Keras carries such variables from step to step, so use that instead of Jax"
+                )
+
         values |= zip(map(id, non_trainable), state, strict=True)
         updated = _nest({path: values[id(entry.variable)] for path, entry in self._exchanged.items()})
         return output, updated, losses
@@ -164,7 +172,7 @@ def _name_exchanged(model: Stateless) -> dict[tuple[str, str], Entry]:
     layer_names: dict[tuple[int, str], str] = {}
     named = {}
     for entry in list_variables(model):
-        if entry.spec.role not in ("trainable", "statistic"):
+        if entry.spec.role not in ("trainable", "statistic") or "float" not in entry.spec.dtype:
             continue
 
         path = entry.variable.path.rpartition("/")[0]

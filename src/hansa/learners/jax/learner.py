@@ -16,6 +16,7 @@ from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, get_initial_values
+from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
@@ -160,7 +161,7 @@ class Jax:
         x = example.subset(np.arange(0)).x
         params = init_params(self.resolved_model, rng, x)
         self._check_last_layer(features(x, params.layout))
-        if params.layout.buffers and not self._training:
+        if params.layout.statistics and not self._training:
             raise ConfigError(
                 f"Jax.model {self.resolved_model.name} has statistics, which only training mode updates; set training to the"
                 " arguments that select it, such as {'train': True}"
@@ -170,7 +171,7 @@ class Jax:
 
     def to_native(self, params: Params) -> Any:
         """Return a Keras model with these parameters; for others the variables for ``apply``, whose tuples have become lists."""
-        return self.resolved_model.restore(unflatten_names(params.tensors()))
+        return self.resolved_model.restore(unflatten_names(decode_tensors(params)))
 
     def find_layers(self, group: LayerGroup, params: Params, example: Examples) -> frozenset[str] | None:
         """Return the tensors of a layer group, such as the head, from the model's jaxpr."""

@@ -16,8 +16,11 @@ from typing import Any, Protocol, TypeAlias, final, runtime_checkable
 import jax
 import numpy as np
 
+from hansa.client.state import choose_roles
+from hansa.client.tensors import ModelTensor
 from hansa.config import registry
 from hansa.config.extras import extra_of
+from hansa.core.model.encoding import decode, encode, encode_tensors, mark_encoded
 from hansa.core.params import Layout, Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -110,11 +113,13 @@ class Form:
 
     def to_variables(self, tensors: Mapping[str, Any]) -> Any:
         """Return the variable pytree of the tensors with the layout's names."""
-        return jax.tree_util.tree_unflatten(self.tree, [tensors[name] for name in self.leaves])
+        decoded = {name: decode(tensors[name], dtype, jax.numpy) for name, dtype in self.layout.encoded.items()}
+        return jax.tree_util.tree_unflatten(self.tree, [decoded.get(name, tensors[name]) for name in self.leaves])
 
     def to_tensors(self, variables: Any) -> dict[str, Any]:
         """Return the leaves of the variable pytree by the layout's names."""
-        return dict(zip(self.leaves, jax.tree_util.tree_leaves(variables), strict=True))
+        tensors = dict(zip(self.leaves, jax.tree_util.tree_leaves(variables), strict=True))
+        return tensors | {name: encode(tensors[name], self.layout.dtype, jax.numpy) for name in self.layout.encoded}
 
     def flatten(self, tensors: Mapping[str, Any]) -> Any:
         """Flatten named tensors into a JAX vector, with zeros for any that are missing, such as a gradient's statistics."""
@@ -211,9 +216,7 @@ def init_params(model: Model, rng: Key, x: Array) -> Params:
 
     leaves = jax.tree_util.tree_leaves(variables)
     tensors = dict(zip(structure.leaves, map(np.asarray, leaves), strict=True))
-    layout = structure.layout
-    flat = Params.of(tensors, list(layout.buffers), layout.dtype).flat
-    return Params(flat, layout)
+    return encode_tensors(structure.layout, tensors)
 
 
 @lru_cache(maxsize=64)
@@ -234,7 +237,6 @@ def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
     output = _eval_shape(model, shape, model.apply, variables, x)
     _check_output(model, output)
     leaves, tree = jax.tree_util.tree_flatten_with_path(variables)
-    params_dtype = _get_common_dtype(model, [leaf for _, leaf in leaves])
 
     names = tuple(_leaf_name(model, path) for path, _ in leaves)
     shapes = {name: leaf.shape for name, (_, leaf) in zip(names, leaves, strict=True)}
@@ -248,6 +250,11 @@ def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
         statistics = adapter.list_statistics()
         has_constraints_or_losses = adapter.has_constraints() or _has_auxiliary_losses(adapter, variables, x)
 
+    floats = [
+        leaf for name, (_, leaf) in zip(names, leaves, strict=True) if name not in statistics or leaf.dtype.kind == "f"
+    ]
+    params_dtype = _get_common_dtype(model, floats)
+
     ordered = tuple(sorted(names, key=lambda name: name in statistics))  # stable, with the statistics last
     layout = Layout(
         names=ordered,
@@ -257,8 +264,37 @@ def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
         frozen=adapter.fingerprint if adapter else b"",
     )
 
+    if not all(map(_is_batch_statistic, statistics)):
+        layout = _mark_encoded(model, layout, names, np.zeros((1, *shape), dtype))
+
     is_batchwise = has_constraints_or_losses or bool(statistics)
     return Form(tree=tree, layout=layout, output=output.shape[1:], leaves=names, is_batchwise=is_batchwise)
+
+
+def _is_batch_statistic(name: str) -> bool:
+    return name.startswith("batch_stats.") or name.endswith((".moving_mean", ".moving_variance"))
+
+
+def _mark_encoded(model: Model, layout: Layout, names: Sequence[str], x: Array) -> Layout:
+    """Return the layout with its encoded tensors, which only their initial values show.
+
+    Raises:
+        ConfigError: a variable does not fit into the flat vector.
+    """
+    variables = jax.jit(partial(model.init, to_jax_keys([Key.root(0)])[0]))(x)
+    tensors = dict(zip(names, map(np.asarray, jax.tree_util.tree_leaves(variables)), strict=True))
+
+    declared = {
+        name: ModelTensor(tensors[name], "statistic" if name in layout.buffers else "trainable") for name in names
+    }
+    for name, role in choose_roles(declared).items():
+        if role == "counter":
+            raise ConfigError(
+                f"the variable {name!r} of Jax.model {model.name} cannot be exchanged: only whole numbers up to 2^24 can, and"
+                " at most as many as the model has parameters; if it is constant, compute it in the model's code"
+            )
+
+    return mark_encoded(layout, tensors)
 
 
 def _check_output(model: Model, output: Any) -> None:

@@ -87,12 +87,11 @@ def gradients(config: TrainConfig, flat: Traced, x: Traced, y: Traced, example_w
     """Return each party's gradient of its weighted loss sum: shape (parties, size)."""
     structure = config.structure
 
-    def objective(variables: Traced, x: Traced, y: Traced, example_weights: Traced) -> Traced:
-        return jnp.sum(config.losses(variables, x, y) * example_weights)
+    def objective(tensors: Traced, x: Traced, y: Traced, example_weights: Traced) -> Traced:
+        return jnp.sum(config.losses(structure.to_variables(tensors), x, y) * example_weights)
 
     def differentiate(x: Traced, y: Traced, example_weights: Traced) -> Traced:
-        grads = jax.grad(objective)(structure.variables(flat), x, y, example_weights)
-        return structure.flatten(structure.to_tensors(grads))
+        return structure.flatten(jax.grad(objective)(structure.layout.views(flat), x, y, example_weights))
 
     return jax.vmap(differentiate)(x, y, example_weights)
 
@@ -104,11 +103,11 @@ def backpropagate(
     """Return the vector-Jacobian products of the training-mode outputs for the parameters and for ``x``."""
     structure = config.structure
 
-    def objective(variables: Traced, x: Traced) -> Traced:
-        return jnp.sum(jax.vmap(partial(config.output, variables))(x, keys) * grad_output)
+    def objective(tensors: Traced, x: Traced) -> Traced:
+        return jnp.sum(jax.vmap(partial(config.output, structure.to_variables(tensors)))(x, keys) * grad_output)
 
-    grads, grad_input = jax.grad(objective, argnums=(0, 1), allow_int=True)(structure.variables(flat), x)
-    return structure.flatten(structure.to_tensors(grads)), grad_input
+    grads, grad_input = jax.grad(objective, argnums=(0, 1), allow_int=True)(structure.layout.views(flat), x)
+    return structure.flatten(grads), grad_input
 
 
 def bucket_size(count: int, digits: int = 3) -> int:

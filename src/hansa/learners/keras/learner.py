@@ -257,7 +257,7 @@ class Keras:
         state[_EPOCHS] = np.array(finished_epochs)
         write_state(data.site, work.round, state)
 
-    def _build(self, seed: int) -> LocalModel:
+    def _build(self, seed: int, sent: tuple[str, ...] | None = None) -> LocalModel:
         """Return a new model. The user's module is imported before keras, so that it can choose the backend."""
         factory = _resolve("model", self.model)
         try:
@@ -267,13 +267,14 @@ class Keras:
                 raise MissingExtra("Keras", "keras") from error
             raise ConfigError(f"Keras cannot load its backend ({error}); set KERAS_BACKEND to jax or torch") from error
 
-        return LocalModel(factory, self.roles, seed)
+        return LocalModel(factory, self.roles, seed, sent)
 
     def _load(self, params: Params, *, fresh: bool = False) -> LocalModel:
         """Return a model with these parameters; the cached one where possible, since tracing a step takes seconds."""
         # The layout records the seed from which the frozen variables were built.
         seed = int.from_bytes(params.layout.frozen[:SEED_BYTES], "little")
-        local = self._build(seed) if fresh else _get_cached(self, seed, os.getpid(), threading.get_ident())
+        sent = params.layout.names
+        local = self._build(seed, sent) if fresh else _get_cached(self, seed, sent, os.getpid(), threading.get_ident())
         local.load(params)
         return local
 
@@ -287,9 +288,9 @@ def _restore_party_state(local: LocalModel, data: Examples, work: LocalWork, see
 
 
 @lru_cache(maxsize=2)
-def _get_cached(learner: Keras, seed: int, process: int, thread: int) -> LocalModel:
+def _get_cached(learner: Keras, seed: int, sent: tuple[str, ...], process: int, thread: int) -> LocalModel:
     """Build a model. ``process`` and ``thread`` only key the cache, so that no two of them share a model."""
-    return learner._build(seed)
+    return learner._build(seed, sent)
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 Tracing a training step takes seconds, so parties share one :class:`LocalModel`. Its variables fall into three groups:
 
-- *Parameters* (trainable variables and statistics) are exchanged: see ``load`` and ``read_params``.
+- *Parameters* (trainable variables and statistics of any dtype) are exchanged: see ``load`` and ``read_params``.
 - *State* (counters, random states and the optimizers' variables) stays with a party: see ``load_state`` and
   ``read_state``.
 - *Fixed* variables (frozen and constant ones) keep the values with which the model was built.
@@ -11,7 +11,7 @@ Tracing a training step takes seconds, so parties share one :class:`LocalModel`.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import cached_property
@@ -22,8 +22,9 @@ import keras
 import numpy as np
 
 from hansa.core.learner import LocalWork, make_frozen_mask
+from hansa.core.model.encoding import decode_tensors, encode_tensors, mark_encoded
 from hansa.core.model.layers import LayerGroup
-from hansa.core.model.roles import TensorRole, make_layout, override_roles
+from hansa.core.model.roles import TensorRole, TensorSpec, make_layout, override_roles
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -101,6 +102,11 @@ def _apply_role(entry: Entry) -> None:
         entry.layer._trainable = entry.spec.role == "statistic"
 
 
+def _stays_with_party(spec: TensorSpec, sent: Collection[str] | None) -> bool:
+    """Return whether a variable of whole numbers is missing from the run's model, as in those of earlier releases."""
+    return spec.role == "statistic" and "float" not in spec.dtype and sent is not None and spec.name not in sent
+
+
 @final
 class LocalModel:
     """The user's model, with its variables sorted by role.
@@ -109,15 +115,23 @@ class LocalModel:
         factory: returns the compiled model.
         roles: the user's overrides.
         seed: the seed of its random values.
+        sent: the tensors of the run's model; None for a new model.
     """
 
-    def __init__(self, factory: Callable[[], Any], roles: Mapping[str, TensorRole], seed: int) -> None:
+    def __init__(
+        self,
+        factory: Callable[[], Any],
+        roles: Mapping[str, TensorRole],
+        seed: int,
+        sent: Collection[str] | None = None,
+    ) -> None:
         self._factory = factory
         self._seed = seed
         self.model = build_model(factory, seed)
 
         declared = list_variables(self.model)
         specs = override_roles([entry.spec for entry in declared], roles)
+        specs = [replace(spec, role="counter") if _stays_with_party(spec, sent) else spec for spec in specs]
         self.entries = [replace(entry, spec=spec) for entry, spec in zip(declared, specs, strict=True)]
         for before, entry in zip(declared, self.entries, strict=True):
             if entry.spec.role != before.spec.role:
@@ -125,7 +139,8 @@ class LocalModel:
 
         self._variables = {entry.spec.name: entry.variable for entry in self.entries}
         self._fixed = self._select("frozen", "constant")
-        self.layout = make_layout(specs, fingerprint_frozen(seed, list(self._fixed.values())))
+        layout = make_layout(specs, fingerprint_frozen(seed, list(self._fixed.values())))
+        self.layout = mark_encoded(layout, {name: read_value(self._variables[name]) for name in sorted(layout.buffers)})
         self._checksums = self._checksum_fixed()
 
         self.optimizers = [value for value in vars(self.model).values() if isinstance(value, keras.Optimizer)]
@@ -155,12 +170,19 @@ class LocalModel:
                     f"training changes the frozen variable {name!r}; set roles = {{{name!r}: 'statistic'}}"
                 )
 
-        flat = np.concatenate([read_value(self._variables[name]).ravel() for name in self.layout.names])
-        return Params(flat, self.layout).replaced(flat)
+        return encode_tensors(self.layout, {name: read_value(self._variables[name]) for name in self.layout.names})
 
     def read_weights(self) -> dict[str, Array]:
-        """Return all variables except counters."""
-        return {entry.spec.name: read_value(entry.variable) for entry in self.entries if entry.spec.role != "counter"}
+        """Return all weights. The counters among them have their initial values, since each party has its own."""
+        weight_ids = {id(variable) for variable in self.model.weights}
+        weights = {}
+        for entry in self.entries:
+            name = entry.spec.name
+            if entry.spec.role != "counter":
+                weights[name] = read_value(entry.variable)
+            elif id(entry.variable) in weight_ids:
+                weights[name] = self._initial_state[f"counter/{name}"]
+        return weights
 
     def find_variables(self, group: LayerGroup) -> list[Any] | None:
         """Return the variables of a layer group; None if the model has no graph."""
@@ -185,7 +207,7 @@ class LocalModel:
                 " parameters were trained with; load the same weights, on the same Keras backend, at every party"
             )
 
-        for name, value in params.tensors().items():
+        for name, value in decode_tensors(params).items():
             self._variables[name].assign(value.copy())  # a backend may alias the array, and then write to it
 
     def _list_state(self) -> dict[str, Any]:

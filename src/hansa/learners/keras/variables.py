@@ -10,6 +10,8 @@ import keras
 import numpy as np
 
 from hansa.client.models.keras import name_variables
+from hansa.client.state import choose_roles
+from hansa.client.tensors import ModelTensor
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec
 from hansa.core.rng import Key
@@ -33,9 +35,12 @@ class Entry:
 
 def list_variables(model: Any) -> list[Entry]:
     """Return all variables of a built model, including the states of its seed generators."""
+    variables = name_variables(model)
+    roles = choose_roles({entry.name: ModelTensor(entry.variable, entry.role) for entry in variables})
+
     entries = []
-    for name, variable, layer, role in name_variables(model):
-        spec = TensorSpec(name, tuple(variable.shape), str(variable.dtype), cast("TensorRole", role))
+    for name, variable, layer, _ in variables:
+        spec = TensorSpec(name, tuple(variable.shape), str(variable.dtype), cast("TensorRole", roles[name]))
         entries.append(Entry(variable, layer, spec))
     return entries
 
@@ -133,7 +138,7 @@ def fingerprint_frozen(seed: int, variables: Sequence[Any]) -> bytes:
     rng = Key.root(0).child("frozen").generator()
     sums = np.zeros(_SKETCH_BINS)
     for variable in variables:
-        values = read_value(variable).ravel()
+        values = np.nan_to_num(read_value(variable).ravel(), nan=1, posinf=1, neginf=-1)  # a mask may hold infinities
         keeps_sign = rng.integers(0, 2, values.size, dtype=np.int8)
         signed = np.where(keeps_sign, values, -values.astype(np.float32))
         padded = np.pad(signed, (0, -signed.size % _SKETCH_BINS))

@@ -42,6 +42,7 @@ from hansa.core.learner import (
     check_weights,
     uses_dp_sgd,
 )
+from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Layout, Params
 from hansa.core.renames.classes import keep_former_names
@@ -224,12 +225,12 @@ class Bundled:
             learner = self.learner
             if isinstance(learner, SupportsNativeModel):
                 return with_standard_names(learner).to_native(params)
-            return params.tensors()
+            return decode_tensors(params)
 
     def to_state_dict(self, params: Params) -> Mapping[str, Array]:
         """Return all tensors of the model; without the bundle, only the exchanged ones."""
         if self.code.bundle is None or not isinstance(self.learner, SupportsUnsharedTensors):
-            return params.tensors()
+            return decode_tensors(params)
         with importing(self.code):
             return with_standard_names(self.learner).to_state_dict(params)
 

@@ -25,6 +25,7 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics
 from hansa.core.learner.script_reports import ENDING, RECEIVED, UNCOUNTED
 from hansa.core.message import MAX_SCALARS
+from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.roles import (
     TensorRole,
     check_roles,
@@ -36,7 +37,7 @@ from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.site import Site
-from hansa.core.tensor import Tensor
+from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.script.bundle_code import attach_code, find_launcher, require_provided
@@ -47,6 +48,7 @@ from hansa.learners.script.model import (
     build_params,
     check_frozen,
     check_tensor_names,
+    complete_tensors,
     compute_delta,
     has_trained,
     read_description,
@@ -236,7 +238,11 @@ class Script(TrainsWithOpacus):
     def adopt(self, given: Params) -> Params:
         """Return a model from a file or an earlier run, with the roles that this learner declares."""
         description = read_description(given.layout.frozen)
-        return build_params(Snapshot(given.tensors(), list(given.layout.buffers), description), self.roles)
+        return build_params(Snapshot(decode_tensors(given), list(given.layout.buffers), description), self.roles)
+
+    def to_state_dict(self, params: Params) -> dict[str, Array]:
+        """Return the model's whole state, except for frozen weights that only the scripts have."""
+        return complete_tensors(params)
 
     def has_former_names(self, given: Params, fresh: Params) -> bool:
         """Return whether ``given`` is the Keras model ``fresh`` under its torch names. The scripts verify each tensor."""
@@ -290,9 +296,11 @@ class Script(TrainsWithOpacus):
             process.stop()  # a replayed round must start from the committed state, not from the script's memory
 
         state = site.find_state(before=work.round or None)
-        with process.request(header, {**params.tensors(), **request_arrays}, state) as answer:
+        with process.request(header, {**decode_tensors(params), **request_arrays}, state) as answer:
             weight, metrics = read_metrics(answer)
-            check_tensor_names(answer, params.layout.names, self.roles, optional=self.read_only)
+            check_tensor_names(
+                answer, params.layout.names, self.roles, optional=(*self.read_only, *params.layout.encoded)
+            )
             _check_loaded(answer, weight)
             frozen_scalars = check_frozen(answer, read_description(params.layout.frozen), self.roles)
             if frozen_scalars and not process.last_round:
@@ -329,7 +337,7 @@ class Script(TrainsWithOpacus):
             return {"examples": 0.0}
 
         state = site.find_state(before=None if round is None else round + 1)
-        with process.request(header | self._describe_model(params), params.tensors(), state) as answer:
+        with process.request(header | self._describe_model(params), decode_tensors(params), state) as answer:
             examples, metrics = read_metrics(answer)
             if answer.header.get("is_declined"):
                 return {"examples": 0.0}
@@ -356,7 +364,7 @@ class Script(TrainsWithOpacus):
         """Hand the final model to the party's script, wait for its end, and return how it ended."""
         round = None if data.site is None else data.site.round
         process, header, site = self._prepare_task("finish", data, round=round or 0, seed=0)
-        ending = process.finish(header | self._describe_model(params), params.tensors(), site.find_state())
+        ending = process.finish(header | self._describe_model(params), decode_tensors(params), site.find_state())
         return {ENDING: float(ending)}
 
     def _describe_model(self, params: Params) -> dict[str, Any]:

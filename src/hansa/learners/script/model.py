@@ -13,6 +13,7 @@ import numpy as np
 from hansa.client.description import Description, Snapshot
 from hansa.client.frozen import HALF_RTOL, RTOL, is_same_sketch
 from hansa.core.learner.script_reports import describe_frozen
+from hansa.core.model.encoding import decode_tensors, encode_tensors, mark_encoded, subtract_encoded
 from hansa.core.model.roles import TensorRole, TensorSpec, make_layout, match_role, override_roles
 from hansa.core.params import Params
 from hansa.core.tensor import HALF_DTYPES, Array, rounded
@@ -28,9 +29,8 @@ _UNSENT_ROLES: Final = ("frozen", "constant", "counter")
 def read_initial_model(answer: Answer, roles: Roles) -> Params:
     """Return the model with which a script has answered a task of the kind ``initialize``."""
     tensors = {name: answer.file.get_tensor(name) for name in answer.header["names"]}
-    floats = {name: tensor for name, tensor in tensors.items() if tensor.dtype.kind == "f"}
     description = Description.decode(answer.header.get("description", "").encode())
-    return build_params(Snapshot(floats, answer.header["statistics"], description), roles)
+    return build_params(Snapshot(tensors, answer.header["statistics"], description), roles)
 
 
 def build_params(snapshot: Snapshot, roles: Roles) -> Params:
@@ -52,13 +52,25 @@ def build_params(snapshot: Snapshot, roles: Roles) -> Params:
     layout = make_layout(specs)
     description.add_unsent({spec.name: (tensors[spec.name], spec.role) for spec in specs if spec.role in _UNSENT_ROLES})
 
-    shared = {name: tensors[name] for name in layout.names}
-    has_float64 = any(tensor.dtype == np.float64 for tensor in shared.values())
-    params = Params.of(shared, list(layout.buffers), "float64" if has_float64 else "float32")
+    dtype = "float64" if layout.dtype == "float64" else "float32"
+    layout = mark_encoded(replace(layout, dtype=dtype, frozen=description.encode()), tensors)
+    params = encode_tensors(layout, tensors)
     if not np.isfinite(params.flat).all():
-        raise ConfigError("Script: the initial model has NaN or infinite values")
+        raise ConfigError(
+            "Script: the initial model has NaN or infinite values; if they belong to a mask, give it the role 'statistic'"
+        )
 
-    return Params(params.flat, replace(params.layout, frozen=description.encode()))
+    return params
+
+
+def complete_tensors(params: Params) -> dict[str, Array]:
+    """Return a model's tensors with their aliases, and with the unsent ones whose values its description holds."""
+    description = read_description(params.layout.frozen)
+    known = {name: entry for name, entry in description.unsent.items() if entry.values and not entry.is_random}
+    tensors = {name: np.asarray(entry.read()) for name, entry in known.items()} | decode_tensors(params)
+    if description.is_nested:
+        return tensors
+    return tensors | {path: tensors[name] for path, name in description.list_names().items() if name in tensors}
 
 
 def read_description(encoded: bytes) -> Description:
@@ -108,7 +120,7 @@ def compute_delta(params: Params, answer: Answer, returns_model: bool) -> Array:
     A tensor that the answer lacks is unchanged.
     """
     dtypes: dict[str, str] = answer.header["dtypes"]
-    start = params.tensors()
+    start = decode_tensors(params)
 
     # Unlike zeros_like, zeros does not write to the new memory.
     delta = params.flat.copy() if returns_model else np.zeros(params.flat.shape, params.flat.dtype)
@@ -121,7 +133,10 @@ def compute_delta(params: Params, answer: Answer, returns_model: bool) -> Array:
             raise Fault("sent a wrong shape", f"{name!r} has shape {trained.shape}, expected {view.shape}")
 
         with np.errstate(over="ignore", invalid="ignore"):
-            if answer.header["is_delta"]:
+            if name in params.layout.encoded:
+                values = _add_difference(start[name], trained) if answer.header["is_delta"] else trained
+                view += subtract_encoded(params, name, values)
+            elif answer.header["is_delta"]:
                 view += trained
             elif returns_model and trained.dtype.kind == "f":
                 view[...] = trained
@@ -164,6 +179,15 @@ def check_tensor_names(answer: Answer, expected: Collection[str], roles: Roles, 
                 f"the run's model has no {name!r} that is trained; make it trainable in the initial model, or if it is"
                 " frozen or constant, say so in the learner's roles",
             )
+
+
+def _add_difference(start: Array, difference: Array) -> Array:
+    """Return the values of an encoded tensor that a script has sent as a difference. That of two equal infinities is NaN."""
+    if start.dtype == np.bool_:
+        return np.asarray(start != difference.astype(np.bool_))
+    if start.dtype.kind in "iu":  # the script's subtraction may have wrapped around
+        return np.asarray(start + difference.astype(start.dtype))
+    return np.where(np.isnan(difference) & ~np.isfinite(start), start, start + difference)
 
 
 def _round_to(array: Array, dtype: str) -> Array:

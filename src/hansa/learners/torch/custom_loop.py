@@ -22,6 +22,7 @@ from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.learner.work import apply_start_value
+from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, has_local_tensors
 from hansa.core.model.scaling import applies_scaling
@@ -59,7 +60,7 @@ from hansa.learners.torch.loop.user_functions import Loop, call_loop, run_traini
 from hansa.learners.torch.losses.named import LossSpec
 from hansa.learners.torch.model.dataflow import find_batch_norm
 from hansa.learners.torch.model.device import resolve_device
-from hansa.learners.torch.model.exchange import compute_delta, read_params
+from hansa.learners.torch.model.exchange import UnsentBuffers, compute_delta, read_params
 from hansa.learners.torch.model.loading import ModelSpec, with_roles
 from hansa.learners.torch.model.lora import LoRA
 from hansa.learners.torch.model.module import LRUCache, get_frozen_seed
@@ -181,10 +182,6 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
         seed = seed_from(rng)
         return read_params(build_module(self._spec, _get_shape(example), seed), seed)
 
-    def to_state_dict(self, params: Params) -> dict[str, Array]:
-        """Return the whole ``state_dict`` of the module with these parameters, as arrays."""
-        return self.plain.to_state_dict(params)
-
     def list_tensors(self, params: Params) -> list[TensorSpec]:
         """Return the module's parameters and buffers with their roles."""
         return self.plain.list_tensors(params)
@@ -227,6 +224,7 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
             open_context(data, work.round, seed) as context,
         ):
             start_training(module, freeze_statistics=self.buffers == "frozen")
+            unsent = UnsentBuffers(module, params.layout.names)
             versions = [(parameter, get_version(parameter)) for parameter in module.parameters()]
 
             with apply_work(module, params, data, work) as hook:
@@ -238,8 +236,9 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
                 train = partial(call_loop, "train", self.train, module, batches, context)
                 scalars = run_training(train, work, hook, counter)
                 if private_round is not None:
-                    private_round.check_result(params.tensors(), module.state_dict(), is_delta=False)
+                    private_round.check_result(decode_tensors(params), module.state_dict(), is_delta=False)
 
+            unsent.check_unchanged()
             module.zero_grad()  # frees the gradients before the delta is allocated
             delta = compute_delta(module, params, "TorchLoop.train", returns_model=work.returns_model)
 

@@ -13,10 +13,12 @@ from hansa.core.model.layers import LayerGroup
 from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
 from hansa.core.rng import Key
+from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.torch.learner import Torch
 from hansa.learners.torch.model.device import resolve_device
+from hansa.learners.torch.model.exchange import read_state_dict
 
 
 @applies_scaling
@@ -45,6 +47,10 @@ class FreshModuleLearner:
     def to_native(self, params: Params) -> Any:
         """Return a module with these parameters, in evaluation mode."""
         return self.plain.to_native(params)
+
+    def to_state_dict(self, params: Params) -> dict[str, Array]:
+        """Return the whole ``state_dict`` of the module with these parameters, as arrays."""
+        return read_state_dict(self.to_native(params))
 
     def with_frozen(self, params: Params, example: Examples) -> Params:
         """Return ``params`` followed by the frozen parameters, where one flat vector can hold both.

@@ -19,13 +19,14 @@ from hansa.core.initial_model import ADDED_LAYERS, require_finite
 from hansa.core.introspection import get_signature
 from hansa.core.learner import LocalWork, Metrics
 from hansa.core.learner.work import apply_start_value
+from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.params import Layout, Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
-from hansa.core.tensor import Tensor
+from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.torch.global_rng import forked, seed_from
@@ -39,7 +40,7 @@ from hansa.learners.torch.loop.local_work import (
 )
 from hansa.learners.torch.model.dataflow import find_task_head
 from hansa.learners.torch.model.device import resolve_device
-from hansa.learners.torch.model.exchange import compute_delta, read_params
+from hansa.learners.torch.model.exchange import compute_delta, load_params, read_params, read_state_dict
 from hansa.learners.torch.model.fingerprint import get_adapter_config
 from hansa.learners.torch.model.frozen_base import verify_frozen
 from hansa.learners.torch.model.loading import ModelSpec, build, import_object, with_roles
@@ -48,7 +49,6 @@ from hansa.learners.torch.model.roles import list_module_tensors
 from hansa.learners.torch.trainers import added_adapters
 from hansa.learners.torch.trainers.continuation import Continuation
 from hansa.learners.torch.trainers.party_data import call_with_datasets, call_with_options, require_options
-from hansa.learners.torch.trainers.tensors import load_params
 
 _MAX_TRAINERS: Final = 16
 _MAX_TRAINER_BYTES: Final = 1 << 30
@@ -185,6 +185,10 @@ class HuggingFace:
         config = get_adapter_config(params.layout.frozen)
         model = added_adapters.WithAdapters(self.model, config) if config else self.model
         return load_module(with_roles(model, self.roles), params, None).eval()
+
+    def to_state_dict(self, params: Params) -> dict[str, Array]:
+        """Return the model's whole ``state_dict``; only the exchanged tensors if the server builds no model."""
+        return read_state_dict(self.to_native(params)) if self.server_builds else decode_tensors(params)
 
     def list_tensors(self, params: Params) -> list[TensorSpec]:
         """Return the model's parameters and buffers with their roles."""

@@ -30,6 +30,7 @@ from hansa.core.learner import (
     Scale,
     apply_start_values,
 )
+from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.model.scaling import applies_scaling
@@ -78,6 +79,7 @@ from hansa.learners.torch.metrics import Metric, resolve_metrics
 from hansa.learners.torch.model.buffers import describe_constant_buffers, find_running_statistics
 from hansa.learners.torch.model.dataflow import find_head, find_layers
 from hansa.learners.torch.model.device import resolve_device
+from hansa.learners.torch.model.exchange import read_state_dict
 from hansa.learners.torch.model.frozen_base import init_lora, select_factory, verify_frozen, warn_unverified
 from hansa.learners.torch.model.loading import ModelSpec, build, with_roles
 from hansa.learners.torch.model.lora import LoRA
@@ -151,8 +153,8 @@ class Torch:
 
     A model may be float64, float32, float16 or bfloat16. The 16-bit dtypes are trained and sent as they are, and
     aggregated in float32. Features are cast to the model's dtype, except that a model with an embedding receives integers
-    unchanged; a table that mixes integers and floats stays floating-point. Floating-point buffers (running statistics)
-    follow the trainable parameters in the flat vector; other buffers are reset before each local training. A party
+    unchanged; a table that mixes integers and floats stays floating-point. The buffers of the ``state_dict``
+    follow the trainable parameters in the flat vector; non-persistent ones are reset before each local training. A party
     without examples returns a zero update of weight 0.
 
     Each local training starts with the module's original Python attributes and train/eval modes; a layer that the model
@@ -362,7 +364,7 @@ class Torch:
         require_noise(self.dp_sgd)
 
         if self.dp_sgd is not None:
-            weights = tensor_of(params.flat).to(cached.device)
+            weights = tensor_of(cached.extract_exchanged(params).flat).to(cached.device)
             check_model(cached, weights, example)
             if example.labelled:
                 select_method(self.resolved_loss, cached, weights, example, use_loop=True)
@@ -382,7 +384,7 @@ class Torch:
         module = build(select_factory(model, params.layout), None, get_frozen_seed(params.layout))
         verify_frozen(model, module, params.layout)
 
-        tensors = {name: tensor_of(np.asarray(value)) for name, value in params.tensors().items()}
+        tensors = {name: tensor_of(np.asarray(value)) for name, value in decode_tensors(params).items()}
         try:
             unexpected = module.load_state_dict(tensors, strict=False).unexpected_keys
         except RuntimeError as error:
@@ -398,13 +400,13 @@ class Torch:
 
     def to_state_dict(self, params: Params) -> dict[str, Array]:
         """Return the whole ``state_dict`` of the module with these parameters, as arrays."""
-        state = self.to_native(params).state_dict()
-        return {name: array_of(value) for name, value in state.items() if isinstance(value, torch.Tensor)}
+        return read_state_dict(self.to_native(params))
 
     def with_frozen(self, params: Params, example: Examples) -> Params:
         """Return ``params`` followed by the frozen parameters; all methods accept such a whole model too."""
         cached = get_cached_module(self._make_config(), params, example.shape)
-        return cached.append_frozen(cached.extract_exchanged(params))
+        cached.extract_exchanged(params)
+        return cached.append_frozen(params)
 
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:
         """Return the buffers that a forward pass in training mode changes."""

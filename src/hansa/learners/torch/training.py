@@ -13,6 +13,7 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, fit_sequentially, get_initial_values, make_frozen_mask
 from hansa.core.params import Params
 from hansa.core.rng import Key
+from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.learners.torch.accelerators.selection import accelerate
 from hansa.learners.torch.engines.client_batch import ClientBatch, TrainedGroup
@@ -24,7 +25,7 @@ from hansa.learners.torch.lazy.training import Duration, fit_lazy
 from hansa.learners.torch.losses.named import mask_unlabelled
 from hansa.learners.torch.losses.sample_weights import aggregation_weight
 from hansa.learners.torch.model.module import CachedModule, tensor_of
-from hansa.learners.torch.model.padding import make_zero_update, pad_updates
+from hansa.learners.torch.model.padding import make_zero_update
 from hansa.learners.training.minibatches import Minibatches, minibatches
 from hansa.privacy.dp_sgd import DPSGDConfig
 
@@ -104,7 +105,7 @@ class LocalTraining:
         origin = tensor_of(exchanged.flat).to(cached.device)
 
         update = fit_lazy(config, cached, origin, data, work, self.duration, rng)
-        return pad_updates([update], exchanged, params)[0]
+        return self._complete(cached, update, work)
 
     def _fit_arrays(
         self,
@@ -125,23 +126,31 @@ class LocalTraining:
         cached = get_cached_module(config, model, example.shape)
         exchanged = cached.extract_exchanged(model)
 
-        # The module holds one party's frozen values at a time, so parties that each bring their own cannot share a call.
-        has_frozen_values = exchanged.size < model.size
-        if has_frozen_values and not isinstance(params, Params):
+        # The module holds one party's other tensors at a time, so parties that each bring their own cannot share a call.
+        if cached.received is not None and not isinstance(params, Params):
             return fit_sequentially(self._fit_alone, params, datas, works, rngs)
 
         is_shared = start.ndim == 1
         origin = tensor_of(exchanged.flat if is_shared else start).to(cached.device)
         if self.dp_sgd is not None:
             updates = self._run_dp_sgd(self.dp_sgd, cached, origin, datas, works, rngs)
-        else:
-            results = self._run_engines(config, cached, example, origin, datas, works, rngs)
-            updates = [
-                make_zero_update(exchanged, is_private=False) if result is None else result for result in results
-            ]
-            updates = self._reweight(updates, datas)
+            return [self._complete(cached, update) for update in updates]
 
-        return pad_updates(updates, exchanged, model)
+        results = self._run_engines(config, cached, example, origin, datas, works, rngs)
+        updates = [make_zero_update(model, is_private=False) if result is None else result for result in results]
+        return self._reweight(updates, datas)
+
+    def _complete(self, cached: CachedModule, update: Update, trained_by: LocalWork | None = None) -> Update:
+        """Return an engine's update as one of the whole model.
+
+        With ``trained_by``, the module is still as that work left it, and the update includes the changes of its other buffers.
+        """
+        if cached.received is None and not cached.has_other_state:
+            return update
+
+        with_buffers = trained_by is not None and (self.config.buffers != "local" or trained_by.statistics)
+        delta = cached.complete_delta(update.delta.array, with_buffers=with_buffers)
+        return Update(Tensor(delta), update.weight, update.scalars)
 
     def _run_engines(
         self,
@@ -171,10 +180,16 @@ class LocalTraining:
         )
 
         updates = batch.make_updates(accelerate(self.engine, batch))
+        if cached.received is not None:
+            updates = {index: self._complete(cached, update) for index, update in updates.items()}
+
         remaining = [index for index in range(len(active)) if index not in updates]
-        if remaining:
-            deltas, losses = fit_sequential(batch.select(remaining))
-            updates |= batch.make_updates([TrainedGroup(remaining, deltas, losses)])
+        if remaining and cached.received is None and not cached.has_other_state:
+            updates |= _train_sequentially(batch, remaining)
+        else:  # the buffers outside the flat buffer are read from the module after each party
+            for index in remaining:
+                update = _train_sequentially(batch, [index])[index]
+                updates[index] = self._complete(cached, update, batch.works[index])
 
         results: list[Update | None] = [None] * len(datas)
         for index, party in enumerate(active):
@@ -229,6 +244,11 @@ class LocalTraining:
         if work.batch_size is None:
             return self.config
         return replace(self.config, batch_size=work.batch_size)
+
+
+def _train_sequentially(batch: ClientBatch, parties: list[int]) -> dict[int, Update]:
+    deltas, losses = fit_sequential(batch.select(parties))
+    return batch.make_updates([TrainedGroup(parties, deltas, losses)])
 
 
 def has_lazy_data(datas: Sequence[Examples]) -> bool:

@@ -20,7 +20,8 @@ import torch.nn.functional as F
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from hansa.client.torch_internals import BATCH_NORM, CAN_SEE_WRITES, get_version
+from hansa.client.models.pytorch import get_buffer_role
+from hansa.client.torch_internals import CAN_SEE_WRITES, get_version
 from hansa.core.tensor import Array
 from hansa.learners.torch.accelerators.costs import Cost, PassCosts, estimate_call
 from hansa.learners.torch.accelerators.errors import NotBatchableError
@@ -287,12 +288,11 @@ class ModelProbe:
         """Return a value that changes with any attribute, binding of a buffer, or buffer that is not exchanged."""
         module = self.cached.module
         exchanged = self.cached.layout.buffers
-        counters = {id(layer.num_batches_tracked) for layer in module.modules() if _ignores_its_counter(layer)}
 
         state: list[Any] = [describe_attributes(module)]
         for name, buffer in module.named_buffers():
             state.append(buffer.data_ptr())
-            if name not in exchanged and id(buffer) not in counters:
+            if name not in exchanged and not _is_idle_counter(module, name):
                 content = buffer.detach().contiguous().view(-1).view(torch.uint8).cpu().numpy().tobytes()
                 state += [get_version(buffer), content]
 
@@ -350,11 +350,10 @@ def _may_drop_padding(layer: nn.Module) -> bool:
     return isinstance(layer, nn.TransformerEncoder) and not layer.training and layer.use_nested_tensor
 
 
-def _ignores_its_counter(layer: nn.Module) -> bool:
-    """Return whether ``layer`` is a BatchNorm whose count of batches has no effect."""
-    return (
-        isinstance(layer, BATCH_NORM) and type(layer).forward is nn.BatchNorm1d.forward and layer.momentum is not None
-    )
+def _is_idle_counter(module: nn.Module, name: str) -> bool:
+    """Return whether a buffer is a normalization layer's count of batches, and has no effect."""
+    path, _, own_name = name.rpartition(".")
+    return get_buffer_role(module.get_submodule(path), own_name) == "counter"
 
 
 def _draw_outside_torch() -> tuple[float, float]:

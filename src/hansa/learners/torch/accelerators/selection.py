@@ -84,6 +84,7 @@ def accelerate(setting: str, batch: ClientBatch) -> list[TrainedGroup]:
             continue
 
         try:
+            _require_built_buffers(batch.cached)
             engine = gate.prepare(kind)
             if not is_forced:
                 parties = _list_faster(engine, batch, parties)
@@ -179,6 +180,13 @@ class _Gate:
 def _get_gate(config: TrainConfig, cached: CachedModule, example: Examples) -> _Gate:
     shape = example.shape
     return _GATES.get((config, shape, cached.seed, has_global_hooks()), lambda: _Gate(config, cached.seed, shape))
+
+
+def _require_built_buffers(cached: CachedModule) -> None:
+    """Decline a model whose other buffers an engine would miss: it loads only the flat buffer, into a module of its own."""
+    replaced = cached.find_replaced_buffer()
+    if replaced:
+        raise NotBatchableError(f"its buffer {replaced!r} differs from that of a new module")
 
 
 def _is_forced(setting: str) -> bool:

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
 from torch import nn
 
 from hansa.core.params import Params
 from hansa.errors import ConfigError
-from hansa.learners.torch.model.exchange import match_tensors
+from hansa.learners.torch.model.exchange import load_params, match_tensors
 from hansa.learners.torch.model.frozen_base import select_factory, verify_frozen
 from hansa.learners.torch.model.loading import ModelSpec, build, name_of
-from hansa.learners.torch.model.module import get_frozen_seed, tensor_of
+from hansa.learners.torch.model.module import get_frozen_seed
 
 
 def build_module(model: ModelSpec, x_shape: tuple[int, ...] | None, seed: int) -> nn.Module:
@@ -39,7 +38,7 @@ def load_module(model: ModelSpec, params: Params, x_shape: tuple[int, ...] | Non
         ConfigError: the parameters belong to another model, or were trained with other frozen parameters.
     """
     module = build_module(select_factory(model, params.layout), x_shape, get_frozen_seed(params.layout))
-    tensors, mismatches = match_tensors(module, params)
+    _, mismatches = match_tensors(module, params)
     if mismatches:
         raise ConfigError(
             f"the received parameters do not match model {name_of(module)} at {mismatches[0]!r}; every party needs the"
@@ -47,10 +46,7 @@ def load_module(model: ModelSpec, params: Params, x_shape: tuple[int, ...] | Non
         )
 
     verify_frozen(model, module, params.layout)
-    with torch.no_grad():
-        for name, value in params.tensors().items():
-            tensors[name].copy_(tensor_of(value))
-
+    load_params(module, params, f"model {name_of(module)}")
     return module
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
+from hansa.core.model.encoding import decode_tensors
 from hansa.core.params import Params
 from hansa.errors import ConfigError
 from hansa.learners.torch.model.fingerprint import compute_fingerprint, has_tensor_digest, require_same_frozen
@@ -84,7 +85,7 @@ def _restore_adapters(lora: LoRA, params: Params, load_base: bool) -> nn.Module:
     require_same_frozen(module, compute_fingerprint(module, seed), params.layout.frozen)
 
     tensors = module.state_dict(keep_vars=True)
-    for name, value in params.tensors().items():
+    for name, value in decode_tensors(params).items():
         if name not in tensors or tensors[name].shape != value.shape:
             raise ConfigError(f"the parameters do not match the plan's LoRA at {name!r}")
         tensors[name].data = tensor_of(np.array(value))

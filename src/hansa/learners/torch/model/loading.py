@@ -74,7 +74,7 @@ def build(
         disable_cpu_repacking(module)
         _disable_nested_tensors(module)
         _check_hooks(module)
-        if x_shape is not None and any(isinstance(p, nn.UninitializedParameter) for p in module.parameters()):
+        if x_shape is not None and _has_lazy_tensors(module):
             _materialize_lazy(module, x_shape)
 
         return module
@@ -192,8 +192,18 @@ def find_hook(module: nn.Module) -> str:
     return ""
 
 
+def _has_lazy_tensors(module: nn.Module) -> bool:
+    """Return whether a forward pass must first shape a lazy layer, or a quantization observer with a range per channel."""
+    if any(isinstance(p, nn.UninitializedParameter) for p in module.parameters()):
+        return True
+
+    observers = [part for part in module.modules() if hasattr(part, "calculate_qparams")]
+    return any(not buffer.numel() for observer in observers for buffer in observer.buffers())
+
+
 def _materialize_lazy(module: nn.Module, x_shape: tuple[int, ...]) -> None:
-    """Give the lazy parameters of ``module`` the shapes that examples of ``x_shape`` need."""
+    """Give the lazy tensors of ``module`` the shapes that examples of ``x_shape`` need. The others keep their values."""
+    buffers = {name: buffer.clone() for name, buffer in module.named_buffers() if not nn.parameter.is_lazy(buffer)}
     parts = [(part, part.training) for part in module.modules()]
     module.eval()  # training mode would update the running statistics
 
@@ -215,6 +225,10 @@ def _materialize_lazy(module: nn.Module, x_shape: tuple[int, ...]) -> None:
 
     for part, mode in parts:
         part.training = mode
+
+    for name, buffer in module.named_buffers():
+        if name in buffers and buffers[name].shape == buffer.shape:
+            buffer.copy_(buffers[name])
 
 
 def import_object(name: str, setting: str = "Torch.model") -> Any:

@@ -5,7 +5,11 @@ parties in it. Loading a party's model is a single copy.
 
 Frozen parameters (``requires_grad=False``) are outside that buffer and are never sent. They may have any dtype.
 Each party builds them itself, and verifies them against the fingerprint in ``Layout.frozen``. A *full model*, such as a
-run's result, is the exception: it has the values of the frozen parameters after those of the flat buffer.
+run's result, is the exception: it also has the values of the frozen parameters.
+
+Buffers of another dtype and buffers with infinities are exchanged, but cannot be views of the flat buffer. The engines work
+on the flat buffer alone: :meth:`CachedModule.extract_exchanged` loads a model's other tensors, and
+:meth:`CachedModule.complete_delta` adds their changes to an engine's result.
 
 A forward pass may mutate the module's attributes, buffers or parameters. Attributes are restored before each local
 training, and rebound tensors are copied back into the flat buffer. DP-SGD needs more, since no example may affect
@@ -18,7 +22,7 @@ import copy
 import os
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar, final
@@ -30,6 +34,7 @@ from torch import nn
 
 from hansa.client.torch_internals import get_own_buffers
 from hansa.core.examples import Examples
+from hansa.core.model.encoding import decode_tensors
 from hansa.core.params import Layout, Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -38,9 +43,12 @@ from hansa.learners.torch.global_rng import SEED_BYTES, forked, seed_from
 from hansa.learners.torch.losses.named import Loss, prepare_target
 from hansa.learners.torch.model.adapted import Adapted
 from hansa.learners.torch.model.attributes import Attributes
+from hansa.learners.torch.model.conversion import array_of as array_of  # noqa: PLC0414
+from hansa.learners.torch.model.conversion import tensor_of as tensor_of  # noqa: PLC0414
+from hansa.learners.torch.model.exchange import UnsentBuffers, has_same_values, read_params, write_changes
 from hansa.learners.torch.model.fingerprint import RTOL, compute_fingerprint, has_separate_base, require_same_frozen
 from hansa.learners.torch.model.loading import ModelSpec, build, find_hook, format_trailing_dims, name_of
-from hansa.learners.torch.model.roles import describe_modes, find_pinned_layers
+from hansa.learners.torch.model.roles import declare_buffer_role, describe_modes, find_pinned_layers
 from hansa.learners.torch.model.snapshot import Snapshot
 
 T = TypeVar("T")
@@ -81,7 +89,7 @@ class CachedModule:
         embeds: whether the model has an embedding layer.
         mode_note: a note for the user on the training modes of the model's layers; empty if there is none.
         mixes_rows_cache: whether an example's output in evaluation depends on others, by the shape of an example.
-        frozen_values: what follows the flat buffer's values in the latest model; empty unless that is a full model.
+        received, positions: the latest model, and where the flat buffer's values are in it.
         steps: a cache of work buffers and trial results, which hold only for this instance.
     """
 
@@ -94,20 +102,18 @@ class CachedModule:
         self.device = device
         self.seed = seed
 
-        # Sort the module's tensors: trained parameters and persistent buffers of their dtype are exchanged.
-        persistent_names = set(module.state_dict())
+        # The flat buffer holds the trained parameters, and the exchanged buffers that need no conversion.
         trained = {name: p for name, p in module.named_parameters() if p.requires_grad}
         self.trained: list[torch.Tensor] = list(trained.values())
         self.trained_size = sum(p.numel() for p in self.trained)
         self.dtype = _require_single_dtype(module, self.trained)
         self.loss_dtype = torch.float32 if self.dtype.itemsize == 2 else self.dtype
-        buffers = {name: b for name, b in module.named_buffers() if name in persistent_names and b.dtype == self.dtype}
+        buffers = {name: b for name, b in module.named_buffers() if _is_plain_statistic(module, name, self.dtype)}
         exchanged: dict[str, torch.Tensor] = {**trained, **buffers}
 
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
-        self._frozen_backup: list[torch.Tensor] | None = None
-        """A backup of the frozen parameters while a full model's values replace them."""
-        self.frozen_values: Array = np.zeros(0, np.float32)
+        self._built_values: dict[str, torch.Tensor] = {}
+        """The module's own values of the tensors outside the flat buffer that the latest model has replaced."""
 
         self.layout = Layout(
             names=tuple(exchanged),
@@ -117,9 +123,12 @@ class CachedModule:
             frozen=compute_fingerprint(module, seed),
         )
         self.flat = _move_into_flat_buffer(list(exchanged.values()))
+        self.received: Params | None = None
+        self.positions: slice | Array = slice(None)
+        self._unsent = UnsentBuffers(module, buffers)
 
         # Record what load(), reset() and sync_storage() need in order to undo a forward pass.
-        self._constants = [(b, b.clone()) for name, b in module.named_buffers() if name not in buffers]
+        self._constants = {name: (b, b.clone()) for name, b in module.named_buffers() if name not in buffers}
         self.runs_user_code = _runs_user_code(module)
         self._attributes = Attributes(module) if self.runs_user_code else None
         self._views = [(p, p.data, p.data_ptr()) for p in self.trained]
@@ -159,7 +168,7 @@ class CachedModule:
         """Load ``flat``, shape (layout.size,), and reset any other state that a forward pass may have changed."""
         self.reset()
         self.flat.copy_(flat)
-        for buffer, value in self._constants:
+        for buffer, value in self._constants.values():
             buffer.copy_(value)
 
     def select_trainable(self, trains: frozenset[str] | None) -> list[torch.Tensor]:
@@ -224,7 +233,7 @@ class CachedModule:
         """
         was_training = self.module.training
         flat = self.flat.clone()
-        constants = [buffer.clone() for buffer, _ in self._constants]
+        constants = [buffer.clone() for buffer, _ in self._constants.values()]
 
         # Only user code rebinds attributes, buffers or the data of parameters.
         namespaces = []
@@ -244,7 +253,7 @@ class CachedModule:
         finally:
             self.set_training(was_training)
             self.flat.copy_(flat)
-            for (buffer, _), value in zip(self._constants, constants, strict=True):
+            for (buffer, _), value in zip(self._constants.values(), constants, strict=True):
                 buffer.data.copy_(value)
 
             for namespace, attributes in namespaces:
@@ -300,9 +309,7 @@ class CachedModule:
         ]
 
     def extract_exchanged(self, params: Params) -> Params:
-        """Return the part of ``params`` that belongs in the flat buffer; for a full model, also load its frozen values.
-
-        Those frozen values stay loaded until the next call.
+        """Return the part of ``params`` that belongs in the flat buffer, and load its other tensors until the next call.
 
         Raises:
             ConfigError: the parameters belong to another model, or were trained with different frozen parameters.
@@ -310,76 +317,118 @@ class CachedModule:
         if self._snapshot is not None:  # an evaluation may have written to the frozen parameters
             self._snapshot.restore()
 
-        full_model = self._as_full_model(params)
-        if full_model is not None:
-            # The module's own frozen values are kept for the next model that brings none.
-            if self._frozen_backup is None:
-                self._frozen_backup = [p.detach().clone() for _, p in self._frozen]
+        self.received = None
+        self.positions = slice(None)
+        if params.layout != self.layout:
+            self._check_layout(params.layout)
 
-            size = self.layout.size
-            self.frozen_values = full_model.flat[size:]
-            self._load_frozen(torch.split(tensor_of(self.frozen_values), [p.numel() for _, p in self._frozen]))
-            return Params(full_model.flat[:size], self.layout)
+        if len(params.layout.names) == len(self.layout.names):
+            if self._built_values:
+                self._load_others({})
+            return params
 
-        self._check_layout(params)
-        if self._frozen_backup is not None:
-            self._load_frozen(self._frozen_backup)
-            self._frozen_backup = None
-            self.frozen_values = np.zeros(0, np.float32)
+        self.received = params
+        self.positions = _find_positions(self.layout, params.layout)
+        own_names = set(self.layout.names)
+        self._load_others({name: value for name, value in decode_tensors(params).items() if name not in own_names})
 
-        return params
+        flat = params.flat[self.positions]
+        return Params(flat, self.layout).replaced(flat)
 
-    def _as_full_model(self, params: Params) -> Params | None:
-        """Return ``params`` in the order of the full layout if they include the frozen values; otherwise None."""
-        if not self._frozen or len(params.layout.names) <= len(self.layout.names):
-            return None
+    def _check_layout(self, received: Layout) -> None:
+        """Check that a model has the flat buffer's tensors, only other tensors of the module, and the same frozen ones."""
+        local = self.layout
+        frozen_names = {name for name, _ in self._frozen}
+        other_shapes = {name: tuple(tensor.shape) for name, tensor in self._list_others().items()}
+        shapes = dict(zip(received.names, received.shapes, strict=True))
+        others = {name for name, shape in shapes.items() if other_shapes.get(name) == shape}
 
-        full_layout = self._full_layout()
-        if _differ_in_buffer_order(params.layout, full_layout):
-            return Params(np.concatenate([params[name].ravel() for name in full_layout.names]), full_layout)
+        # Other tensors may need a wider dtype than the flat buffer has.
+        own_part = replace(received.without(others), frozen=local.frozen)
+        if others:
+            own_part = replace(own_part, dtype=local.dtype)
+
+        is_full_model = frozen_names <= others
+        if own_part != local or not (is_full_model or frozen_names.isdisjoint(others)):
+            raise ConfigError(
+                f"the parameters ({len(received.names)} tensors, {received.size} values) do not match Torch.model"
+                f" ({len(local.names)} tensors, {local.size} values)"
+            )
 
         # The fingerprint does not matter for a model that brings its own frozen values.
-        if replace(params.layout, frozen=full_layout.frozen) == full_layout:
-            return params
-        return None
+        if received.frozen != local.frozen and not (frozen_names and is_full_model):
+            require_same_frozen(self.module, local.frozen, received.frozen)
 
-    def _check_layout(self, params: Params) -> None:
-        """Check that ``params`` have the flat buffer's tensors, and were trained with the same frozen parameters."""
-        local_layout = self.layout
-        received_layout = params.layout
-        if received_layout == local_layout:
-            return
+    def _list_others(self) -> dict[str, torch.Tensor]:
+        """Return the frozen parameters, and the values with which the buffers outside the flat buffer start."""
+        return {**dict(self._frozen), **{name: start for name, (_, start) in self._constants.items()}}
 
-        if replace(received_layout, frozen=local_layout.frozen) != local_layout:
-            raise ConfigError(
-                f"the parameters ({len(received_layout.names)} tensors, {params.size} values) do not match Torch.model"
-                f" ({len(local_layout.names)} tensors, {local_layout.size} values)"
-            )
-        require_same_frozen(self.module, local_layout.frozen, received_layout.frozen)
-
-    def append_frozen(self, params: Params) -> Params:
-        """Return ``params``, loaded, followed by the frozen parameters unless results omit them."""
-        if not self._frozen or has_separate_base(self.module):
-            return params
-        frozen = [array_of(p.reshape(-1)) for _, p in self._frozen]
-        return Params(np.concatenate([params.flat, *frozen]), self._full_layout())
-
-    def _full_layout(self) -> Layout:
-        """Return the layout of a full model, in which the frozen parameters follow as further buffers."""
-        names = tuple(name for name, _ in self._frozen)
-        return replace(
-            self.layout,
-            names=self.layout.names + names,
-            shapes=self.layout.shapes + tuple(tuple(p.shape) for _, p in self._frozen),
-            buffers=self.layout.buffers | set(names),
-        )
-
-    def _load_frozen(self, values: Sequence[torch.Tensor]) -> None:
+    def _load_others(self, values: Mapping[str, Array]) -> None:
+        """Load tensors outside the flat buffer. Those that only an earlier model had get the module's own values again."""
+        targets = self._list_others()
         with torch.no_grad():
-            for (_, parameter), value in zip(self._frozen, values, strict=True):
-                parameter.copy_(value.view(parameter.shape))
+            for name in self._built_values.keys() - values.keys():
+                targets[name].copy_(self._built_values.pop(name))
+
+            for name, value in values.items():
+                if name not in self._built_values:
+                    self._built_values[name] = targets[name].detach().clone()
+                targets[name].copy_(tensor_of(value))
+
+            for buffer, start in self._constants.values():
+                buffer.copy_(start)
+
         if self._snapshot is not None:
             self._snapshot.save_values()
+
+    @property
+    def has_other_state(self) -> bool:
+        """Whether the ``state_dict`` has buffers outside the flat buffer whose changes matter."""
+        return bool(self._unsent.values)
+
+    def find_replaced_buffer(self) -> str:
+        """Return a buffer outside the flat buffer whose value in the latest model is not that of a new module; empty if none."""
+        for name, built in self._built_values.items():
+            if name in self._constants and not has_same_values(self._constants[name][1], built):
+                return name
+        return ""
+
+    def complete_delta(self, delta: Array, *, with_buffers: bool) -> Array:
+        """Return a change of the flat buffer as a change of the latest model.
+
+        Args:
+            delta: shape (layout.size,).
+            with_buffers: whether to add the changes that the module's last training made outside the flat buffer.
+
+        Raises:
+            ConfigError: it changed a buffer that cannot be exchanged.
+        """
+        if with_buffers:
+            self._unsent.check_unchanged(sent=self._built_values)
+        if self.received is None:
+            return delta
+
+        whole = np.zeros_like(self.received.flat)
+        whole[self.positions] = delta
+        if with_buffers:
+            buffers = {name: buffer for name, (buffer, _) in self._constants.items() if name in self._built_values}
+            write_changes(whole, self.received, buffers)
+        return whole
+
+    def append_frozen(self, params: Params) -> Params:
+        """Return ``params``, loaded, followed by the frozen parameters as further buffers, unless results omit them."""
+        frozen = {name: p for name, p in self._frozen if name not in params.layout.buffers}
+        if not frozen or has_separate_base(self.module):
+            return params
+
+        layout = replace(
+            params.layout,
+            names=(*params.layout.names, *frozen),
+            shapes=(*params.layout.shapes, *(tuple(p.shape) for p in frozen.values())),
+            buffers=params.layout.buffers.union(frozen),
+            frozen=self.layout.frozen,
+        )
+        return Params(np.concatenate([params.flat, *(array_of(p.reshape(-1)) for p in frozen.values())]), layout)
 
     def set_training(self, mode: bool) -> None:
         """Switch between training and evaluation; submodules pinned to evaluation mode stay there."""
@@ -491,17 +540,16 @@ class CachedModule:
             for name, part in leaves
             if not isinstance(part, torch.jit.ScriptModule)
         ]
-        was_training = self.module.training
-        self.set_training(False)
 
         x = torch.zeros((2, *x_shape), dtype=dtype, device=self.device)
         try:
-            with torch.no_grad(), forked(self.device, self.runs_user_code):
+            # Some layers change their state even in evaluation mode, as quantization observers do.
+            with self.preserve_state(), torch.no_grad(), forked(self.device, self.runs_user_code):
+                self.set_training(False)
                 output = self.module(x)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
             raise ConfigError(_describe_rejected_input(self.module, x_shape, calls, error)) from error
         finally:
-            self.set_training(was_training)
             for hook in hooks:
                 hook.remove()
 
@@ -531,6 +579,23 @@ def _require_single_dtype(module: nn.Module, trained: Sequence[torch.Tensor]) ->
         )
 
     return trained[0].dtype
+
+
+def _is_plain_statistic(module: nn.Module, name: str, dtype: torch.dtype) -> bool:
+    """Return whether a buffer is exchanged and holds finite values of the flat buffer's dtype."""
+    buffer = module.get_buffer(name)
+    if buffer.dtype != dtype or buffer.layout != torch.strided or declare_buffer_role(module, name) != "statistic":
+        return False
+    return bool(buffer.isfinite().all())
+
+
+def _find_positions(part: Layout, whole: Layout) -> slice | Array:
+    """Return where the tensors of ``part`` are in a flat vector with the layout ``whole``."""
+    if whole.names[: len(part.names)] == part.names:
+        return slice(part.size)
+
+    positions = whole.views(np.arange(whole.size))
+    return np.concatenate([positions[name].ravel() for name in part.names])
 
 
 def _move_into_flat_buffer(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -587,6 +652,8 @@ def init_params(model: ModelSpec, x_shape: tuple[int, ...] | None, rng: Key, *, 
     cached = CachedModule(build(model, x_shape, seed), torch.device("cpu"), seed)
     if trial and x_shape is not None:
         cached.output_shape(x_shape)
+    if cached.has_other_state:
+        return read_params(cached.module, seed)
     return Params(array_of(cached.flat).copy(), cached.layout)
 
 
@@ -651,33 +718,6 @@ def to_batch(data: Examples, has_embedding: bool, dtype: torch.dtype) -> tuple[t
     y = tensor_of(data.y)
     x = x.long() if has_embedding and not x.is_floating_point() else x.to(dtype)
     return x, y.to(dtype) if y.is_floating_point() else y.long()
-
-
-def tensor_of(array: Array) -> torch.Tensor:
-    """Return ``array`` as a tensor that shares its memory where possible."""
-    if not array.flags.writeable or any(stride < 0 for stride in array.strides):
-        array = array.copy()
-    try:
-        return torch.from_numpy(array)
-    except TypeError as error:
-        raise ConfigError(f"examples must be numeric, not {array.dtype}") from error
-
-
-def array_of(tensor: torch.Tensor) -> Array:
-    """Return ``tensor`` as an array in memory, 16-bit floats as float32."""
-    tensor = tensor.detach().cpu()
-    half = tensor.dtype.itemsize == 2 and tensor.is_floating_point()
-    return (tensor.float() if half else tensor).numpy()
-
-
-def _differ_in_buffer_order(left: Layout, right: Layout) -> bool:
-    """Return whether two layouts differ only in the order of their buffers: 0.1.0 put frozen parameters first."""
-    trained = len(left.names) - len(left.buffers)
-    return (
-        left.names != right.names
-        and (left.names[:trained], left.buffers, left.dtype) == (right.names[:trained], right.buffers, right.dtype)
-        and dict(zip(left.names, left.shapes, strict=True)) == dict(zip(right.names, right.shapes, strict=True))
-    )
 
 
 def get_frozen_seed(layout: Layout) -> int:

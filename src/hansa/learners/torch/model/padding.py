@@ -1,4 +1,4 @@
-"""Zeros in updates and gradients: for frozen parameters, for buffers, and for a party without examples."""
+"""Zeros in updates and gradients: for buffers, and for a party without examples."""
 
 from __future__ import annotations
 
@@ -7,22 +7,6 @@ import numpy as np
 from hansa.core.params import Params
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
-
-
-def pad_update(update: Update, exchanged: Params, model: Params) -> Update:
-    """Pad an update of ``exchanged`` to the layout of the full ``model``, with zeros for the frozen parameters."""
-    padded = np.zeros(model.size, update.delta.array.dtype)
-    views = model.layout.views(padded)
-    for name, delta in exchanged.layout.views(update.delta.array).items():
-        views[name][...] = delta
-    return Update(Tensor(padded), update.weight, update.scalars)
-
-
-def pad_updates(updates: list[Update], exchanged: Params, model: Params) -> list[Update]:
-    """Apply :func:`pad_update` if ``model`` includes frozen parameters."""
-    if exchanged.size == model.size:
-        return updates
-    return [pad_update(update, exchanged, model) for update in updates]
 
 
 def pad_gradient(grad: Array, params: Params) -> Array:

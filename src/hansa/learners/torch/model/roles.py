@@ -8,17 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Final
+from typing import Final, cast
 
 import torch
 from torch import nn
 
-from hansa.client.torch_internals import DROPOUT, RUNNING_NORM
-from hansa.core.model.roles import TensorRole, TensorSpec, list_tensors, override_roles
+from hansa.client.models.pytorch import get_buffer_role
+from hansa.client.state import choose_roles
+from hansa.client.tensors import ModelTensor, get_dtype
+from hansa.client.torch_internals import DROPOUT, RUNNING_NORM, is_persistent
+from hansa.core.model.roles import TensorRole, TensorSpec, list_tensors, match_role, override_roles
 from hansa.core.params import Layout, Params
 from hansa.errors import ConfigError, join_names
 
 _MAX_LISTED_LAYERS: Final = 3
+_OVERRIDES: Final = "_hansa_roles"
+"""The attribute of a layer that holds the user's roles for those of its buffers that are not to be exchanged."""
 
 
 def describe_tensors(module: nn.Module) -> list[TensorSpec]:
@@ -27,21 +32,29 @@ def describe_tensors(module: nn.Module) -> list[TensorSpec]:
     >>> [spec.role for spec in describe_tensors(nn.BatchNorm1d(2))]
     ['trainable', 'trainable', 'statistic', 'statistic', 'counter']
     """
-    saved = module.state_dict(keep_vars=True).keys()
+    tensors = {}
+    for name, parameter in module.named_parameters():
+        tensors[name] = ModelTensor(parameter, "trainable" if parameter.requires_grad else "frozen")
+    for name, buffer in module.named_buffers():
+        tensors[name] = ModelTensor(buffer, declare_buffer_role(module, name))
 
-    def get_role(name: str, tensor: torch.Tensor) -> TensorRole:
-        if isinstance(tensor, nn.Parameter):
-            return "trainable" if tensor.requires_grad else "frozen"
-        if name not in saved or tensor.dtype == torch.bool:
-            return "constant"
-        return "statistic" if tensor.is_floating_point() else "counter"
+    # A lazy tensor has no size yet.
+    roles = choose_roles({name: entry for name, entry in tensors.items() if not nn.parameter.is_lazy(entry.value)})
 
     specs = []
-    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
+    for name, (tensor, declared_role) in tensors.items():
         shape = () if nn.parameter.is_lazy(tensor) else tuple(tensor.shape)
-        dtype = str(tensor.dtype).removeprefix("torch.")
-        specs.append(TensorSpec(name, shape, dtype, get_role(name, tensor)))
+        specs.append(TensorSpec(name, shape, get_dtype(tensor), cast("TensorRole", roles.get(name, declared_role))))
     return specs
+
+
+def declare_buffer_role(module: nn.Module, name: str) -> str:
+    """Return the role that the user or the layer gives one of a module's buffers, whether or not it fits into a message."""
+    path, _, own_name = name.rpartition(".")
+    layer = module.get_submodule(path)
+    if not is_persistent(layer, own_name):
+        return "constant"
+    return str(vars(layer).get(_OVERRIDES, {}).get(own_name, get_buffer_role(layer, own_name)))
 
 
 def list_module_tensors(module: nn.Module, roles: Mapping[str, TensorRole], layout: Layout) -> list[TensorSpec]:
@@ -63,11 +76,12 @@ def apply_roles(module: nn.Module, roles: Mapping[str, TensorRole]) -> nn.Module
     """Give the module's tensors the roles of a learner's ``roles`` setting, in place, and return the module.
 
     Raises:
-        ConfigError: a pattern matches no tensor, or an integer tensor would be averaged.
+        ConfigError: a pattern matches no tensor, or gives one a role that its dtype rules out.
     """
     declared = describe_tensors(module) if roles else []
     for before, after in zip(declared, override_roles(declared, roles), strict=True):
-        if after.role != before.role:
+        # A buffer may be a counter only because it does not fit into a message, and the user may confirm that role.
+        if after.role != before.role or after.role == match_role(after.name, roles) == "counter":
             path, _, name = after.name.rpartition(".")
             _change_role(module.get_submodule(path), name, before.role, after.role)
 
@@ -79,9 +93,14 @@ def _change_role(owner: nn.Module, name: str, old_role: TensorRole, new_role: Te
     tensor: torch.Tensor = getattr(owner, name)
     is_trainable = new_role == "trainable"
 
-    if new_role not in ("trainable", "frozen", "constant"):
+    can_be_parameter = isinstance(tensor, nn.Parameter) or (tensor.is_floating_point() and tensor.isfinite().all())
+    if new_role in ("statistic", "counter") or not (can_be_parameter or is_trainable):
+        # The buffer stays in the state_dict, so that the model's file is complete.
+        is_saved = new_role == "statistic" or isinstance(tensor, nn.Parameter) or is_persistent(owner, name)
         delattr(owner, name)
-        owner.register_buffer(name, tensor.detach(), persistent=new_role == "statistic")
+        owner.register_buffer(name, tensor.detach(), persistent=is_saved)
+        if new_role != "statistic":
+            vars(owner).setdefault(_OVERRIDES, {})[name] = "counter" if new_role == "counter" else "constant"
     elif isinstance(tensor, nn.Parameter):
         tensor.requires_grad_(is_trainable)
     elif is_trainable or old_role == "statistic":

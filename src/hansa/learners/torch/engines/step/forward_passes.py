@@ -102,21 +102,18 @@ class ForwardPasses:
     def to_tensor(self, vector: Array, description: str) -> torch.Tensor:
         """Return the part of an algorithm's vector that belongs in the flat buffer, with that buffer's device and dtype.
 
-        The vector is laid out as [trainable parameters | running statistics | frozen parameters]. The flat buffer holds the
-        first two parts, ``layout.size`` elements in all. Only a full model, such as a run's result, has the third.
-
         Raises:
             ConfigError: the vector does not have the model's size.
         """
         cached = self.cached
-        expected_shape = (cached.layout.size + len(cached.frozen_values),)
+        expected_shape = (cached.layout.size if cached.received is None else cached.received.size,)
         if np.shape(vector) != expected_shape:
             raise ConfigError(
                 f"{description} must be a flat array of shape {expected_shape}, like Params.flat, but it is a"
                 f" {type(vector).__name__} of shape {np.shape(vector)}"
             )
 
-        return tensor_of(np.asarray(vector)[: cached.layout.size]).to(cached.device, cached.dtype)
+        return tensor_of(np.asarray(vector)[cached.positions]).to(cached.device, cached.dtype)
 
 
 @final

@@ -142,8 +142,9 @@ class _Step:
         self._passes = objective.passes
         self._new_batches = new_batches
 
-        exchanged = array_of(self._cached.flat)
-        self.params = np.concatenate([exchanged, self._cached.frozen_values], dtype=exchanged.dtype)
+        own_values = array_of(self._cached.flat)
+        self.params = np.empty_like(own_values) if self._cached.received is None else self._cached.received.flat.copy()
+        self.params[self._cached.positions] = own_values
 
         self._own = _RepeatableBatches(objective, batches)
         self._current = self._own
