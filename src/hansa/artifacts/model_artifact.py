@@ -21,8 +21,8 @@ from msgspec import structs
 from hansa.artifacts import model_file, prediction
 from hansa.artifacts.prediction import Prediction, Predictions
 from hansa.config import registry, schema
+from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
-from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.scaling import Scaling, remove_scaling
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names

@@ -31,10 +31,10 @@ from safetensors.numpy import load_file, save_file
 
 from hansa._compat.run_folder import assemble
 from hansa.artifacts import formats, model_digest
+from hansa.core.encoded_tensors import decode_tensors, encode_tensors, mark_encoded
 from hansa.core.file_format import TENSORS_KEY
 from hansa.core.initial_model import LAYOUT_KEY, InitialModel, serialize_layout
 from hansa.core.learner import Learner, SupportsUnsharedTensors
-from hansa.core.model.encoding import decode_tensors, encode_tensors, mark_encoded
 from hansa.core.params import Layout, Params
 from hansa.core.platforms import replacing
 from hansa.core.renames.interfaces import with_standard_names

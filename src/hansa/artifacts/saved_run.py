@@ -32,8 +32,8 @@ from hansa.artifacts.run_files import read_json_object, read_text
 from hansa.artifacts.strict_json import finite
 from hansa.config.bundles.folder import read_bundle
 from hansa.config.toml import Lines, respell_text, tables_of
+from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
-from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.scaling import remove_scaling
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names

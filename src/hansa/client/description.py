@@ -181,7 +181,7 @@ def save_initial_model(path: str, snapshot: Snapshot) -> None:
         "frozen": snapshot.description.encode().hex(),
     }
 
-    # The layout lists each statistic that is not a finite float under its dtype; see hansa.core.model.encoding.
+    # The layout lists each statistic that is not a finite float under its dtype; see hansa.core.encoded_tensors.
     for name in snapshot.statistics:
         if not is_float(arrays[name]) or not np.isfinite(arrays[name]).all():
             layout.setdefault("groups", {}).setdefault(arrays[name].dtype.name, []).append(name)

@@ -2,7 +2,7 @@
 
 The model is its whole state, so an entry that no gradient trains is exchanged whatever its dtype. There are two exceptions.
 A framework may know that an entry is mere bookkeeping, such as a random state. And an entry may not fit into the flat vector,
-such as the packed weights of a quantized base. :mod:`hansa.core.model.encoding` says how the others are held there.
+such as the packed weights of a quantized base. :mod:`hansa.core.encoded_tensors` says how the others are held there.
 """
 
 from __future__ import annotations

@@ -17,10 +17,10 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 import numpy as np
 
+from hansa.core.encoded_tensors import decode_tensors, encode_tensors
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, SupportsNativeModel, SupportsUnsharedTensors
 from hansa.core.message import Message
-from hansa.core.model.encoding import decode_tensors, encode_tensors
 from hansa.core.params import Layout, Params, mark_base_omitted
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key

@@ -40,7 +40,7 @@ class Layout:
     Attributes:
         trained: the number of trainable elements. The running statistics after them are averaged, but neither
             optimized nor clipped.
-        encoded: the dtype of each buffer whose values are not finite floats; see :mod:`hansa.core.model.encoding`.
+        encoded: the dtype of each buffer whose values are not finite floats; see :mod:`hansa.core.encoded_tensors`.
 
     Args:
         names: the unique name of each tensor.
@@ -105,6 +105,7 @@ class Layout:
         """Return the layout of the other tensors."""
         shapes = {name: shape for name, shape in zip(self.names, self.shapes, strict=True) if name not in names}
         groups = {group: tuple(name for name in listed if name in shapes) for group, listed in self.groups.items()}
+        groups = {group: listed for group, listed in groups.items() if listed or group not in _ENCODED_DTYPES}
         buffers = self.buffers.difference(names)
         return replace(self, names=tuple(shapes), shapes=tuple(shapes.values()), buffers=buffers, groups=groups)
 

@@ -24,10 +24,10 @@ from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import TRAINING_OPTIONS, Feature, Requirements, check_components
+from hansa.core.encoded_tensors import omit_buffers
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count
-from hansa.core.model.encoding import omit_buffers
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.patterns.phase import at_least, gather

@@ -130,7 +130,9 @@ def _choose_role(spec: TensorSpec, patterns: Mapping[str, TensorRole]) -> Tensor
     cannot_average = role in ("trainable", "statistic") and role != spec.role and spec.dtype not in _FLOATS
     if spec.name in patterns:
         if cannot_average:
-            raise ConfigError(f"roles: {spec.name!r} is {spec.dtype}, so it cannot be made {role!r}; remove its entry")
+            raise ConfigError(
+                f"roles: {spec.name!r} is {spec.dtype}, so it cannot be averaged as a {role!r} tensor; remove its entry"
+            )
         return role
 
     # A wildcard passes over the tensors that cannot take its role.

@@ -13,6 +13,7 @@ from typing import Protocol, runtime_checkable
 
 import numpy as np
 
+from hansa.core.encoded_tensors import omit_buffers
 from hansa.core.examples import Examples
 from hansa.core.initial_model import (
     InitialModel,
@@ -25,7 +26,6 @@ from hansa.core.initial_model import (
 )
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.message import Message, wire_size
-from hansa.core.model.encoding import omit_buffers
 from hansa.core.params import Layout, Params
 from hansa.core.party.interface import Party
 from hansa.core.rng import Key
@@ -75,6 +75,10 @@ def get_initial_model(me: Party, learner: Learner, rng: Key, example: Examples) 
             model = require_finite(earlier.params)
     else:
         model = apply_inputs(me.name, me.inputs, learner, learner.init(rng, example))
+
+    # An earlier release would take the codes of these tensors for their values.
+    if me.may_have_peers_before_0_5:
+        model = omit_buffers(model, model.layout.encoded)
 
     require_fits(me, model)
     return model

@@ -1,4 +1,4 @@
-"""A round's treatment of the model's flags, counts and other encoded buffers; see :mod:`hansa.core.model.encoding`.
+"""A round's treatment of the model's flags, counts and other encoded buffers; see :mod:`hansa.core.encoded_tensors`.
 
 Usually they are averaged like running statistics. A stage that needs every coordinate bounded, such as DP noise, cannot cover
 them. Each client then carries its own changes from round to round, and sends none. The server's notes name both cases.

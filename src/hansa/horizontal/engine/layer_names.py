@@ -56,11 +56,6 @@ def require_group_support(me: Party, layout: Layout) -> None:
         return
 
     nodes = ", ".join(me.outdated_nodes)
-    if layout.encoded:
-        raise ConfigError(
-            f"Hansa 0.2.0 on {nodes} cannot exchange the model's buffer {min(layout.encoded)!r}; upgrade {nodes}"
-        )
-
     remedy = ", or set the protocol's head to the names of its tensors" if set(layout.groups) == {"head"} else ""
     raise ConfigError(
         f"Hansa 0.2.0 on {nodes} cannot identify this model's {' and '.join(layout.groups)} layers, which do not"

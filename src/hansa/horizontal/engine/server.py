@@ -30,10 +30,10 @@ from hansa.core.capabilities import (
     list_run_notes,
     require_features,
 )
+from hansa.core.encoded_tensors import omit_buffers
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.learner.script_reports import RunsScripts
-from hansa.core.model.encoding import omit_buffers
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, require_fits
 from hansa.core.pipeline import Codec, get_stage_state, needs_secret_cohorts, stages

@@ -14,9 +14,9 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
+from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, get_initial_values
-from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params

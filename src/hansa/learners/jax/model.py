@@ -20,7 +20,7 @@ from hansa.client.state import choose_roles
 from hansa.client.tensors import ModelTensor
 from hansa.config import registry
 from hansa.config.extras import extra_of
-from hansa.core.model.encoding import decode, encode, encode_tensors, mark_encoded
+from hansa.core.encoded_tensors import decode, encode, encode_tensors, mark_encoded
 from hansa.core.params import Layout, Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array

@@ -21,8 +21,8 @@ from zlib import crc32
 import keras
 import numpy as np
 
+from hansa.core.encoded_tensors import decode_tensors, encode_tensors, mark_encoded
 from hansa.core.learner import LocalWork, make_frozen_mask
-from hansa.core.model.encoding import decode_tensors, encode_tensors, mark_encoded
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, make_layout, override_roles
 from hansa.core.params import Params

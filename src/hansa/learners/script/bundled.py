@@ -27,6 +27,7 @@ from hansa.config import registry, schema
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.respell import to_canonical
 from hansa.core.capabilities import BASIC_FEATURES, Capabilities, Feature, check_work, get_capabilities
+from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import serialize_layout
 from hansa.core.learner import (
@@ -42,7 +43,6 @@ from hansa.core.learner import (
     check_weights,
     uses_dp_sgd,
 )
-from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Layout, Params
 from hansa.core.renames.classes import keep_former_names

@@ -21,11 +21,11 @@ from hansa.config.bundles.format import Code
 from hansa.config.programs import Program, read_program
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Capabilities, check_work
+from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics
 from hansa.core.learner.script_reports import ENDING, RECEIVED, UNCOUNTED
 from hansa.core.message import MAX_SCALARS
-from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.roles import (
     TensorRole,
     check_roles,
@@ -370,6 +370,9 @@ class Script(TrainsWithOpacus):
     def _describe_model(self, params: Params) -> dict[str, Any]:
         """Return the entries of a task's header from which the script completes the model's tensors."""
         description = read_description(params.layout.frozen)
+        for name in params.layout.encoded:
+            description.unsent.pop(name, None)
+
         return {
             "names": list(params.layout.names),
             "description": description.encode().decode(),

@@ -12,8 +12,8 @@ import numpy as np
 
 from hansa.client.description import Description, Snapshot
 from hansa.client.frozen import HALF_RTOL, RTOL, is_same_sketch
+from hansa.core.encoded_tensors import decode_tensors, encode_tensors, mark_encoded, subtract_encoded
 from hansa.core.learner.script_reports import describe_frozen
-from hansa.core.model.encoding import decode_tensors, encode_tensors, mark_encoded, subtract_encoded
 from hansa.core.model.roles import TensorRole, TensorSpec, make_layout, match_role, override_roles
 from hansa.core.params import Params
 from hansa.core.tensor import HALF_DTYPES, Array, rounded
@@ -51,6 +51,11 @@ def build_params(snapshot: Snapshot, roles: Roles) -> Params:
     specs = override_roles(specs, patterns)
     layout = make_layout(specs)
     description.add_unsent({spec.name: (tensors[spec.name], spec.role) for spec in specs if spec.role in _UNSENT_ROLES})
+
+    # A run that cannot exchange whole numbers leaves them out of its layout, and then needs their initial values.
+    description.add_unsent(
+        {name: (tensors[name], "counter") for name in layout.names if tensors[name].dtype.kind != "f"}
+    )
 
     dtype = "float64" if layout.dtype == "float64" else "float32"
     layout = mark_encoded(replace(layout, dtype=dtype, frozen=description.encode()), tensors)

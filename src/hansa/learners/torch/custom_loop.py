@@ -19,10 +19,10 @@ from hansa.client.torch_internals import get_version
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
+from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.learner.work import apply_start_value
-from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, has_local_tensors
 from hansa.core.model.scaling import applies_scaling

@@ -14,12 +14,12 @@ from torch import nn
 
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Capabilities, check_work
+from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import ADDED_LAYERS, require_finite
 from hansa.core.introspection import get_signature
 from hansa.core.learner import LocalWork, Metrics
 from hansa.core.learner.work import apply_start_value
-from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.params import Layout, Params

@@ -23,6 +23,7 @@ from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
+from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import (
     LocalWork,
@@ -30,7 +31,6 @@ from hansa.core.learner import (
     Scale,
     apply_start_values,
 )
-from hansa.core.model.encoding import decode_tensors
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.model.scaling import applies_scaling

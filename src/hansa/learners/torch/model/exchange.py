@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from hansa.core.model.encoding import decode_tensors, encode_tensors, mark_encoded, subtract_encoded
+from hansa.core.encoded_tensors import decode_tensors, encode_tensors, mark_encoded, subtract_encoded
 from hansa.core.model.roles import make_layout
 from hansa.core.params import Params
 from hansa.core.tensor import Array

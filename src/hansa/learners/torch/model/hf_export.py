@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from hansa.core.model.encoding import decode_tensors
+from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.params import Params
 from hansa.errors import ConfigError
 from hansa.learners.torch.model.fingerprint import compute_fingerprint, has_tensor_digest, require_same_frozen

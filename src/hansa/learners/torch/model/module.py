@@ -33,8 +33,8 @@ import torch
 from torch import nn
 
 from hansa.client.torch_internals import get_own_buffers
+from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples
-from hansa.core.model.encoding import decode_tensors
 from hansa.core.params import Layout, Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
