@@ -4,6 +4,8 @@
 its ``[programs.NAME]`` table runs this module:
 
     python -m hansa.client.flower my_app.client_app:app
+
+The path of a script can take the place of the app's name; see :mod:`hansa.client.flower_script`.
 """
 
 from __future__ import annotations
@@ -15,12 +17,14 @@ import importlib
 import inspect
 import io
 import os
+import pkgutil
 import random  # noqa: TID251 - the app draws from the global generator
 import sys
-import time
-from collections.abc import Callable, Iterator, Mapping
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from numbers import Real
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -28,8 +32,10 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.client.flower_records import Arrays, decode_records, decode_state, encode_records, encode_state
+from hansa.client.flower_versions import require_version
 from hansa.client.generators import preserve_generators
 from hansa.client.session import get_session
+from hansa.client.task import Task
 
 # flwr reads this when it is imported.
 os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
@@ -38,8 +44,11 @@ SERVER_NODE_ID: Final = 1
 """The node ID that Flower reserves for the server."""
 CONTENT: Final = "content"
 """The name of the only array of a whole message or reply, which holds the bytes of its encoded records."""
+STATE_FILE: Final = "flower.safetensors"
+"""The file in a party's state that holds ``context.state``."""
+CLIENT_APP_RAISED: Final = 2
+"""A value of Flower's ``ErrorCode``."""
 
-_STATE_FILE: Final = "flower.safetensors"
 _NPY: Final = "numpy.ndarray"
 _TTL: Final = 1e9
 """A message's time to live in seconds. The plan's timeout applies instead."""
@@ -68,6 +77,7 @@ class Request:
         is_whole: whether the message and its reply are a ``ServerApp``'s own records, which pass unread as :data:`CONTENT`.
         skips_secagg: whether to bypass the app's SecAgg mod, because the plan aggregates securely itself.
         raw_metrics: whether to name a list's elements ``name[0]`` and so on, from which the list can be rebuilt.
+        args: the arguments of a script.
     """
 
     kind: str
@@ -87,6 +97,7 @@ class Request:
     is_whole: bool = False
     skips_secagg: bool = False
     raw_metrics: bool = False
+    args: Sequence[str] = ()
 
 
 @final
@@ -109,6 +120,11 @@ class Reply:
     discarded: list[str] = field(default_factory=list)
     error: tuple[int, str] | None = None
     changed_state: bool = False
+
+
+def is_script(reference: object) -> bool:
+    """Return whether a plan's ``app`` is a script's path, and not a ``"package.module:name"``."""
+    return isinstance(reference, str) and reference.endswith(".py") and ":" not in reference
 
 
 def derive_node_id(party: str) -> int:
@@ -145,16 +161,16 @@ def call_app(
         ClientAppError: the app returned no message; or the reply to a message that is not whole is an error, or lacks
             the model or the weight.
     """
-    from flwr.app import Context, RecordDict
+    from hansa.client.flower_api import RecordDict, make_context
 
     saved = b""
     records = RecordDict()
     counters: Arrays = {}
-    if state is not None and (state / _STATE_FILE).exists():
-        saved = (state / _STATE_FILE).read_bytes()
+    if state is not None and (state / STATE_FILE).exists():
+        saved = (state / STATE_FILE).read_bytes()
         records, counters = decode_state(saved)
 
-    context = Context(
+    context = make_context(
         run_id=derive_run_id(request.run),
         node_id=derive_node_id(request.party),
         node_config=dict(request.node_config),
@@ -170,13 +186,13 @@ def call_app(
         returned = [name for name in request.counters if name in reply.arrays]
         counters |= {name: reply.arrays[name].astype(arrays[name].dtype) for name in returned}
 
-    is_stateless = not (context.state or counters or saved)
+    is_stateless = not (context.state.items() or counters or saved)
     encoded = b"" if is_stateless else encode_state(context.state, counters)
     if encoded == saved:
         return reply
 
     if open_state is not None:
-        (open_state() / _STATE_FILE).write_bytes(encoded)
+        (open_state() / STATE_FILE).write_bytes(encoded)
     return replace(reply, changed_state=True)
 
 
@@ -196,7 +212,8 @@ def _send_model(app: Any, request: Request, context: Any, arrays: Arrays) -> Rep
     """Have the app train or evaluate a model, with the message that a built-in strategy would send."""
     # An app has either a client_fn, for the Client API, or functions that are registered with the Message API.
     uses_client_fn = getattr(app, "_call", None) is not None
-    if request.kind == "evaluate" and not uses_client_fn and "evaluate.default" not in app._registered_funcs:
+    evaluates = "evaluate.default" in getattr(app, "_registered_funcs", ()) or getattr(app, "_evaluate", None)
+    if request.kind == "evaluate" and not uses_client_fn and not evaluates:
         return Reply({}, 0.0, {})
 
     if request.kind == "train" and uses_client_fn and any(map(_is_secagg_mod, app._mods)):
@@ -219,23 +236,23 @@ def _send_model(app: Any, request: Request, context: Any, arrays: Arrays) -> Rep
 
 def _send(app: Any, request: Request, context: Any, content: Any) -> Any:
     """Call the app with a message of this content, and return the message with which it replies."""
-    from flwr.app import Message, Metadata
+    from hansa.client.flower_api import is_message, make_message
 
-    metadata = Metadata(
+    sent = make_message(
+        content,
         run_id=context.run_id,
         message_id=request.message_id,
         src_node_id=SERVER_NODE_ID,
         dst_node_id=context.node_id,
-        reply_to_message_id="",
         group_id=request.group_id,
-        created_at=time.time(),
         ttl=_TTL,
         message_type=request.kind,
+        partition_id=request.node_config.get("partition-id"),  # flwr 1.8 and 1.9 read it here
     )
     with seed_globals(request.seed):
-        message = app(Message(content=content, metadata=metadata), context)
+        message = app(sent, context)
 
-    if not isinstance(message, Message):
+    if not is_message(message):
         raise ClientAppError(f"the ClientApp returned {type(message).__name__}, not a Message")
     return message
 
@@ -299,11 +316,12 @@ def _describe_array(dtype: np.dtype[Any], shape: tuple[int, ...]) -> tuple[str, 
     return str(dtype), header.getvalue()
 
 
-def _pack_array(array: npt.NDArray[Any]) -> Any:
-    from flwr.app import Array
+def pack_array(array: npt.NDArray[Any]) -> Any:
+    """Return a flwr ``Array``."""
+    from hansa.client.flower_api import make_array
 
     dtype, header = _describe_array(array.dtype, array.shape)
-    return Array(dtype, array.shape, _NPY, b"".join((header, np.ascontiguousarray(array).data)))
+    return make_array(dtype, array.shape, _NPY, b"".join((header, np.ascontiguousarray(array).data)))
 
 
 def _unpack_array(array: Any, sent: npt.NDArray[Any] | None) -> npt.NDArray[Any]:
@@ -318,10 +336,10 @@ def _unpack_array(array: Any, sent: npt.NDArray[Any] | None) -> npt.NDArray[Any]
 
 
 def _pack_records(request: Request, arrays: Arrays) -> Any:
-    from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+    from hansa.client.flower_api import ArrayRecord, ConfigRecord, make_records
 
-    model = ArrayRecord({name: _pack_array(array) for name, array in arrays.items()})
-    return RecordDict({request.arrays_key: model, request.config_key: ConfigRecord(dict(request.config))})
+    model = ArrayRecord({name: pack_array(array) for name, array in arrays.items()})
+    return make_records({request.arrays_key: model, request.config_key: ConfigRecord(dict(request.config))})
 
 
 def _unpack_records(request: Request, content: Any, sent: Arrays) -> Reply:
@@ -350,34 +368,24 @@ def _unpack_records(request: Request, content: Any, sent: Arrays) -> Reply:
     return Reply(arrays, weight, metrics, discarded)
 
 
-def import_compat() -> Any:
-    """Return flwr's conversions between records and the ``Client`` API. They are private, and have moved once."""
-    try:
-        return importlib.import_module("flwr.compat.common.recorddict_compat")
-    except ModuleNotFoundError:
-        return importlib.import_module("flwr.common.recorddict_compat")
-
-
 def _pack_instructions(request: Request, arrays: Arrays) -> Any:
-    from flwr.common import EvaluateIns, FitIns, ndarrays_to_parameters
+    from flwr.common import ndarrays_to_parameters
 
-    parameters = ndarrays_to_parameters(list(arrays.values()))
-    config = dict(request.config)
-    if request.kind == "train":
-        return import_compat().fitins_to_recorddict(FitIns(parameters, config), keep_input=False)
-    return import_compat().evaluateins_to_recorddict(EvaluateIns(parameters, config), keep_input=False)
+    from hansa.client.flower_api import legacy
+
+    _, kind, _ = legacy.METHODS[request.kind]
+    return legacy.pack(kind, kind(ndarrays_to_parameters(list(arrays.values())), dict(request.config)))
 
 
 def _unpack_result(request: Request, content: Any, names: list[str]) -> Reply:
     from flwr.common import Code, parameters_to_ndarrays
 
-    compat = import_compat()
+    from hansa.client.flower_api import legacy
+
     training = request.kind == "train"
-    if training:
-        result = compat.recorddict_to_fitres(content, False)
-    else:
-        result = compat.recorddict_to_evaluateres(content)
-    if result.status.code == Code.EVALUATE_NOT_IMPLEMENTED:
+    _, _, kind = legacy.METHODS[request.kind]
+    result = legacy.unpack(kind, content)
+    if result.status.code.name == "EVALUATE_NOT_IMPLEMENTED":
         return Reply({}, 0.0, {})
     if result.status.code != Code.OK:
         raise ClientAppError(f"the ClientApp replied with {result.status.code.name}: {result.status.message}")
@@ -410,7 +418,7 @@ def _flatten_metrics(reported: Mapping[str, Any], *, raw: bool = False) -> tuple
             {element_name.format(name, index): item for index, item in enumerate(value)} if is_list else {name: value}
         )
 
-        if not all(isinstance(item, int | float) for item in elements.values()):
+        if not all(isinstance(item, Real) for item in elements.values()):
             discarded.append(f"the non-numeric metric {name!r}")
         elif is_list and any(element in reported for element in elements):
             discarded.append(f"the list {name!r} (other metrics have the names of its elements)")
@@ -432,24 +440,40 @@ def unescape_metric(name: str) -> str:
 
 
 def serve(reference: str) -> None:
-    """Answer the node's tasks with the ``ClientApp`` ``"package.module:name"``, until the run ends."""
-    module, _, attributes = reference.partition(":")
-    app = functools.reduce(getattr, attributes.split("."), importlib.import_module(module))
-    session = get_session()
-    while (task := session.fetch()) is not None:
-        open_state = functools.partial(Path, task.state)
-        reply = call_app(app, Request(**task.header["flower"]), task.tensors, task.state, open_state)
-        session.answer(
-            reply.arrays,
-            reply.weight,
-            reply.metrics,
-            discarded=reply.discarded,
-            error=reply.error,
-            changed_state=reply.changed_state,
-        )
+    """Answer the node's tasks with the ``ClientApp`` ``"package.module:name"`` or with a script, until the run ends."""
+    require_version("run a script" if is_script(reference) else "run an app")
+    if is_script(reference):
+        importlib.import_module("hansa.client.flower_script.party").serve_script(reference)  # it imports this module
+        return
+
+    app = pkgutil.resolve_name(reference)
+    while (task := get_session().fetch()) is not None:
+        answer_task(app, task, Request(**task.header["flower"]), task.tensors)
+
+
+def answer_task(app: Any, task: Task, request: Request, arrays: Arrays) -> None:
+    """Have the app answer the session's current task, which holds this request and these arrays."""
+    os.environ["HANSA_PARTY"] = request.party  # a simulation's parties may share this process
+    try:
+        reply = call_app(app, request, arrays, task.state, functools.partial(Path, task.state))
+    except Exception as error:
+        # An exception's text may quote the party's data, so only a simulation passes it on. Its process then lives on.
+        if request.seed is None or not request.is_whole:
+            raise
+        traceback.print_exc()
+        reply = Reply({}, 0.0, {}, error=(CLIENT_APP_RAISED, f"{type(error).__name__}: {error}"))
+
+    get_session().answer(
+        reply.arrays,
+        reply.weight,
+        reply.metrics,
+        discarded=reply.discarded,
+        error=reply.error,
+        changed_state=reply.changed_state,
+    )
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2 or ":" not in sys.argv[1]:
+    if len(sys.argv) != 2 or not (":" in sys.argv[1] or is_script(sys.argv[1])):
         sys.exit("usage: python -m hansa.client.flower package.module:app")
     serve(sys.argv[1])

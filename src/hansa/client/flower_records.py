@@ -2,10 +2,12 @@
 
 Every array and byte string becomes a tensor of bytes. The metadata entry ``records`` holds the rest as JSON: a list of
 ``[name, kind, values]``, in which ``{"bytes": tensor}`` and ``{"array": [dtype, shape, stype, bytes]}`` refer to the tensors.
+``{"value": bytes}`` holds anything else that a driver could send.
 """
 
 from __future__ import annotations
 
+import importlib
 import json
 from collections.abc import Mapping
 from typing import Any, Final
@@ -13,11 +15,20 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from hansa.client.value_encoding import Extension, decode_value, encode_value
+
 Arrays = dict[str, npt.NDArray[Any]]
 
 _COUNTER: Final = "counter/"
 _LENGTH_BYTES: Final = 8
 """A safetensors file starts with the length of its JSON header."""
+_TENSORS: Final = {
+    "torch": Extension(
+        matches=lambda value: hasattr(value, "detach"),
+        to_plain=lambda tensor: tensor.detach().cpu().numpy(),
+        from_plain=lambda array: importlib.import_module("torch").tensor(array),
+    )
+}
 
 
 def encode_records(records: Any) -> bytes:
@@ -39,13 +50,16 @@ def encode_state(records: Any, counters: Mapping[str, npt.NDArray[Any]]) -> byte
     """Encode a party's ``context.state`` together with its counters, the model's arrays that stay with it."""
     from safetensors.numpy import save
 
+    from hansa.client.flower_api import ArrayRecord, MetricRecord
+
     tensors: Arrays = {_COUNTER + name: np.asarray(array, order="C") for name, array in counters.items()}
-    kinds = dict.fromkeys(records.array_records, "array") | dict.fromkeys(records.metric_records, "metric")
+    kinds = {ArrayRecord: "array", MetricRecord: "metric"}
 
     tree = []
     for name, record in records.items():
         values = {key: _encode_value(value, tensors) for key, value in record.items()}
-        tree.append([name, kinds.get(name, "config"), values])
+        kind = next((kind for record_type, kind in kinds.items() if isinstance(record, record_type)), "config")
+        tree.append([name, kind, values])
     return save(tensors, {"records": json.dumps(tree)})
 
 
@@ -55,9 +69,10 @@ def decode_state(encoded: bytes) -> tuple[Any, Arrays]:
     Raises:
         ValueError: the bytes are malformed.
     """
-    from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
     from safetensors import SafetensorError
     from safetensors.numpy import load
+
+    from hansa.client.flower_api import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
     kinds = {"array": ArrayRecord, "metric": MetricRecord, "config": ConfigRecord}
     records = RecordDict()
@@ -84,7 +99,11 @@ def _encode_value(value: Any, tensors: Arrays) -> Any:
         key = f"bytes/{len(tensors)}"
         tensors[key] = np.frombuffer(value, np.uint8)
         return {"bytes": key}
-    return {"array": [value.dtype, list(value.shape), value.stype, _encode_value(value.data, tensors)]}
+    if hasattr(value, "stype"):
+        return {"array": [value.dtype, list(value.shape), value.stype, _encode_value(value.data, tensors)]}
+
+    # Before flwr 1.8, a simulation pickled its messages, so their configs and metrics may hold arrays and containers.
+    return {"value": _encode_value(encode_value(value, _TENSORS), tensors)}
 
 
 def _decode_value(node: Any, tensors: Arrays) -> Any:
@@ -92,11 +111,13 @@ def _decode_value(node: Any, tensors: Arrays) -> Any:
         return [_decode_value(item, tensors) for item in node]
     if not isinstance(node, dict):
         return node
+    if "value" in node:
+        return decode_value(_decode_value(node["value"], tensors), _TENSORS)
     if "array" not in node:
         # A tensor can be used only once, so that a small input cannot decode to a huge record.
         return tensors.pop(node["bytes"]).tobytes()
 
-    from flwr.app import Array
+    from hansa.client.flower_api import make_array
 
     dtype, shape, stype, data = node["array"]
-    return Array(dtype, tuple(shape), stype, _decode_value(data, tensors))
+    return make_array(dtype, shape, stype, _decode_value(data, tensors))

@@ -53,7 +53,7 @@ class RunContext:
         is_simulated: whether one user owns every party, so that an error may quote a log.
         keeps_logs: whether the logs outlive the run.
         bundle: the encoding of the plan's code bundle, if this machine may run it.
-        seed: in a simulation, the plan's seed, for the calls of a learner that get no key.
+        seed: the plan's seed, for the calls of a learner that get no key.
         driver_folder: on a coordinator, the driver's working directory; None for that of this process.
     """
 

@@ -12,9 +12,9 @@ import numpy as np
 
 from hansa.analytics.query import Answer
 from hansa.client.driver.channel import Channel, serve_in_process
-from hansa.client.driver.encoding import decode_value, encode_value
-from hansa.client.driver.generators import seed_generators
 from hansa.client.generators import get_generator_states, set_generator_states
+from hansa.client.seeding import seed_generators
+from hansa.client.value_encoding import decode_value, encode_value
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.driver.values import EXTENSIONS

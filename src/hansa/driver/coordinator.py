@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias, final
 from msgspec.structs import replace
 
 from hansa.client.driver.channel import decode_call
-from hansa.client.driver.encoding import encode_value
+from hansa.client.value_encoding import encode_value
 from hansa.core.message import check_scalar_count
 from hansa.core.params import Params
 from hansa.core.party import Party

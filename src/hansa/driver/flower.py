@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, final
 from msgspec.structs import replace
 
 from hansa.client.driver.flower import server as server_process
+from hansa.client.flower import is_script
 from hansa.config import validation
 from hansa.core.learner import Learner
 from hansa.core.model.roles import TensorRole
@@ -31,7 +32,7 @@ from hansa.driver.coordinator import Coordinator
 from hansa.driver.flower_relay import make_relay_roles, relay
 from hansa.driver.limits import Limits
 from hansa.driver.metric_sums import TOTAL, bind_to_call, collect_metrics, collect_names
-from hansa.driver.runners import ProcessRunner
+from hansa.driver.runners import ProcessRunner, find_bundled_code
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.learners.flower.learner import Flower
 from hansa.learners.flower.signature import pack_arrays, unpack_arrays
@@ -61,7 +62,9 @@ class FlowerServer(DriverProtocol):
     ``hansa flower run`` writes such a plan for a project. Both apps get the learner's ``run_config``.
 
     Args:
-        app: the ``ServerApp``, as ``"package.module:name"``.
+        app: the ``ServerApp``, as ``"package.module:name"``; or the path of a script that calls ``start_simulation``,
+            ``run_simulation`` or ``start_server``.
+        args: the script's arguments.
         rounds: the maximum number of times that the app may send messages. If it sees only aggregates, this counts the
             rounds of training, each of which may be evaluated.
         deadline: the timeout of a message in seconds, unless the app sets a shorter one.
@@ -71,13 +74,17 @@ class FlowerServer(DriverProtocol):
     """
 
     app: str
+    args: tuple[str, ...] = ()
     rounds: int = 1000
     deadline: float = 3600.0
     assume_averaging: bool = False
 
     def __post_init__(self) -> None:
         DriverProtocol.__post_init__(self)
-        check_reference("FlowerServer.app", self.app)
+        if not is_script(self.app):
+            check_reference("FlowerServer.app", self.app)
+            if self.args:
+                raise ConfigError("FlowerServer.args are for a script; an app reads the learner's run_config")
         validation.count("FlowerServer.rounds", self.rounds)
 
     @property
@@ -144,7 +151,13 @@ class FlowerServer(DriverProtocol):
         self, limits: Limits, learner: Flower, handlers: Mapping[str, coordinator.Handler], me: Party
     ) -> Params | None:
         site = coordinator.get_site(me)
+        if is_script(self.app) and not site.run.is_simulated and find_bundled_code(site, self.app) is None:
+            raise ConfigError(f"the script {self.app} must be in the plan's code bundle")
+
         start = {
+            "args": self.args,
+            "plan_seed": site.run.seed,
+            "is_simulated": site.run.is_simulated,
             "run": site.run.id,
             "run_config": learner.run_config,
             "visibility": self.visibility,

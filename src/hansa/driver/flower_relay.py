@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from hansa.client.flower import CLIENT_APP_RAISED
 from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.party import Party
@@ -23,9 +24,8 @@ from hansa.driver.metric_sums import bind_to_call
 from hansa.driver.replies import describe_failures, list_failures
 from hansa.learners.flower.learner import Flower
 
-# The values of Flower's ErrorCode.
-_CLIENT_APP_RAISED: Final = 2
 _NODE_UNAVAILABLE: Final = 5
+"""A value of Flower's ``ErrorCode``."""
 _MAX_REASON_CHARS: Final = 200
 
 
@@ -110,7 +110,7 @@ async def _answer_message(limits: Limits, learner: Flower, me: Party) -> None:
     except Exception as error:
         # An exception's text may quote the party's data, so it leaves only a simulated party.
         detail = str(error) if _is_simulated(me.data.train) else "its owner finds the cause in the log"
-        failure = (_CLIENT_APP_RAISED, f"{type(error).__name__}: {detail}")
+        failure = (CLIENT_APP_RAISED, f"{type(error).__name__}: {detail}")
         await me.send(server, FlowerReply(number, wrap_bytes(b""), failure))
         raise
 

@@ -18,8 +18,8 @@ from typing import Any, Protocol, final
 import numpy as np
 
 from hansa.client.driver.channel import FRAME, Channel, Main, RunEnded, encode_call, run_to_end
-from hansa.client.driver.encoding import decode_value
 from hansa.client.generators import get_generator_states, set_generator_states
+from hansa.client.value_encoding import decode_value
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.programs import PYTHON_VARIABLE, Program
 from hansa.core.log_echo import echo_log

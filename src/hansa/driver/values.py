@@ -1,4 +1,4 @@
-"""The types that a driver's calls and checkpoints can hold besides those of :mod:`hansa.client.driver.encoding`."""
+"""The types that a driver's calls and checkpoints can hold besides those of :mod:`hansa.client.value_encoding`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from hansa.analytics.query import Answer
-from hansa.client.driver.encoding import Extension
+from hansa.client.value_encoding import Extension
 from hansa.core.initial_model import InitialModel
 from hansa.core.message import decode, encode
 from hansa.core.params import Params

@@ -261,6 +261,8 @@ OTHER_LEARNERS = {
     "learners:script|flower:roles": Change({"head": "local"}),
     "learners:flower:app": Change(derive=lambda app: small_learners.make_flower_app(pull=0.5)),
     "learners:flower:program": Change("train", INVALID),
+    "learners:flower:args": Change(("--epochs", "2"), INVALID),
+    "learners:flower:shares_process": Change(True, INVALID),
     "learners:flower:run_config|train_config": Change({"extra": 1.0}),
     "learners:flower:train_schedule": Change({"extra": (1.0, 2.0)}),
     "learners:flower:evaluate_config": Change({"extra": 1.0}, "records"),

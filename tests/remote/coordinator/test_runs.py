@@ -21,6 +21,7 @@ from hansa.config.bundles.folder import collect_bundle
 from hansa.deployment import client
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError, RunError
+from tests.driver.flower import test_scripts
 
 pytestmark = pytest.mark.slow
 
@@ -96,6 +97,7 @@ def home(tmp_path_factory):
     folder = tmp_path_factory.mktemp("federation")
     log = folder / "log"
     bundles = [collect_bundle(copy_project(folder / app, app)).digest for app in ("replies", "message", "legacy")]
+    bundles.append(collect_bundle(test_scripts.write_project(folder / "scripts")).digest)
 
     with contextlib.ExitStack() as stack:
 
@@ -194,6 +196,26 @@ def test_killed_coordinator_continues_to_the_undisturbed_result(home, tmp_path, 
         assert "logged with dummy-key" in log.read_text()
         job.fetch(tmp_path / "fetched")
         assert load_file(tmp_path / "fetched" / "model.safetensors")["w"].tolist() == result
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("main.py", "--clients", "3"),
+        pytest.param(("main.py", "--clients", "3", "--initial", "--secure-aggregation"), marks=pytest.mark.extended),
+        pytest.param(("server.py", "--client", "client.py --id {partition-id}"), marks=pytest.mark.extended),
+    ],
+    ids=str,
+)
+def test_flower_script_gives_the_result_of_its_simulation(home, tmp_path, monkeypatch, words):
+    if find_spec("flwr") is None:
+        pytest.skip("needs flwr")
+    monkeypatch.setenv("HANSA_HOME", str(home))
+
+    simulated, submitted = (test_scripts.write_project(tmp_path / name) for name in ("simulated", "submitted"))
+    test_scripts.run(simulated, *words, "--parties", "3")
+    test_scripts.run(submitted, *words, "--submit", "--data", "own")
+    assert test_scripts.read(submitted) == pytest.approx(test_scripts.read(simulated), abs=1e-5)
 
 
 @pytest.mark.extended

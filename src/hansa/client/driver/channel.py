@@ -13,9 +13,9 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from hansa.client.driver.encoding import Extension, decode_value, encode_value
-from hansa.client.driver.generators import seed_torch_on_import
+from hansa.client.seeding import seed_torch_on_import
 from hansa.client.session import get_session
+from hansa.client.value_encoding import Extension, decode_value, encode_value
 
 FRAME: Final = "frame"
 """The name of the only tensor in a task for a driver's process, and in its answer."""

@@ -22,8 +22,18 @@ from typing import Any, Literal, final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.client.flower import CONTENT, ClientAppError, Reply, Request, call_app, escape_metric, seed_globals
+from hansa.client.flower import (
+    CONTENT,
+    ClientAppError,
+    Reply,
+    Request,
+    call_app,
+    escape_metric,
+    is_script,
+    seed_globals,
+)
 from hansa.client.flower_models import read_arrays, read_roles
+from hansa.client.flower_versions import require_version
 from hansa.config import registry
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.programs import read_program
@@ -71,8 +81,12 @@ class Flower:
 
     Args:
         app: the ``ClientApp`` or its ``"package.module:name"``, to run in Hansa's process; in a plan with ``code``,
-            through each node's launcher.
+            through each node's launcher. Under :class:`~hansa.driver.FlowerServer`, it can be the path of a script in
+            that code, which calls ``start_simulation``, ``run_simulation`` or ``start_client``.
         program: instead of ``app``, the name of a ``[programs.NAME]`` table that runs it in its own environment.
+        args: the script's arguments, in which ``{NAME}`` stands for an entry of the node config.
+        shares_process: whether a simulation runs all parties in one process of the program, as Flower's does. Their
+            modules' global variables are then shared too.
         initial: a function without arguments, or its name, that returns the initial model as a torch module,
             ``state_dict``, ``ArrayRecord`` or list of arrays. None takes the model from ``[inputs] model``, and the
             hub then needs neither flwr nor the app.
@@ -96,6 +110,8 @@ class Flower:
 
     app: Any = None
     program: str = ""
+    args: tuple[str, ...] = ()
+    shares_process: bool = False
     initial: Any = None
     run_config: Mapping[str, Any] = field(default_factory=dict, hash=False)
     train_config: Mapping[str, Any] = field(default_factory=dict, hash=False)
@@ -117,7 +133,7 @@ class Flower:
     _warnings: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "program", "round_keys", "buffers", "skip_secagg_mod")
+        coerce_fields(self, "program", "args", "shares_process", "round_keys", "buffers", "skip_secagg_mod")
         check_roles("Flower.roles", self.roles)
         self._check_code_settings()
         self._check_configs()
@@ -131,10 +147,15 @@ class Flower:
         if has_program and not self.program.replace("-", "_").isidentifier():
             raise ConfigError(f"Flower.program must name a [programs.NAME] table, not {self.program!r}")
 
+        if self.args and has_app and not is_script(self.app):
+            raise ConfigError("Flower.args are for a script; an app reads run_config")
+        if self.shares_process and not has_program:
+            raise ConfigError("Flower.shares_process is for a program")
+
         for name in ("app", "initial"):
             value = getattr(self, name)
             is_reference = isinstance(value, str) and all(value.partition(":"))  # no part of module:name is empty
-            if not (value is None or callable(value) or is_reference):
+            if not (value is None or callable(value) or is_reference or (name == "app" and is_script(value))):
                 raise ConfigError(f"Flower.{name} must be callable or named as 'package.module:name', not {value!r}")
 
     def _check_configs(self) -> None:
@@ -468,6 +489,7 @@ class Flower:
             counters=[] if params is None else list(read_signature(params.layout).counters),
             seed=None if partition is None else seed,
             skips_secagg=self.skip_secagg_mod,
+            args=self.args,
         )
 
     def _build_config(self, kind: str, round: int) -> dict[str, Any]:
@@ -519,6 +541,10 @@ class Flower:
                 " the app in its own environment"
             )
 
+        if is_script(self.app):
+            raise ConfigError(f"the script {self.app} needs the plan's code; run it with 'hansa flower run {self.app}'")
+        require_version("run an app")
+
         try:
             reply = call_app(_load("app", self.app), request, arrays, state.previous, state.open_new)
             return _check_reply(request, arrays, reply)
@@ -531,8 +557,9 @@ class Flower:
         if site is None or (self.code is None and self.program not in site.run.programs):
             raise ConfigError(f"the party has no program {self.program!r}; define [programs.{self.program}]")
 
-        if site.folder not in self._processes:
-            self._processes[site.folder] = self._make_process(site, request.node_config)
+        owner = site.folder.parent if self.shares_process and site.run.is_simulated else site.folder
+        if owner not in self._processes:
+            self._processes[owner] = self._make_process(site, request.node_config)
 
         # This is the header of a training script's task, with Flower's request added. Only the answer to a training
         # task may hold arrays, so a whole message counts as one.
@@ -546,7 +573,7 @@ class Flower:
             "options": {},
             "flower": asdict(request),
         }
-        with self._processes[site.folder].request(header, arrays, state.previous) as answer:
+        with self._processes[owner].request(header, arrays, state.previous) as answer:
             reply = _read_reply(answer)
             try:
                 _check_reply(request, arrays, reply)
@@ -566,6 +593,9 @@ class Flower:
         else:
             app = self.app or _find_client_app(Bundle.decode(site.run.bundle, self.code.digest))
             program, launch = find_launcher(self.code, site, app, call_app.__module__)
+
+        # As for the driver, so that a script which both run finds the same order in every set of strings.
+        program = dataclasses.replace(program, environment={"PYTHONHASHSEED": "0", **program.environment})
         return ScriptProcess(name=self.programs[0], program=program, site=site, options=node_config, launch=launch)
 
 

@@ -1,4 +1,4 @@
-"""Runs an unchanged Flower ``ServerApp`` as a driver, in place of a SuperLink. Needs only flwr, NumPy and safetensors."""
+"""Runs an unchanged Flower ``ServerApp`` or script as a driver, in place of a SuperLink. Needs only flwr, NumPy and safetensors."""
 
 import os
 

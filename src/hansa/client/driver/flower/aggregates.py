@@ -15,7 +15,6 @@ from itertools import cycle, islice
 from typing import Any, Final
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.common import Code, EvaluateRes, FitRes, Status, ndarrays_to_parameters
 
 from hansa.client.driver.channel import Channel
@@ -23,7 +22,8 @@ from hansa.client.driver.flower.averaging import find_strategy, require_averagin
 from hansa.client.driver.flower.metrics import choose_totals, make_reports, restore_metrics
 from hansa.client.driver.flower.results import read_numeric_arrays
 from hansa.client.driver.flower.trial import ASSERT_AVERAGING, NeedsSingleReplies, Report, Trial
-from hansa.client.flower import import_compat
+from hansa.client.flower import pack_array
+from hansa.client.flower_api import ArrayRecord, MetricRecord, RecordDict, legacy, make_reply
 from hansa.client.flower_records import encode_records
 
 _LEGACY_KEYS: Final = ("fitins.parameters", "evaluateins.parameters")
@@ -195,14 +195,14 @@ class AggregateExchange:
         """Return the reply that a ``ClientApp`` with this model and this report would send."""
         count, flat = report
         if instruction.is_legacy:
-            return Message(self._pack_legacy_result(instruction.is_training, arrays, flat, count), reply_to=message)
+            return make_reply(self._pack_legacy_result(instruction.is_training, arrays, flat, count), message)
 
         content = RecordDict()
         if instruction.is_training:
-            record = ArrayRecord({name: Array(np.asarray(array)) for name, array in arrays.items()})
+            record = ArrayRecord({name: pack_array(np.asarray(array)) for name, array in arrays.items()})
             content[self._keys["arrays_key"]] = record
         content["metrics"] = MetricRecord({**restore_metrics(flat), self._keys["weight_key"]: count})
-        return Message(content, reply_to=message)
+        return make_reply(content, message)
 
     def _pack_legacy_result(
         self, is_training: bool, arrays: Mapping[str, Any], flat: Mapping[str, float], count: int
@@ -210,12 +210,12 @@ class AggregateExchange:
         status = Status(Code.OK, "Success")
         if is_training:
             result = FitRes(status, ndarrays_to_parameters(list(arrays.values())), count, restore_metrics(flat))
-            return import_compat().fitres_to_recorddict(result, keep_input=False)
+            return legacy.pack(FitRes, result)
 
         # The name loss stands for the result's own field. Before 0.5.0, a party used it for the app's metric too.
         metrics = {name: value for name, value in flat.items() if name != "loss" or self._may_have_older_parties}
         loss = float(flat.get("loss", "nan"))
-        return import_compat().evaluateres_to_recorddict(EvaluateRes(status, loss, count, restore_metrics(metrics)))
+        return legacy.pack(EvaluateRes, EvaluateRes(status, loss, count, restore_metrics(metrics)))
 
     def _note(self, text: str) -> None:
         """Tell the user of a difference from Flower, once."""

@@ -24,14 +24,16 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 import numpy as np
-from flwr.app import ConfigRecord, Context, Message, RecordDict
+from flwr.app import Context, Message, RecordDict
+from flwr.common import GetParametersIns, GetParametersRes
 
 from hansa.client.driver.flower.components import is_flower_file
 from hansa.client.driver.flower.grid import Exchange, HansaGrid
 from hansa.client.driver.flower.remaining_code import list_remaining_code
 from hansa.client.driver.flower.server import make_context
 from hansa.client.driver.flower.starts import StartReader, intercept_starts
-from hansa.client.flower import derive_node_id, import_compat
+from hansa.client.flower import derive_node_id
+from hansa.client.flower_api import legacy
 from hansa.client.flower_models import declare_roles, read_arrays, record_modules
 
 _RUN_ID: Final = 1
@@ -162,9 +164,9 @@ class _Conversion:
         node_config = {"partition-id": 0, "num-partitions": self._request["parties"] or _DEFAULT_NODES}
         context = Context(_RUN_ID, node_id, node_config, RecordDict(), self._request["run_config"])
 
-        content = RecordDict({"getparametersins.config": ConfigRecord()})
+        content = legacy.pack(GetParametersIns, GetParametersIns({}))
         reply = self._client(Message(content, node_id, "get_parameters", group_id="0"), context)
-        return import_compat().recorddict_to_getparametersres(reply.content, keep_input=True).parameters
+        return legacy.unpack(GetParametersRes, reply.content).parameters
 
     def _protect_project(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Stop an app that would change the user's own project, through an absolute path or a link in the copy."""

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import copy
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from types import SimpleNamespace
 from typing import Any, Final, Protocol
 
-from flwr.app import Error, Message
-from flwr.common.constant import ErrorCode
-from flwr.serverapp import Grid
+import flwr.server
 
-try:
-    from flwr.supercore.run import Run
-except ImportError:  # its place in earlier versions
-    from flwr.common.typing import Run
+from hansa.client import flower_api as api
+from hansa.client.flower import SERVER_NODE_ID
+
+_REPLY_UNAVAILABLE: Final = 4
+"""A value of Flower's ``ErrorCode``."""
 
 # An app waits for more nodes if it lists them this often and for this long, and neither sends nor computes meanwhile.
 _MIN_POLLS: Final = 5
@@ -37,17 +38,21 @@ class NotEnoughNodes(Exception):
         super().__init__(f"the ServerApp waits for more than the run's {count} nodes; run it with more --parties")
 
 
-class HansaGrid(Grid):  # type: ignore[misc]
+class HansaGrid(getattr(flwr.server, "Grid", object)):  # type: ignore[misc]
     """A grid whose replies do not depend on the order in which they arrive, so that the app can be replayed.
 
     Pushed messages wait until the app next pulls or sends, or ends. Their replies then become available together.
+
+    Attributes:
+        run_id: the run's ID.
+        node_ids: the nodes that the app can reach.
     """
 
     def __init__(
         self, run_id: int, node_ids: Sequence[int], exchange: Exchange, before_send: Callable[[], None]
     ) -> None:
-        self._run = Run.create_empty(run_id)
-        self._node_ids = node_ids
+        self.run_id = run_id
+        self.node_ids = node_ids
         self._exchange = exchange
         self._before_send = before_send
 
@@ -60,7 +65,11 @@ class HansaGrid(Grid):  # type: ignore[misc]
     @property
     def run(self) -> Any:
         """The run, of which only the ID is set."""
-        return self._run
+        for module in ("flwr.supercore.run", "flwr.common.typing"):  # its places in different versions
+            kind = getattr(sys.modules.get(module), "Run", None)
+            if hasattr(kind, "create_empty"):
+                return kind.create_empty(self.run_id)  # type: ignore[union-attr]
+        return SimpleNamespace(run_id=self.run_id)
 
     def set_run(self, run: Any) -> None:
         """Do nothing, since a grid serves one run."""
@@ -69,7 +78,8 @@ class HansaGrid(Grid):  # type: ignore[misc]
         self, content: Any, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
     ) -> Any:
         """Return a new message."""
-        return Message(content, dst_node_id, message_type, group_id=group_id, ttl=ttl)
+        route = {"run_id": self.run_id, "src_node_id": SERVER_NODE_ID, "dst_node_id": dst_node_id}
+        return api.make_message(content, message_type=message_type, group_id=group_id, ttl=ttl, **route)
 
     def get_node_ids(self) -> list[int]:
         """Return the nodes in the order of the run's parties.
@@ -80,8 +90,8 @@ class HansaGrid(Grid):  # type: ignore[misc]
         if threading.current_thread() is threading.main_thread():  # Flower's legacy server polls from another one
             self._polls.append((time.monotonic(), time.process_time()))
             if self._is_waiting():
-                raise NotEnoughNodes(len(self._node_ids))
-        return list(self._node_ids)
+                raise NotEnoughNodes(len(self.node_ids))
+        return list(self.node_ids)
 
     def push_messages(self, messages: Iterable[Any]) -> list[str]:
         """Queue messages, and return their IDs."""
@@ -112,8 +122,8 @@ class HansaGrid(Grid):  # type: ignore[misc]
         # The app may poll until it has every reply, so one that will never come must end as an error.
         for message in messages:
             if message.metadata.message_id not in self._unread:
-                error = Error(ErrorCode.REPLY_MESSAGE_UNAVAILABLE, "no reply within the plan's deadline")
-                self._unread[message.metadata.message_id] = Message(error, reply_to=message)
+                error = api.Error(_REPLY_UNAVAILABLE, "no reply within the plan's deadline")
+                self._unread[message.metadata.message_id] = api.make_reply(error, message)
 
     def _send(self, messages: Sequence[Any], timeout: float | None) -> list[Any]:
         self._polls.clear()
@@ -129,7 +139,7 @@ class HansaGrid(Grid):  # type: ignore[misc]
             self._message_count += 1
 
             # The property is read-only, because normally the SuperLink assigns it.
-            vars(message.metadata)["_message_id"] = f"{self._run.run_id:x}-{self._message_count}"
+            vars(message.metadata)["_message_id"] = f"{self.run_id:x}-{self._message_count}"
         return numbered
 
     def _is_waiting(self) -> bool:

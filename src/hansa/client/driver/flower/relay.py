@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
-
-from flwr.app import Error, Message
-from flwr.common.constant import ErrorCode
+from typing import Any, Final
 
 from hansa.client.driver.channel import Channel
+from hansa.client.flower_api import Error, make_reply
 from hansa.client.flower_records import decode_records, encode_records
+
+_UNKNOWN_ERROR: Final = 0
+"""A value of Flower's ``ErrorCode``."""
 
 
 class RelayExchange:
@@ -88,16 +89,16 @@ class RelayExchange:
         message_type = message.metadata.message_type
         if isinstance(outcome, bytes):
             try:
-                reply = Message(decode_records(outcome), reply_to=message)
+                reply = make_reply(decode_records(outcome), message)
             except ValueError as error:
-                outcome = (ErrorCode.UNKNOWN, f"the reply is malformed: {error}")
+                outcome = (_UNKNOWN_ERROR, f"the reply is malformed: {error}")
             else:
                 self._answered.add(message_type)
                 return reply
 
         code, reason = outcome
         self._errors.setdefault(message_type, reason)
-        return Message(Error(code, reason), reply_to=message)
+        return make_reply(Error(code, reason), message)
 
 
 def _split_into_waves(messages: Sequence[Any]) -> list[list[Any]]:

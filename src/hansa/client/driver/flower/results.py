@@ -7,15 +7,18 @@ in a ``History``. The newest of these objects is watched, so the run shows exact
 from __future__ import annotations
 
 import functools
+import importlib
 from collections.abc import Iterator
+from contextlib import suppress
 from numbers import Real
 from typing import Any, Final
 
-from flwr.server import History, Server
-from flwr.serverapp.strategy import Result
+from flwr.server import Server
+from flwr.server.history import History
 
 from hansa.client.driver.channel import Channel
-from hansa.client.flower import import_compat
+from hansa.client.flower_api import VERSION
+from hansa.client.flower_api.legacy import pack_parameters
 
 _MAX_METRICS: Final = 50
 """The most metrics that one report adds to a round's record, whose size is limited."""
@@ -30,7 +33,9 @@ class ResultWatcher:
         self._model_holders: list[Any] = []
         self._reported: set[tuple[int, str, int]] = set()
 
-        _record_instances(Result, self._collections, self._model_holders)
+        if VERSION >= (1, 21):
+            result_kind = importlib.import_module("flwr.serverapp.strategy").Result
+            _record_instances(result_kind, self._collections, self._model_holders)
         _record_instances(History, self._collections)
         _record_instances(Server, self._model_holders)
 
@@ -38,7 +43,7 @@ class ResultWatcher:
         """Log the metrics that the app has aggregated since the last report."""
         metrics: dict[str, float] = {}
         for index, collection in enumerate(self._collections):
-            entries = _list_result(collection) if isinstance(collection, Result) else _list_history(collection)
+            entries = _list_history(collection) if isinstance(collection, History) else _list_result(collection)
             for prefix, name, round, value in entries:
                 full_name = prefix + name.removeprefix("eval_").removeprefix(prefix)
                 if (index, full_name, round) not in self._reported:
@@ -51,12 +56,10 @@ class ResultWatcher:
 
     def find_model(self, context: Any) -> dict[str, Any] | None:
         """Return the arrays of the last model that a strategy aggregated; None if there is none, or it is opaque."""
-        records = [context.state.array_records.get("parameters")]  # where Flower's workflows keep theirs
+        records = [context.state.array_records.get("parameters", None)]  # where Flower's workflows keep theirs
         for holder in self._model_holders:
-            if isinstance(holder, Result):
-                records.append(holder.arrays)
-            else:
-                records.append(import_compat().parameters_to_arrayrecord(holder.parameters, keep_input=True))
+            with suppress(TypeError):  # a server of the user's own may keep its model in another form
+                records.append(pack_parameters(holder.parameters) if isinstance(holder, Server) else holder.arrays)
 
         return read_numeric_arrays(next((record for record in reversed(records) if record), {}))
 
@@ -101,7 +104,7 @@ def _list_result(result: Any) -> Iterator[tuple[str, str, int, Any]]:
 def _list_history(history: Any) -> Iterator[tuple[str, str, int, Any]]:
     """Yield the same for a ``History``."""
     groups = {
-        "train_": history.metrics_distributed_fit,
+        "train_": getattr(history, "metrics_distributed_fit", {}),  # new in flwr 1.4
         "party_": {"loss": history.losses_distributed, **history.metrics_distributed},
         "test_": {"loss": history.losses_centralized, **history.metrics_centralized},
     }

@@ -1,4 +1,4 @@
-"""The main function of a ``ServerApp``'s process."""
+"""The main function of the process that runs a ``ServerApp``, or the server's side of a script."""
 
 from __future__ import annotations
 
@@ -9,47 +9,58 @@ from functools import partial
 from typing import Any
 
 from hansa.client.driver.channel import Channel, serve_in_process
-from hansa.client.driver.generators import seed_generators
-from hansa.client.flower import SERVER_NODE_ID, derive_node_id, derive_run_id
+from hansa.client.flower import SERVER_NODE_ID, derive_node_id, derive_run_id, is_script
+from hansa.client.flower_versions import require_version
+from hansa.client.seeding import seed_generators
 
 
 def serve(reference: str) -> None:
-    """Run the ``ServerApp`` ``"package.module:name"`` in this launched process."""
+    """Run the ``ServerApp`` ``"package.module:name"``, or the script of this path, in this launched process."""
     serve_in_process(partial(_run_app, reference))
 
 
 def _run_app(reference: str, channel: Channel, start: Mapping[str, Any]) -> dict[str, Any] | None:
     """Run the app to its end, and return the arrays of its final model, if it has one."""
-    # These import flwr. If that is missing, the error reaches the user as the run's cause.
+    # The modules below import flwr. If that is missing or too old, the error reaches the user as the run's cause.
+    require_version("run a script" if is_script(reference) else "run an app")
+
     from hansa.client.driver.flower.aggregates import AggregateExchange
     from hansa.client.driver.flower.grid import HansaGrid
     from hansa.client.driver.flower.legacy import adapt_legacy_server
     from hansa.client.driver.flower.relay import RelayExchange
     from hansa.client.driver.flower.results import ResultWatcher
+    from hansa.client.driver.flower.script import ScriptChannel, ServerRun
 
     run_id = derive_run_id(start["run"])
     context = make_context(run_id, dict(start["run_config"]))
     parties = {derive_node_id(name): name for name in start["parties"]}
 
+    if is_script(reference):
+        channel = ScriptChannel(channel)
     watcher = ResultWatcher(channel)
     is_relayed = start["visibility"] == "replies"
     exchange = RelayExchange(channel, parties) if is_relayed else AggregateExchange(channel, parties, start)
     grid = HansaGrid(run_id, list(parties), exchange, before_send=watcher.report)
     adapt_legacy_server(grid)
 
-    seed_generators(start["seed"])
-    pkgutil.resolve_name(reference)(grid, context)
+    def finish() -> None:
+        grid.flush()
+        watcher.report()
+        if isinstance(exchange, RelayExchange):
+            exchange.require_any_success()
 
-    grid.flush()
-    watcher.report()
-    if isinstance(exchange, RelayExchange):
-        exchange.require_any_success()
+    if isinstance(channel, ScriptChannel):
+        ServerRun(channel, grid, start, context, finish).run(reference)
+    else:
+        seed_generators(start["seed"])
+        pkgutil.resolve_name(reference)(grid, context)
+        finish()
     return watcher.find_model(context)
 
 
 def make_context(run_id: int, run_config: dict[str, Any]) -> Any:
     """Return a ``ServerApp``'s context, and set the IDs that flwr puts into each new message."""
-    from flwr.app import Context, RecordDict
+    from hansa.client import flower_api as api
 
     with suppress(ImportError):  # earlier versions have no such setting
         from flwr.supercore.task_identity import TaskIdentity
@@ -58,4 +69,4 @@ def make_context(run_id: int, run_config: dict[str, Any]) -> Any:
         TaskIdentity.node_id = SERVER_NODE_ID
         TaskIdentity.task_id = 1
 
-    return Context(run_id, SERVER_NODE_ID, {}, RecordDict(), run_config)
+    return api.make_context(run_id, SERVER_NODE_ID, {}, api.RecordDict(), run_config)

@@ -28,10 +28,10 @@ from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
-from flwr.common import parameters_to_ndarrays
+from flwr.common import EvaluateRes, FitRes, parameters_to_ndarrays
 
-from hansa.client.driver.encoding import decode_value, encode_value
-from hansa.client.flower import import_compat
+from hansa.client.flower_api import legacy
+from hansa.client.value_encoding import decode_value, encode_value
 
 Report: TypeAlias = tuple[int, dict[str, float]]
 """The number of examples and the metrics in one reply. A list's items are named ``name[0]``, ``name[1]`` and so on."""
@@ -156,15 +156,14 @@ def _aggregate(strategy: Any, replies: Sequence[Any]) -> tuple[list[Any], Any]:
         record, metrics = strategy.aggregate_train(1, replies)
         return [array.numpy() for array in record.values()], metrics
 
-    compat = import_compat()
     clients = [
         SimpleNamespace(node_id=reply.metadata.src_node_id, cid=str(reply.metadata.src_node_id)) for reply in replies
     ]
     if not is_training:
-        results = [compat.recorddict_to_evaluateres(reply.content) for reply in replies]
+        results = [legacy.unpack(EvaluateRes, reply.content) for reply in replies]
         return [], strategy.aggregate_evaluate(1, list(zip(clients, results, strict=True)), [])
 
-    results = [compat.recorddict_to_fitres(reply.content, keep_input=True) for reply in replies]
+    results = [legacy.unpack(FitRes, reply.content) for reply in replies]
     parameters, metrics = strategy.aggregate_fit(1, list(zip(clients, results, strict=True)), [])
     return list(parameters_to_ndarrays(parameters)), metrics
 

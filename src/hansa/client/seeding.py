@@ -26,9 +26,10 @@ def seed_generators(seed: bytes) -> None:
 def seed_torch_on_import(seed: bytes) -> None:
     """Seed PyTorch as soon as it is imported, because a module may build its model right after that.
 
-    Importing PyTorch in advance would cost a driver that does not use it several seconds.
+    Importing PyTorch in advance would cost a driver that does not use it several seconds. The seed replaces any
+    earlier one.
     """
-    sys.meta_path.insert(0, _TorchSeeder(seed))
+    sys.meta_path[:] = [_TorchSeeder(seed), *(other for other in sys.meta_path if not isinstance(other, _TorchSeeder))]
 
 
 def _seed_torch(seed: bytes) -> None:
