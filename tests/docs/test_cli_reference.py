@@ -11,8 +11,8 @@ from hansa._compat.command_line import RENAMED_FLAGS
 from hansa.cli.app import PANELS
 from hansa.cli.audit.command import audit
 from hansa.cli.federation.budget import budget
-from hansa.cli.federation.definitions import definitions
 from hansa.cli.federation.quarantine import quarantine
+from hansa.cli.federation.standing_approvals import approvals
 from hansa.cli.fleet.command import fleet
 from hansa.cli.local.flower import group as flower
 from hansa.cli.local.import_project import group as importers
@@ -29,7 +29,7 @@ def sections():
 
 def test_every_command_and_subcommand_has_a_section(sections):
     commands = {name for panel in PANELS.values() for name in panel}
-    groups = (audit, budget, definitions, fleet, flower, importers, model, privacy_audit, quarantine, watermark)
+    groups = (approvals, audit, budget, fleet, flower, importers, model, privacy_audit, quarantine, watermark)
     subcommands = {f"{group.info.name} {info.name}" for group in groups for info in group.registered_commands}
     assert set(sections) == commands | subcommands and len(subcommands) >= 26
 

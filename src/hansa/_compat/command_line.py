@@ -33,6 +33,7 @@ _Json = Annotated[bool, typer.Option("--json")]
 
 RENAMED_COMMANDS: Final[Mapping[str, str]] = {
     "refuse": "reject",
+    "definitions": "approvals",
     "model mark": "watermark embed",
     "model ask": "watermark make-triggers",
     "model questions": "watermark export-triggers",

@@ -104,9 +104,7 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
     },
     "Auditing and maintenance": {
         "audit": Entry("audit.command.audit", "Inspect and verify audit logs."),
-        "definitions": Entry(
-            "federation.definitions.definitions", "List or revoke your approved cohorts and variables."
-        ),
+        "approvals": Entry("federation.standing_approvals.approvals", "List or revoke your approvals for later runs."),
         "privacy-audit": Entry(
             "privacy_audit.command.privacy_audit", "Audit a plan's privacy by attacking it in simulation."
         ),

@@ -42,8 +42,8 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from hansa.console import pages, routing, run_routes
-from hansa.console.approval import approved_definitions, refused_requests, release_page
 from hansa.console.approval import page as approval_page
+from hansa.console.approval import refused_requests, release_page, standing_approvals
 from hansa.console.audit import log_page, outflow_page
 from hansa.console.feed import Source
 from hansa.console.member import Member
@@ -74,7 +74,7 @@ ROUTES: Final = (
     *data_page.ROUTES,
     *run_controls.ROUTES,
     *approval_page.ROUTES,
-    *approved_definitions.ROUTES,
+    *standing_approvals.ROUTES,
     *refused_requests.ROUTES,
     *release_page.ROUTES,
     *outflow_page.ROUTES,

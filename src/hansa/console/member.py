@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from hansa.deployment.machine.settings import NodeSettings
     from hansa.deployment.node.owner_messages import PendingList
     from hansa.deployment.node.refusals.messages import RefusedRun
+    from hansa.deployment.store.tables.bundles import StandingApproval
     from hansa.deployment.wire.definitions import DefinitionApproval
 
 M = TypeVar("M", bound=Message)
@@ -272,23 +273,45 @@ class Member:
     def approve_with_definitions(self, run: str) -> None:
         """Approve a run, and its definitions for later runs. Raises as :meth:`answer` does."""
         from hansa.deployment.guard.definitions.owner_messages import ApproveDefinitions
-        from hansa.deployment.node import owner_messages, owner_socket
+        from hansa.deployment.node.owner_messages import Approved
 
-        self._require_owner()
-        if not self.may_decide:
-            raise NotAuthorized("an auditor may read requests, but not approve or reject them")
-        owner_socket.ask(self._home, ApproveDefinitions(run, self._officer), owner_messages.Approved)
+        self._decide(ApproveDefinitions(run, self._officer), Approved)
 
     def revoke_definitions(self, data: str, digest: str) -> None:
         """Revoke the approval of definitions for a dataset. Raises as :meth:`answer` does."""
         from hansa.deployment.guard.definitions.owner_messages import RevokeDefinitions
-        from hansa.deployment.node import owner_socket
         from hansa.deployment.wire import api
+
+        self._decide(RevokeDefinitions(data, digest, self._officer), api.Done)
+
+    def list_standing(self) -> tuple[StandingApproval, ...]:
+        """Return the bundles that are approved for later runs. Raises as :meth:`list_requests` does."""
+        from hansa.deployment.node import owner_socket
+
+        self._require_owner()
+        return owner_socket.list_standing(self._home)
+
+    def approve_standing(self, run: str, runs: int | None, days: float | None, vary: tuple[str, ...]) -> None:
+        """Approve a run, and its bundle for later runs. Raises as :meth:`answer` does."""
+        from hansa.deployment.guard.standing.owner_messages import ApproveStanding, StandingList
+
+        self._decide(ApproveStanding(run, runs, days, vary, self._officer), StandingList)
+
+    def revoke_standing(self, run: str) -> None:
+        """Revoke the approval of a bundle that was given with a run. Raises as :meth:`answer` does."""
+        from hansa.deployment.guard.standing.owner_messages import RevokeStanding
+        from hansa.deployment.wire import api
+
+        self._decide(RevokeStanding(run, self._officer), api.Done)
+
+    def _decide(self, request: Message, answer: type[Message]) -> None:
+        """Send the node a request that only an approver may make."""
+        from hansa.deployment.node import owner_socket
 
         self._require_owner()
         if not self.may_decide:
-            raise NotAuthorized("an auditor may read approvals, but not revoke them")
-        owner_socket.ask(self._home, RevokeDefinitions(data, digest, self._officer), api.Done)
+            raise NotAuthorized("an auditor may read requests and approvals, but not decide on them")
+        owner_socket.ask(self._home, request, answer)
 
     def list_releases(self, prefix: str = "") -> tuple[PendingRelease, ...]:
         """Return the results that wait for the owner. Raises as :meth:`list_requests` does."""

@@ -21,6 +21,7 @@ from hansa.cli.federation.bundle_review import SaveCode, review_code
 from hansa.cli.federation.run_review import (
     print_run_review,
 )
+from hansa.cli.federation.standing_approvals import print_standing
 from hansa.cli.federation.waiting_results import list_results, print_results
 from hansa.cli.home import Home, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, emit, show
@@ -156,9 +157,26 @@ def approve(
     definitions: Annotated[
         bool, typer.Option("--definitions", help="Also approve the run's cohort and variables for later runs.")
     ] = False,
+    runs: Annotated[
+        int | None, typer.Option(metavar="N", help="Approve the run's code bundle for N runs, including this one.")
+    ] = None,
+    days: Annotated[
+        float | None, typer.Option(metavar="N", help="Approve the run's code bundle for the next N days.")
+    ] = None,
+    vary: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SETTING", help="A setting that may differ in those runs, such as lr. Repeatable."),
+    ] = None,
 ) -> None:
     """Approve your node's participation in a pending run."""
     home_dir = home_of(home, "hansa approve")
+    if runs is not None or days is not None or vary:
+        if not run or key or signature or definitions:
+            raise ConfigError("--runs, --days and --vary need a run, and take neither a signature nor --definitions")
+        names = tuple(name.strip() for listed in vary or () for name in listed.split(","))
+        _approve_standing(home_dir, _wait_for_review(home_dir, run), runs, days, names, json)
+        return
+
     if definitions:
         if not run or key or signature:
             raise ConfigError("--definitions needs a run, and takes no signature: hansa approve RUN --definitions")
@@ -248,6 +266,22 @@ def _approve_with_definitions(home_dir: Path, request: PendingRun, json: bool) -
 
     show(f"approved {request.run} ('{unmistakable(request.name)}' of {unmistakable(request.submitter)})")
     show(f"approved its definitions {digest[:12]} for later runs on {unmistakable(request.data)}")
+
+
+def _approve_standing(
+    home_dir: Path, request: PendingRun, runs: int | None, days: float | None, vary: tuple[str, ...], json: bool
+) -> None:
+    """Send the node an approval of a run, and of later runs of its bundle."""
+    from hansa.deployment.guard.standing.owner_messages import ApproveStanding, StandingList
+    from hansa.deployment.node import owner_socket
+
+    (approval,) = owner_socket.ask(home_dir, ApproveStanding(request.run, runs, days, vary), StandingList).approvals
+    if json:
+        emit({"approved": request.run, "missing": [], "standing": msgspec.to_builtins(approval)})
+        return
+
+    show(f"approved {request.run} ('{unmistakable(request.name)}' of {unmistakable(request.submitter)})")
+    print_standing(approval)
 
 
 def sign_with_ssh(text: str, key: Path) -> str:

@@ -50,6 +50,7 @@ def review_code(home: Path, run: str, save: Path | None, *, quiet: bool = False)
             typer.echo(f"\nsaved the code in {save}")
         else:
             typer.echo(f"\nto read every file: hansa pending {run[:6]} --save-code DIR")
+        typer.echo(f"to approve later runs too: hansa approve {run[:6]} --runs N --days N --vary SETTING")
     return {"code": asdict(review)}
 
 

@@ -14,18 +14,21 @@ from hansa.console.approval.code_review import render_code
 from hansa.console.approval.refusal_form import MAX_REASON_CHARS, read_reason
 from hansa.console.approval.refused_requests import render_refused
 from hansa.console.routing import Context, Route, redirect
+from hansa.errors import ConfigError
 from hansa.presentation.templating import render, render_page
 
 if TYPE_CHECKING:
     from hansa.deployment.node.owner_messages import PendingList, PendingRun
+    from hansa.deployment.store.tables.bundles import StandingApproval
     from hansa.deployment.wire.definitions import DefinitionApproval
 
 _OUTCOMES: Final = {
     "approve": "You approved the run.",
     "approve-definitions": "You approved the run, and its definitions for later runs.",
+    "approve-standing": "You approved the run, and its code for later runs.",
     "change": "You changed the policy. The submitter can now ask again, with hansa resume or hansa submit.",
     "reject": "You rejected the run.",
-    "revoke": "You revoked the approval of the definitions.",
+    "revoke": "You revoked the approval.",
 }
 
 
@@ -48,6 +51,7 @@ def _show_requests(context: Context) -> str:
         read_only=not member.may_decide,
         definitions=member.list_definitions(),
         refused=render_refused(context),
+        standing=member.list_standing(),
     )
 
 
@@ -56,17 +60,32 @@ def _answer(context: Context) -> Response:
     if answer == "refuse":  # the former spelling
         answer = "reject"
 
-    if answer in ("approve", "approve-definitions") and _has_changed_since_shown(context):
+    if answer in ("approve", "approve-definitions", "approve-standing") and _has_changed_since_shown(context):
         message = "this request has changed since it was shown, so it is not approved; review it again under Requests"
         return context.error(message, 409)
 
     if answer == "approve-definitions":
         context.view.member.approve_with_definitions(context.path["run"])
+    elif answer == "approve-standing":
+        _approve_standing(context)
     elif answer in ("approve", "reject"):
         context.view.member.answer(context.path["run"], answer, read_reason(context))
     else:
         return context.error("the answer must be 'approve' or 'reject'", 400)
     return redirect(f"/requests?done={answer}")
+
+
+def _approve_standing(context: Context) -> None:
+    """Approve a run's bundle within the form's limits. Each free setting is a field ``vary:NAME``."""
+    form = context.form
+    try:
+        runs = int(form["runs"][:9]) if "runs" in form else None
+        days = float(form["days"]) if "days" in form else None
+    except ValueError:
+        raise ConfigError("the runs must be a whole number, and the days a number") from None
+
+    vary = tuple(field.removeprefix("vary:") for field in form if field.startswith("vary:"))
+    context.view.member.approve_standing(context.path["run"], runs, days, vary)
 
 
 def _has_changed_since_shown(context: Context) -> bool:
@@ -98,6 +117,7 @@ def render_requests(
     read_only: bool = False,
     definitions: Sequence[DefinitionApproval] = (),
     refused: str = "",
+    standing: Sequence[StandingApproval] = (),
 ) -> str:
     """Render the review of each pending run, and the node's privacy budgets.
 
@@ -110,6 +130,7 @@ def render_requests(
         read_only: whether the user may not decide.
         definitions: the definitions that are approved for later runs.
         refused: the rendered requests that the node has refused.
+        standing: the bundles that are approved for later runs.
     """
     return render_page(
         "console/approval/requests.html",
@@ -122,11 +143,13 @@ def render_requests(
         ],
         definitions=definitions,
         refused=refused,
+        standing=standing,
         read_only=read_only,
     )
 
 
 def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: bool) -> Markup:
+    from hansa.deployment.guard.standing.settings import list_variable
     from hansa.deployment.node.review.overview import split_review
     from hansa.deployment.node.review.sections import compare_plans, list_plan_lines
 
@@ -138,6 +161,7 @@ def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: 
         overview=overview,
         folded=folded,
         code=code,
+        variable=list_variable(request.statement) if code and request.statement else [],
         comparison=comparison,
         diff=diff,
         plan_lines=list_plan_lines(request),

@@ -34,7 +34,17 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
         "The code bundle {code:.12} needs approval: {needs_approval}",
         "The code bundle {code:.12} needs no approval",
     ),
-    "approved": ("{by} approved the run with the key {key}", "{by} approved the run"),
+    "approved": (
+        "{by} approved the run with the key {key}",
+        "{by} approved the run as number {use} under the standing approval {standing}",
+        "{by} approved the run",
+    ),
+    "standing-approved": (
+        "{by} approved the code bundle {code:.19} of {submitter} on {data} for {limit}, in which {free} may vary",
+        "{by} approved the code bundle {code:.19} of {submitter} on {data} for {limit}",
+    ),
+    "standing-revoked": ("{by} revoked the standing approval {standing} of the code bundle {code:.19}",),
+    "standing-held": ("The owner is asked, because no standing approval covers the run any more",),
     "refused": (
         "{by} refused the run",
         "A message from {sender} was rejected",

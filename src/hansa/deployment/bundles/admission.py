@@ -83,9 +83,8 @@ def explain_review(
     if not plan.bundle:
         return ""
 
-    # An earlier approval may have relied on the sandbox.
-    if settings.launcher is None and settings.choose_launcher().sandbox is None:
-        return "this node has no sandbox, so it asks for every run until it has one, or [bundles] names a launcher"
+    if reason := explain_unconfined(settings):
+        return reason
 
     approved = table.read_approval(offer.submitter, offer.data, plan.bundle)  # its approved references, or None
     unlisted = _list_unlisted(plan, code)
@@ -102,6 +101,13 @@ def explain_review(
     if reference.startswith(SCHEME):
         return f"the initial model {reference} has not been approved with this bundle, and is not in [policy] allowed_models"
     return f"{reference[:80]!a} has not been approved as an entry point of this bundle"
+
+
+def explain_unconfined(settings: BundleSettings) -> str:
+    """Return why no earlier approval of code counts, since it may have relied on the sandbox; empty if they do count."""
+    if settings.launcher is None and settings.choose_launcher().sandbox is None:
+        return "this node has no sandbox, so it asks for every run until it has one, or [bundles] names a launcher"
+    return ""
 
 
 def record_approval(table: BundleTable, offer: Offer, plan: Described | None) -> None:

@@ -4,7 +4,8 @@ The hub has no say in the decision, and until the run is approved it must learn 
 therefore has three phases:
 
 1. The *examination* (``examination.py``) checks the plan against the policy and the ledger. It reads no row, so its outcome
-   is sent at once: a refusal with its reason, or "pending" if the owner must approve.
+   is sent at once: a refusal with its reason, or "pending" if the owner must approve and has given no standing approval
+   that covers the run (``standing/``).
 2. The *data review* (``data_review.py``) loads the dataset. It sends nothing, and only the owner sees what it finds.
 3. Once the run is approved and its data is reviewed, the node accepts it, or sends one fixed refusal that counts as a query.
    If a query's rows or parties nearly equal earlier ones, and the owner has not seen that, the run is pending again
@@ -53,10 +54,13 @@ from hansa.deployment.guard.policy.profiles import has_open_sums
 from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.guard.release.checks import needs_hold
 from hansa.deployment.guard.run_facts import RunFacts, collect_facts
+from hansa.deployment.guard.standing.approvals import StandingApprovals
+from hansa.deployment.guard.standing.owner_messages import ApproveStanding
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
+from hansa.deployment.store.tables.bundles import StandingApproval
 from hansa.deployment.store.tables.node_runs import NodeRun
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import Answer, Offer, Standby
@@ -169,6 +173,7 @@ class Offers:
         self._clock = clock
         self._spawn = spawn
         self._definitions = DefinitionApprovals(runs, audit, clock)
+        self.standing = StandingApprovals(runs, settings, audit, clock)
         self._reviews: dict[str, _RunningReview] = {}  # by run
 
         # Hooks, which are set from outside. The first is called when a run begins to wait for the owner. The second waits
@@ -325,6 +330,27 @@ class Offers:
             self._runs.reopen(offer.run)
         self.consider_next()
 
+    def approve_standing(self, request: ApproveStanding, *, by: str = "owner") -> StandingApproval:
+        """Approve a run, and later runs of its bundle within the request's limits. The audit records name ``by``.
+
+        Raises:
+            ConfigError: the run is not pending, or cannot have this approval.
+        """
+        run = request.run
+        self._require_pending(run)
+        if self._needs_review(run):
+            raise ConfigError(f"the node is still reading the data; see: hansa pending {run}")
+
+        approval = self.standing.grant(self._runs.offer(run), request, by)
+
+        # Other runs may have waited only for this approval.
+        for other in self._runs.all(("pending",)):
+            if other.run != run and self.standing.find(self._runs.offer(other.run)):
+                self._runs.reopen(other.run)
+
+        self._mark_approved(run, is_standing=True)
+        return approval
+
     def _list_with_definitions(self, state: str, data: str, digest: str) -> list[Offer]:
         """Return the offers in a state that use the definitions with this digest on a dataset."""
         offers = []
@@ -356,9 +382,12 @@ class Offers:
         hint = end_reasons.get(run) or "see: hansa pending"
         raise ConfigError(f"no run {run!r} is awaiting approval; {hint}")
 
-    def _mark_approved(self, run: str) -> None:
+    def _mark_approved(self, run: str, *, is_standing: bool = False) -> None:
         """Record that a run has all its approvals. It is accepted as soon as a slot is free."""
-        admission.record_approval(self._runs.bundles, self._runs.offer(run), self._runs.described(run))
+        self._runs.set_standing(run, is_standing, self._clock())
+        if not is_standing:  # this record has no limits
+            admission.record_approval(self._runs.bundles, self._runs.offer(run), self._runs.described(run))
+
         review = self._runs.review(run)
         if review is not None and review.concerns:
             self._runs.keep_review(run, structs.replace(review, accepted=review.differences))
@@ -482,18 +511,20 @@ class Offers:
                 self._set_state(run, "refused", Obstacles((refusal,)))
             return
 
-        needs_approval = self._needs_approval(offer, settings)
-        if needs_approval:
-            approval = "manual"
-        else:
+        if not self._needs_approval(offer, settings):
             approval = "earlier" if self._runs.is_preapproved(offer) else "automatic"
+        elif self.standing.find(offer) and self._budgets.query_history.get_request(offer) is None:
+            approval = "standing"
+        else:
+            approval = "manual"
+        self._runs.set_standing(run, approval == "standing", self._clock())
 
         plan_fields = describe_plan(self._runs.described(run))
         self._audit.append(
             "judged", run=run, plan=offer.digest, refused=False, reason="", approval=approval, **plan_fields
         )
 
-        if needs_approval:
+        if approval == "manual":
             self._answer(offer, "pending", AwaitingApproval(run))
         else:
             self._runs.set_state(run, "approved")
@@ -598,6 +629,10 @@ class Offers:
 
     def _conclude(self, offer: Offer) -> None:
         """Answer an approved run whose data is reviewed: accept it, unless the review found a problem or the budget is spent."""
+        if self._runs.relies_on_standing(offer.run) and not self.standing.use(offer):
+            self._hold_for_owner(offer, "standing-held")
+            return
+
         review = self._runs.review(offer.run)
         if review is not None and review.problem:
             refusal = self._charge_answer(offer) or DataUnusable(offer.data)
@@ -626,9 +661,9 @@ class Offers:
             return False
         return self._budgets.query_history.update_request(offer, described.summary)
 
-    def _hold_for_owner(self, offer: Offer) -> None:
-        """Make an approved run pending again, because it allows differencing that the owner has not seen."""
-        self._audit.append("definitions-held", run=offer.run, data=offer.data)
+    def _hold_for_owner(self, offer: Offer, record: str = "definitions-held") -> None:
+        """Make an approved run pending again; by default, because it allows differencing that the owner has not seen."""
+        self._audit.append(record, run=offer.run, data=offer.data)
         self._runs.discard_approvals(offer.run)
         self._answer(offer, "pending", AwaitingApproval(offer.run))
 

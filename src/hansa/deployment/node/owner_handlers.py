@@ -23,6 +23,7 @@ from hansa.deployment.guard.ledger.owner_messages import ConfirmBudget, ShowBudg
 from hansa.deployment.guard.offers import PendingOffer
 from hansa.deployment.guard.policy import importable
 from hansa.deployment.guard.release.owner_messages import AnswerLog, AnswerRelease, ListReleases, ShowLog
+from hansa.deployment.guard.standing.owner_messages import ApproveStanding, ListStanding, RevokeStanding, StandingList
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.node.budget_handlers import confirm_budget, list_budgets
 from hansa.deployment.node.node import Node
@@ -67,6 +68,9 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
     if isinstance(request, ListDefinitions):
         return DefinitionList(tuple(node.runs.definitions.list_standing()))
 
+    if isinstance(request, ListStanding):
+        return StandingList(tuple(node.offers.standing.list_current()))
+
     if isinstance(request, ShowBundle):
         return _show_bundle(node, request.run)
 
@@ -99,7 +103,9 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
     # Make the effect durable before acknowledging it.
     node.database.commit()
 
-    if isinstance(request, Approve | ApproveDefinitions) or (isinstance(request, Decide) and request.approve):
+    if isinstance(request, Approve | ApproveDefinitions | ApproveStanding) or (
+        isinstance(request, Decide) and request.approve
+    ):
         await node.offers.require_approval_stands(request.run)
     return response
 
@@ -110,7 +116,8 @@ def _show_bundle(node: Node, run: str) -> PendingBundle:
     def list_code(data: str, submitter: str, protocol: str) -> tuple[str, ...]:
         return node.settings.policy.select(data, submitter, protocol).allowlist
 
-    return find_pending_bundle(node.settings.bundles, node.runs, run, list_code)
+    pending = find_pending_bundle(node.settings.bundles, node.runs, run, list_code)
+    return replace(pending, reason=node.offers.standing.explain(node.runs.offer(run)) or pending.reason)
 
 
 def _apply_change(node: Node, request: Message) -> Message:
@@ -122,6 +129,9 @@ def _apply_change(node: Node, request: Message) -> Message:
         node.offers.approve_with_definitions(request.run, by=_name_user(request.user))
         return Approved()
 
+    if isinstance(request, ApproveStanding):
+        return StandingList((node.offers.approve_standing(request, by=_name_user(request.user)),))
+
     if isinstance(request, ConfirmBudget):
         return confirm_budget(node, request)
 
@@ -129,6 +139,8 @@ def _apply_change(node: Node, request: Message) -> Message:
         node.audit.append("backed-up", by="owner")
     elif isinstance(request, RevokeDefinitions):
         node.offers.revoke_definitions(request.data, request.digest, by=_name_user(request.user))
+    elif isinstance(request, RevokeStanding):
+        node.offers.standing.revoke(request.run, by=_name_user(request.user))
     elif isinstance(request, Refuse):
         node.offers.refuse(request.run, request.reason)
     elif isinstance(request, Decide) and request.approve:

@@ -17,6 +17,7 @@ from hansa.deployment.guard.definitions.owner_messages import ApproveDefinitions
 from hansa.deployment.guard.ledger.owner_messages import ConfirmBudget, ShowBudgets
 from hansa.deployment.guard.release.owner_messages import AnswerLog, AnswerRelease, ListReleases, ShowLog
 from hansa.deployment.guard.run_facts import RunFacts
+from hansa.deployment.guard.standing.owner_messages import ApproveStanding, ListStanding, RevokeStanding
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.node.refusals.messages import AcceptChange, ListRefused
 from hansa.deployment.wire.api import RecordBackup
@@ -224,6 +225,9 @@ OWNER_REQUESTS: Final = (
     ApproveDefinitions,
     ListDefinitions,
     RevokeDefinitions,
+    ApproveStanding,
+    ListStanding,
+    RevokeStanding,
     ListRefused,
     AcceptChange,
 )

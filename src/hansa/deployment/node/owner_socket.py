@@ -26,6 +26,7 @@ from msgspec.structs import asdict
 
 from hansa.core.message import Message, decode, encode
 from hansa.deployment.bundles.review import CheckRequirements, PendingBundle, RequirementWarning, ShowBundle
+from hansa.deployment.guard.standing.owner_messages import ListStanding, StandingList
 from hansa.deployment.node.former_messages import PendingListV2
 from hansa.deployment.node.node import Node
 from hansa.deployment.node.owner_handlers import handle_owner_request
@@ -38,6 +39,7 @@ from hansa.deployment.node.owner_messages import (
 )
 from hansa.deployment.process.listeners import local_socket, short_path
 from hansa.deployment.process.logs import Log
+from hansa.deployment.store.tables.bundles import StandingApproval
 from hansa.deployment.wire.api import Problem
 from hansa.deployment.wire.packets import SOFTWARE
 from hansa.deployment.wire.translation import is_unknown_request
@@ -199,6 +201,14 @@ def check_requirements(home: Path, run: str) -> str:
         return ask(home, CheckRequirements(run), RequirementWarning).text
     except VersionMismatch:  # the node has not been restarted since an upgrade
         return ""
+
+
+def list_standing(home: Path) -> tuple[StandingApproval, ...]:
+    """Return the standing approvals of bundles of the node running in ``home``. Raises as :func:`ask` does."""
+    try:
+        return ask(home, ListStanding(), StandingList).approvals
+    except VersionMismatch:  # the node has not been restarted since an upgrade, and so has none
+        return ()
 
 
 def _version_mismatch(home: Path, detail: str) -> VersionMismatch:

@@ -43,6 +43,7 @@ _CLEARED_TABLES: Final = (
     "recalls",
     "blob_sources",
     "in_flight",
+    "standing_approvals",  # they may have been used up or revoked since the backup
 )
 _OWN_EPOCH: Final = "peer = ''"
 """Selects the database's own row in ``epochs``; the other rows hold the epochs of its peers."""

@@ -83,7 +83,7 @@ class DefinitionApprovals:
             ConfigError: there is none.
         """
         if self._table.get_standing(data, digest) is None:
-            raise ConfigError(f"no definitions {digest[:12]!r} are approved for {data!r}; see: hansa definitions")
+            raise ConfigError(f"no definitions {digest[:12]!r} are approved for {data!r}; see: hansa approvals")
 
         self._audit.append("definitions-revoked", data=data, definitions=digest, by=by)
         self._table.revoke(data, digest)

@@ -321,7 +321,7 @@ class Policy:
     expressions: Literal["none", "approved", "any"] = setting(
         "approved",
         comes_later_in("none", "approved", "any"),
-        'you approve a plan\'s cohort and variables, once or per run (`hansa definitions`); or "none", "any"',
+        'you approve a plan\'s cohort and variables, once or per run (`hansa approvals`); or "none", "any"',
         topic=Topic.APPROVAL,
         risk="a plan may filter rows and derive variables in ways that nobody at this site has read",
     )

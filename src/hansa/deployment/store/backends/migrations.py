@@ -191,6 +191,9 @@ MIGRATIONS: Final[Sequence[str]] = (
     """
     CREATE TABLE data_keys (data TEXT NOT NULL, key TEXT NOT NULL, PRIMARY KEY (data, key));
     """,
+    """
+    CREATE TABLE standing_approvals (run TEXT PRIMARY KEY, approval BLOB NOT NULL);
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

@@ -6,12 +6,19 @@ They are rows rather than spool files, so that every backup, standby hub and res
 from __future__ import annotations
 
 import json
+import math
+import time
 from collections.abc import Collection
 from hashlib import sha256
 from typing import Any, NamedTuple, final
 
+import msgspec
+
 from hansa.core.initial_model import SCHEME
+from hansa.core.plurals import format_count
 from hansa.deployment.store.database import Database
+from hansa.deployment.store.rows import decode_value
+from hansa.deployment.wire.data_version import DataVersion
 
 
 class Baseline(NamedTuple):
@@ -21,6 +28,47 @@ class Baseline(NamedTuple):
     submitter: str
     data: str
     time: float
+
+
+@final
+class StandingApproval(msgspec.Struct, frozen=True):
+    """An owner's approval of a bundle for several runs; see :mod:`hansa.deployment.guard.standing.approvals`.
+
+    Args:
+        run: the run with which it was given, which also identifies it.
+        bundle, submitter, data: the bundle's digest, and who may run it on which dataset.
+        by, time: who gave it, and when, in POSIX seconds.
+        runs, days: its limits; None for no such limit.
+        free: the settings that may vary.
+        used: the runs that it has covered.
+        terms: what its runs must have in common.
+        version: the version of the data that the owner saw; None if the run reads no data on this node.
+    """
+
+    run: str
+    bundle: str
+    submitter: str
+    data: str
+    by: str
+    time: float
+    runs: int | None
+    days: float | None
+    free: tuple[str, ...]
+    used: tuple[str, ...]
+    terms: dict[str, str]
+    version: DataVersion | None
+
+    @property
+    def expiry(self) -> float:
+        """The POSIX time at which it ends."""
+        return math.inf if self.days is None else self.time + self.days * 86_400
+
+    def describe_limit(self) -> str:
+        """Return its limits in words, such as "3 runs until 2026-03-01 12:00 UTC"."""
+        runs = "any number of runs" if self.runs is None else format_count(self.runs, "run")
+        if self.days is None:
+            return runs
+        return f"{runs} until {time.strftime('%Y-%m-%d %H:%M', time.gmtime(self.expiry))} UTC"
 
 
 @final
@@ -62,6 +110,24 @@ class BundleTable:
         statement = "SELECT names FROM approved_bundles WHERE submitter = ? AND data = ? AND digest = ?"
         rows = self._db.read(statement, submitter, data, digest)
         return set(json.loads(rows[0][0])) if rows else None
+
+    def put_standing(self, approval: StandingApproval) -> None:
+        """Store a standing approval, in place of its earlier state."""
+        self._db.write(
+            "INSERT INTO standing_approvals VALUES (?, ?) ON CONFLICT (run) DO UPDATE SET approval = excluded.approval",
+            approval.run,
+            msgspec.msgpack.encode(approval),
+        )
+
+    def list_standing(self) -> list[StandingApproval]:
+        """Return the standing approvals, the oldest first. They outlive their runs."""
+        rows = self._db.read("SELECT approval FROM standing_approvals")
+        approvals = (decode_value(encoded, StandingApproval, self._db.engine.name) for (encoded,) in rows)
+        return sorted(approvals, key=lambda approval: approval.time)
+
+    def delete_standing(self, run: str) -> None:
+        """Delete the standing approval that was given with a run."""
+        self._db.write("DELETE FROM standing_approvals WHERE run = ?", run)
 
     def keep_baseline(self, submitter: str, data: str, content: bytes, now: float) -> None:
         """Replace the last accepted bundle of a submitter and dataset. It outlives its run."""

@@ -41,6 +41,8 @@ _OWNER: Final = ""
 Such a row has no signature. That column holds the attempt's number instead, or ``_NEXT`` until the attempt is offered.
 """
 _NEXT: Final = "next"
+_STANDING: Final = "standing"
+"""What that column holds if a standing approval admitted the run, and must still cover it when it is accepted."""
 
 
 @final
@@ -343,6 +345,17 @@ class NodeRunTable:
     def is_preapproved(self, offer: Offer) -> bool:
         """Return whether the owner's approval of the previous attempt extends to this offer."""
         return self._has_preapproval(offer.run, str(offer.attempt))
+
+    def set_standing(self, run: str, relies: bool, now: float) -> None:
+        """Record whether a run relies on a standing approval."""
+        if relies:
+            self.keep_approval(run, _OWNER, _STANDING, now)
+        else:
+            self._db.write("DELETE FROM approvals WHERE run = ? AND signature = ?", run, _STANDING)
+
+    def relies_on_standing(self, run: str) -> bool:
+        """Return whether a run relies on a standing approval."""
+        return self._has_preapproval(run, _STANDING)
 
     def _has_preapproval(self, run: str, attempt: str) -> bool:
         statement = "SELECT 1 FROM approvals WHERE run = ? AND approver = ? AND signature = ?"

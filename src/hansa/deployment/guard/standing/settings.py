@@ -1,0 +1,131 @@
+"""A plan's settings by dotted name, and which of them an owner may leave free to vary.
+
+The rule is an allowlist, so that a new setting is fixed until someone has judged it. It holds the hyperparameters of
+training, and the values that Hansa only passes on to the approved code. A free setting keeps its kind of value. A number
+therefore never becomes a path, an import or another option, with which approved code could be made to do something else.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from hansa.config.respell import to_standard
+from hansa.errors import ConfigError
+from hansa.privacy.statement import Statement
+
+_NUMBER: Final = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?")
+_WORD: Final = re.compile(r"[A-Za-z][\w-]*", re.ASCII)
+_OPTION: Final = re.compile(r"[-+]*(\w[\w.-]*)", re.ASCII)
+_PASSED_ON: Final = re.compile(r"(learner\.(config|run_config|args)|protocol\.config)\..+")
+_HYPERPARAMETER: Final = re.compile(
+    r"seed|protocol\.deadline|(protocol|learner)\.(.+\.)?"
+    r"((\w+_)?(learning_rate|lr|momentum|weight_decay)|beta[s12]|mu|warmup\w*|(optimizer|schedule)\.(?!name)\w+)"
+)
+_DURATION: Final = re.compile(r"(protocol|learner)\.(rounds|epochs)")
+"""These determine the privacy loss of a run with DP."""
+_PROTECTIVE: Final = re.compile(r"noise|sigma|(?<!adam_)epsilon|privacy|sec_?agg|(?<![a-z])dp(?![a-z])", re.IGNORECASE)
+"""Matches the names with which code usually configures a protection of its own."""
+
+
+def list_settings(statement: Statement) -> dict[str, Any]:
+    """Return a plan's settings, including its defaults. Only those of the protocol and the learner are listed singly."""
+    settings = to_standard(statement.settings)
+    for part in ("protocol", "learner"):
+        settings.update(_flatten(part, settings.pop(part, {})))
+
+    if "learner.args" in settings:
+        settings.update(_split_arguments(settings["learner.args"]))
+    return settings
+
+
+def _flatten(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    # The first pattern in ``roles`` that matches applies, so that table is compared whole, with its order.
+    if not isinstance(value, Mapping) or not value or name == "learner.roles":
+        yield name, value
+        return
+
+    for key, item in value.items():
+        yield from _flatten(f"{name}.{key if _WORD.fullmatch(key) else json.dumps(key)}", item)
+
+
+def _split_arguments(arguments: Sequence[str]) -> dict[str, Any]:
+    """Return each plain value of a command line as a setting, and the rest of the line as ``learner.args``.
+
+    A value is named after its option, or else after its position.
+
+    >>> _split_arguments(["0.5", "--lr", "1e-3", "opt.decay=0", "a/b"])
+    {'learner.args.1': '0.5', 'learner.args.lr': '1e-3', 'learner.args.opt.decay': '0', \
+'learner.args': [('', None), '--lr', ('', None), ('opt.decay=', None), 'a/b']}
+    """
+    values: dict[str, Any] = {}
+    line: list[object] = []
+    previous = ""
+    for position, argument in enumerate(arguments, start=1):
+        option, equals, value = argument.rpartition("=")
+        if not equals and previous.startswith("-") and "=" not in previous and not _NUMBER.fullmatch(previous):
+            option = previous
+        previous = argument
+
+        if not describe_kind(value):
+            line.append(argument)
+            continue
+
+        label = _OPTION.fullmatch(option)
+        name = f"learner.args.{label[1] if label else position}"
+        while name in values:
+            name += f".{position}"
+        values[name] = value
+        line.append((argument.removesuffix(value), None))
+
+    return values | {"learner.args": line}
+
+
+def describe_kind(value: Any) -> str:
+    """Return the kind of values among which a free setting may vary; empty if this value is not plain enough.
+
+    >>> [describe_kind(value) for value in (0.1, "3e-4", "adam", [0.9, 0.99], "../rows.csv")]
+    ['a number', 'a number', 'a word', 'numbers', '']
+    """
+    if isinstance(value, bool):
+        return "true or false"
+    if isinstance(value, int | float) or (isinstance(value, str) and _NUMBER.fullmatch(value)):
+        return "a number"
+    if isinstance(value, list | tuple) and value and all(describe_kind(item) == "a number" for item in value):
+        return "numbers"
+    return "a word" if isinstance(value, str) and _WORD.fullmatch(value) else ""
+
+
+def list_variable(statement: Statement) -> list[str]:
+    """Return the names of the settings that an owner may leave free."""
+    names = []
+    for name, value in list_settings(statement).items():
+        kind = describe_kind(value)
+        is_hyperparameter = _HYPERPARAMETER.fullmatch(name) or (_DURATION.fullmatch(name) and not statement.dp)
+        is_harmless = _PASSED_ON.fullmatch(name) or (is_hyperparameter and kind != "a word")
+        if kind and is_harmless and not _PROTECTIVE.search(name):
+            names.append(name)
+    return names
+
+
+def resolve_names(statement: Statement, given: Collection[str]) -> tuple[str, ...]:
+    """Return the full names of the settings to leave free. A name such as ``lr`` stands for all that end with it.
+
+    Raises:
+        ConfigError: a name stands for no setting that may vary.
+    """
+    variable = list_variable(statement)
+    resolved: list[str] = []
+    for name in given:
+        ending = "." + name.lstrip("-").replace('"', "")
+        matching = [candidate for candidate in variable if f".{candidate}".replace('"', "").endswith(ending)]
+        if not matching:
+            raise ConfigError(
+                f"{name!r} cannot vary: the plan does not set it, it may bear on protection, or its value is no plain"
+                f" number or word. These settings can: {', '.join(variable)}"
+            )
+        resolved += matching
+
+    return tuple(dict.fromkeys(resolved))
