@@ -22,6 +22,7 @@ from hansa.deployment.node.owner_messages import PendingList, PendingRun, Spent
 from hansa.deployment.node.refusals.messages import ProposedChange, RefusedRun
 from hansa.deployment.operations import status
 from hansa.deployment.outputs import preview
+from hansa.deployment.store.tables.bundles import StandingApproval
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry, NodeEntry
 from hansa.deployment.wire.definitions import DefinitionApproval, Definitions
@@ -84,6 +85,8 @@ def open_console(home, patch, name):
     )
     patch.setattr(Member, "may_decide", True)
     patch.setattr(Member, "list_requests", lambda _: pending)
+    standing = StandingApproval(name, "sha256:", name, name, name, 0.0, 3, 1.0, ("lr",), (name,), {}, None)
+    patch.setattr(Member, "list_standing", lambda _: [standing])
     patch.setattr(Member, "list_definitions", lambda _: [DefinitionApproval(name, definitions, RUN, name, 0.0)])
 
     refused = RefusedRun(name, name, name, name, name, name, (name,), ProposedChange((name,), (name,), name))

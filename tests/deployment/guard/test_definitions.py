@@ -13,7 +13,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, RecordLevelDP, Statistics
 from hansa.cli.federation import approvals as approval_commands
-from hansa.cli.federation import definitions as definition_commands
+from hansa.cli.federation import standing_approvals as definition_commands
 from hansa.console.member import Member
 from hansa.core.disclosure import DisclosureRules
 from hansa.deployment.audit_log.reader import records as read_records
@@ -181,8 +181,8 @@ def test_definitions_are_approved_once_listed_and_revoked(tmp_path, capsys):
             assert (await submit(fed, make_query("age", **OLDER)))[1] == "completed"
             assert (await submit(fed, from_age(50)))[1] == "pending"
 
-            no_subcommand = type("Context", (), {"invoked_subcommand": None})
-            listing = await command(fed, definition_commands.list_definitions, no_subcommand)
+            no_subcommand = type("Context", (), {"invoked_subcommand": None, "info_name": "approvals"})
+            listing = await command(fed, definition_commands.list_approvals, no_subcommand)
             assert digest[:12] in listing and "criterion older: age >= 50" in listing
 
             await command(fed, definition_commands.revoke, digest[:6])

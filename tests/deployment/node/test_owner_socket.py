@@ -43,9 +43,12 @@ class FakeNode:
         self.calls: list[tuple[str, ...]] = []
         self.signed = False
         self.settle_settings = None
-        self.database = self.offers = self.runs = self.definitions = self
+        self.database = self.offers = self.runs = self.definitions = self.standing = self
 
     def list_standing(self) -> list[Any]:
+        return []
+
+    def list_current(self) -> list[Any]:
         return []
 
     def list_refused(self, since: float) -> list[str]:
