@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[2]
 FORMER_COMMANDS = [*RENAMED_COMMANDS, *REPLACED_COMMANDS]
 EQUIVALENT_LINES = {
     "refuse R --reason why --home H --json": "reject R --reason why --home H --json",
+    "definitions revoke D --data N --home H": "approvals revoke D --data N --home H",
     "forget R --home H --json": "delete R --home H --json",
     "forget R --party ''": "delete R",
     "forget R --party P --out O --epochs 2 --home H --json": "unlearn R P --out O --epochs 2 --json",
