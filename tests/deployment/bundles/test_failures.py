@@ -1,16 +1,20 @@
 """What the submitter learns when approved code fails at a site, and what stays there."""
 
+import asyncio
+import io
 import json
 from dataclasses import replace
 
 import pytest
 
 import hansa as hs
+from hansa.cli.federation.release import release
 from hansa.config.bundles.format import Bundle
 from hansa.config.sandbox import find_sandbox_problem
 from hansa.core.untrusted_folder import UntrustedFolder
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.guard.release.owner_messages import AnswerLog, ShowLog
+from hansa.deployment.node import owner_socket
 from hansa.deployment.node.owner_handlers import handle_owner_request
 from hansa.errors import ConfigError, RunError
 from hansa.learners.script.bundle_code import Launch
@@ -133,7 +137,8 @@ def test_site_reports_the_line_where_its_policy_allows_and_never_the_message(tmp
 
 
 @pytest.mark.slow
-def test_log_reaches_the_submitter_alone_and_only_as_the_owner_saw_it(tmp_path):
+def test_log_reaches_the_submitter_alone_and_only_as_the_owner_saw_it(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("sys.stdin", io.StringIO())
     project = write_project(tmp_path, "print('\\x1b[2J'); helpers.own()")
 
     async def scenario():
@@ -150,7 +155,12 @@ def test_log_reaches_the_submitter_alone_and_only_as_the_owner_saw_it(tmp_path):
             log = await handle_owner_request(node, ShowLog(run))
             digest = log.release.result.digest
             assert "Smith: Smith" in log.text and "\x1b" not in log.text and "launching" not in log.text
-            await handle_owner_request(node, AnswerLog(run, digest))
+
+            home = tmp_path / "homes/node-0"
+            async with owner_socket.listening(home, node, node.log):
+                await asyncio.to_thread(release, run[:6], log=True, home=home)
+                assert "Smith: Smith" in capsys.readouterr().out and "Smith" not in str(await fed.events(run))
+                await asyncio.to_thread(release, run[:6], log=True, yes=True, home=home)
 
             released = [(event.party, event.code.text) for event in await fed.events(run) if event.kind == "log"]
             assert released == [("node-0", log.text)]
