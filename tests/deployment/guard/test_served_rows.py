@@ -71,6 +71,20 @@ def test_runs_on_same_dataset_share_daily_quota(tmp_path: Path) -> None:
     database.close()
 
 
+def test_reasons_for_rows_over_the_quota_are_withheld_too(tmp_path: Path) -> None:
+    database = open_sqlite(tmp_path / "node.db")
+    with AuditLog(tmp_path / "audit", float) as audit:
+        budgets = DataBudgets(database, Policy, audit, float)
+        offer = Offer("run", 1, "", "", "", "ada", "accounts", {"host": ("shop",)}, {}, {}, 1.0)
+        budgets.begin(offer, Start("run", 1, offer.roles), summary_of(SERVICE))
+        count = partial(budgets.count, RunSpec("run", 1, "", {}, frozenset(), {}))
+
+        # Each query has an answer that counts its rows, followed by the reasons, which count none.
+        is_withheld = [bool(count(query, rows)) for query, rows in [(1, 2), (1, 0), (2, 2), (2, 0), (3, 1), (3, 0)]]
+        assert is_withheld == [False, False, True, True, False, False]
+    database.close()
+
+
 def test_policy_caps_plan_rows_per_day() -> None:
     request = RunRequest("r", SERVICE.digest, "ada", "accounts", ("bank", "shop"), server="")
     check(replace(ANYTHING, max_rows_per_day={"accounts": 3}), SERVICE, request)

@@ -128,6 +128,7 @@ class DataBudgets:
         self._clock = clock
         self.update_accounts = update_accounts
         self._daily_row_limits: dict[str, tuple[str, int]] = {}  # by run: its dataset and its limit; set by `begin`
+        self._last_refusals: dict[str, tuple[int, str]] = {}  # by run: the last query over that limit, and the reason
 
     def record_earlier_runs(self, runs: NodeRunTable, name: str) -> None:
         """Complete a ledger of 0.2.0 from the runs that the node ``name`` still holds: unbudgeted runs, and adjacencies."""
@@ -203,7 +204,13 @@ class DataBudgets:
         if rows and spec.run in self._daily_row_limits:
             refusal = self._count_rows(spec.run, rows)
             if refusal:
+                self._last_refusals[spec.run] = round, refusal
                 return refusal
+
+        # Further messages about the same rows, such as a scorecard's reasons, must not get around the limit.
+        refused_round, refusal = self._last_refusals.get(spec.run, (None, ""))
+        if round == refused_round and not rows:
+            return refusal
 
         has_reservation = bool(self._table.data(spec.run))
         if has_reservation:
