@@ -65,7 +65,7 @@ class FakeAccelerator(TorchFunctionMode):
         has_anchors = (
             func is torch.autograd.grad and not args[1][0].ndim
         )  # the layerwise engine keeps what it computes there
-        with BackwardPass() if has_anchors else contextlib.nullcontext():
+        with BackwardPass() if has_anchors or func is torch.autograd.backward else contextlib.nullcontext():
             result = func(*args, **kwargs)
         if resident and name in RECURRENT and torch.backends.cudnn.enabled and self.device.type == "cuda":
             is_training = args[7 if isinstance(args[3], list | tuple) else 6]  # a packed sequence adds an argument

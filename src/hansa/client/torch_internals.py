@@ -190,7 +190,6 @@ def _make_loop(method: Callable[..., torch.Tensor]) -> Callable[..., None]:
 
 foreach_add_ = _find("torch:_foreach_add_", _make_loop(torch.Tensor.add_))
 foreach_copy_ = _find("torch:_foreach_copy_", _make_loop(torch.Tensor.copy_))
-foreach_div_ = _find("torch:_foreach_div_", lambda tensors, divisor: [tensor.div_(divisor) for tensor in tensors])
 
 # The callers of these try them once, and otherwise use public functions.
 fused_adam_ = _require("torch:_fused_adam_")

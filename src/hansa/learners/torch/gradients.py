@@ -12,6 +12,7 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.learners.torch.activations import choose_batch_size
 from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.step.autograd import differentiate
 from hansa.learners.torch.evaluation import can_hold_outputs, iter_batches
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.growing_tensor import GrowingTensor
@@ -144,7 +145,7 @@ def backward_segment(
             f"the output gradient has shape {output_grad.shape}, but the output has shape {tuple(output.shape)}"
         )
 
-    grads = torch.autograd.grad(output, leaves, tensor_of(output_grad).to(output), materialize_grads=True)
+    grads = differentiate(output, leaves, tensor_of(output_grad).to(output))
     flat_grad = torch.cat([part.reshape(-1) for part in grads[: len(cached.trained)]])
     return array_of(flat_grad), array_of(grads[-1]) if features.requires_grad else None
 
@@ -152,5 +153,5 @@ def backward_segment(
 def _backpropagate(
     output: torch.Tensor, parameters: Sequence[torch.Tensor], output_grad: torch.Tensor | None = None
 ) -> torch.Tensor:
-    grads = torch.autograd.grad(output, parameters, output_grad, materialize_grads=True)
+    grads = differentiate(output, parameters, output_grad)
     return torch.cat([part.reshape(-1) for part in grads])

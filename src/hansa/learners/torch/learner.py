@@ -196,6 +196,7 @@ class Torch:
         device: ``"cpu"``, ``"cuda"``, ``"cuda:1"``, ``"mps"``, ...; ``"auto"`` selects CUDA if available. Only the parties'
             training requires it: the server, evaluation and prediction use the CPU on a machine without it.
         precision: of the forward pass: ``"float32"`` (the model's dtype), or autocast to ``"bfloat16"`` or ``"float16"``.
+            With float16, ``GradScaler`` scales the loss, and skips a later step whose gradient overflows.
         drop_last: whether to drop an epoch's incomplete last batch, unless it is the only one.
         expected_fits: has no effect; it is accepted because stored plans may have it.
         layer_lr_scales: per-layer learning-rate multipliers by parameter-name prefix, such as ``{"body": 0.1}``; 0 freezes a layer.
@@ -681,9 +682,13 @@ class Torch:
         # A factor of 1 changes nothing, and a factor of 0 freezes the layer, which the trainable set expresses.
         needs_layer_rates = bool(set(self.layer_lr_scales.values()) - {0, 1})
 
+        # Hansa's own fast paths are tested on the CPU in full precision. Elsewhere PyTorch trains, unless the user asks for one.
+        device = resolve_device("Torch", self.device, required=training)
+        uses_views = self.precision == "float32" and (device.type == "cpu" or self._names_fast_engine)
+
         return TrainConfig(
             model=with_roles(self.model, self.roles),
-            device=resolve_device("Torch", self.device, required=training),
+            device=device,
             loss=self.resolved_loss,
             optimizer=self.optimizer,
             batch_size=self.batch_size,
@@ -694,4 +699,5 @@ class Torch:
             private=self.dp_sgd is not None,
             accumulate=self.accumulate_grad_batches,
             evaluation_batch_size=self.evaluation_batch_size,
+            uses_views=uses_views,
         )

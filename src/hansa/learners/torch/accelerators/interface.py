@@ -40,6 +40,8 @@ class Accelerator(ABC):
         if config.autocast is not None or cached.loss_dtype != cached.dtype:
             precision = str(config.autocast or cached.dtype).removeprefix("torch.")
             return f"the precision is {precision}"
+        if not config.uses_views:
+            return f"the device is {config.device}"
         if config.accumulate > 1:
             return "it accumulates gradients"
         if config.rates:

@@ -31,6 +31,7 @@ class TrainConfig:
         private: whether training uses DP-SGD.
         accumulate: batches per optimizer step.
         evaluation_batch_size: examples per forward pass outside training; None to derive it from the model.
+        uses_views: whether the module's parameters become views of one flat buffer.
     """
 
     model: ModelSpec
@@ -45,6 +46,7 @@ class TrainConfig:
     private: bool = False
     accumulate: int = 1
     evaluation_batch_size: int | None = None
+    uses_views: bool = True
 
     def make_autocast(self) -> AbstractContextManager[object]:
         """Return the context of a forward pass."""

@@ -17,6 +17,7 @@ def get_cached_module(config: TrainConfig, params: Params, shape: tuple[int, ...
     seed = get_frozen_seed(params.layout)
 
     def make() -> CachedModule:
-        return CachedModule(build(model, shape, seed), config.device, seed, isolated=config.private)
+        module = build(model, shape, seed)
+        return CachedModule(module, config.device, seed, isolated=config.private, has_views=config.uses_views)
 
-    return _MODULES.get((model, config.device, shape, seed, config.private), make)
+    return _MODULES.get((model, config.device, shape, seed, config.private, config.uses_views), make)

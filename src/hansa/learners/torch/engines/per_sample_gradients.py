@@ -154,7 +154,7 @@ def _clip_by_loop(
     """Return the clipped gradient of a batch of one example, by an ordinary backward pass."""
     loss = example_loss(cached.module(x), y)
     if not loss.requires_grad:
-        return cached.flat.new_zeros(cached.trained_size)
+        return cached.trained[0].new_zeros(cached.trained_size)
     gradients = torch.autograd.grad(loss, cached.trained, materialize_grads=True)
     return _clip_rows([part.to_dense().reshape(1, -1) for part in gradients], bound)
 
@@ -264,7 +264,7 @@ def _clip_by_layers(
         return example_loss(output, y[None]), [inputs[layer] for layer in layers]
 
     # Autograd cannot refer to a tensor inside vmap. The gradient of a zero added to a layer's output is the output's.
-    offsets = [cached.flat.new_zeros((), requires_grad=True).expand(len(x), *shapes[layer]) for layer in layers]
+    offsets = [cached.trained[0].new_zeros((), requires_grad=True).expand(len(x), *shapes[layer]) for layer in layers]
     with _ignore_vmap_warnings():
         losses, activations = vmap(compute_loss, randomness="different")(x, y, offsets)
 
@@ -293,15 +293,15 @@ def _clip_layer_gradients(
 
     # An example without a finite norm is removed, since even the factor 0 would leave its NaN in the sums.
     squared_norms = torch.stack([gradients.squared_norms for gradients in layer_gradients]).sum(0)
-    finite = squared_norms.to(cached.flat).isfinite()
+    finite = squared_norms.to(cached.device, cached.dtype).isfinite()
     if not finite.any():
-        return cached.flat.new_zeros(cached.trained_size)
+        return cached.trained[0].new_zeros(cached.trained_size)
     if not finite.all():
         return _clip_layer_gradients(
             cached, layers, [part[finite] for part in activations], [part[finite] for part in grad_outputs], bound
         )
 
-    factors = (bound / squared_norms.sqrt().clamp(min=bound)).to(cached.flat)
+    factors = (bound / squared_norms.sqrt().clamp(min=bound)).to(cached.device, cached.dtype)
     sums: dict[torch.Tensor, torch.Tensor] = {}
     for layer, gradients in zip(layers, layer_gradients, strict=True):
         sums.update(zip(layer.parameters(), gradients.weighted_sums(factors), strict=True))

@@ -23,11 +23,11 @@ from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Dense, rounded
 from hansa.learners.torch.engines.client_batch import ClientBatch
 from hansa.learners.torch.engines.config import TrainConfig
-from hansa.learners.torch.engines.step.autograd import differentiate_loss
+from hansa.learners.torch.engines.step.autograd import differentiate
 from hansa.learners.torch.engines.step.batch import ArrayCaller, Batch
 from hansa.learners.torch.engines.step.objective import Objective
 from hansa.learners.torch.engines.step.optimizer import make_optimizer_step
-from hansa.learners.torch.engines.step.rule import DrawBatches, StepGradients
+from hansa.learners.torch.engines.step.rule import DrawBatches, Steps
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.growing_tensor import GrowingTensor
 from hansa.learners.torch.model.device import allow_rnn_backward
@@ -69,14 +69,14 @@ def fit_sequential(batch: ClientBatch) -> tuple[Dense, list[float]]:
             seed(training.seed)
             losses.append(training.run())
 
-            # The buffers follow the trained parameters in the flat buffer. Local ones get a delta of zero.
-            if config.buffers == "local" and not training.work.statistics:
-                cached.flat[cached.trained_size :] = origin[cached.trained_size :]
-
             if cached.device.type == "cpu":
                 torch.sub(cached.flat, origin, out=row)
             else:
                 row.copy_(cached.flat - origin)
+
+            # The buffers follow the trained parameters in the flat buffer. Local ones get a delta of zero.
+            if config.buffers == "local" and not training.work.statistics:
+                row[cached.trained_size :] = 0
 
     half = HALF_DTYPES.get(cached.layout.dtype)
     return Dense(matrix if half is None else rounded(matrix, half)), losses
@@ -174,9 +174,8 @@ class _LocalTraining:
         self._take_step = make_optimizer_step(config, cached, party.origin, work)
 
         changes_objective = work.has_callables or work.logit_offsets is not None or party.data.weights is not None
-        changes_passes = config.accumulate > 1 or config.autocast is not None or cached.loss_dtype != cached.dtype
+        changes_passes = config.accumulate > 1 or not cached.has_views or cached.loss_dtype != cached.dtype
         self._is_plain = not changes_objective and not changes_passes and work.trainable is None
-        self._is_plain &= cached.device.type == "cpu"
 
     def run(self) -> float:
         """Train the loaded module, and return the mean training loss."""
@@ -189,13 +188,11 @@ class _LocalTraining:
         config = self._config
         caller = ArrayCaller(self._cached, config.loss, counts_terms=config.accumulate > 1)
         objective = Objective(config, self._cached, caller, self.origin, self.work)
-        gradients = StepGradients(objective, self.work.step_rule, self._draw_batches, self._rng)
+        steps = Steps(objective, self._take_step, self.work.step_rule, self._draw_batches, self._rng)
 
         losses = GrowingTensor()  # on a GPU, one transfer of all losses avoids a synchronization for each
         for index, (batches_of_step, rate) in enumerate(zip(self._steps, self._rates, strict=True)):
-            result = gradients.compute(index, batches_of_step, rate)
-            if objective.trainable:
-                self._take_step(result.gradients, rate)
+            result = steps.take(index, batches_of_step, rate)
             losses.append(result.loss.reshape(1))
 
         return losses.get().tolist()
@@ -204,7 +201,6 @@ class _LocalTraining:
         """Do what :meth:`_run_steps` does for the learner's own loss on one batch, without the layers of calls between."""
         cached = self._cached
         compute_loss = self._config.loss.mean
-        parameters = tuple(cached.trained)
 
         losses = []
         for (batch,), rate in zip(self._steps, self._rates, strict=True):
@@ -213,7 +209,7 @@ class _LocalTraining:
                 outputs = outputs.to(cached.loss_dtype)
 
             loss = compute_loss(outputs, batch.target)
-            gradients = differentiate_loss(loss, parameters)
+            gradients = differentiate(loss, cached.trained)
             cached.sync_storage()
             self._take_step(gradients, rate)
             losses.append(loss.item())

@@ -12,7 +12,7 @@ from hansa.core.examples import LocalData
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.learners.torch.engines.config import TrainConfig
-from hansa.learners.torch.engines.step.autograd import GradientAccumulator
+from hansa.learners.torch.engines.step.autograd import GradientAccumulator, differentiate
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.growing_tensor import GrowingTensor
 from hansa.learners.torch.lazy.forward import ModelCaller
@@ -91,7 +91,7 @@ def compute_lazy_gradient(config: TrainConfig, cached: CachedModule, data: Local
         for batch in map(caller.prepare, batches):
             prediction = caller.run(batch)
             if prediction.terms:
-                gradients = torch.autograd.grad(prediction.loss, cached.trained, materialize_grads=True)
+                gradients = differentiate(prediction.loss, cached.trained)
                 accumulator.add(prediction.loss.detach(), gradients, prediction.terms)
 
     if not accumulator.batches:

@@ -26,7 +26,7 @@ from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.step.batch import Batch
 from hansa.learners.torch.engines.step.objective import Objective
 from hansa.learners.torch.engines.step.optimizer import make_optimizer_step
-from hansa.learners.torch.engines.step.rule import StepGradients
+from hansa.learners.torch.engines.step.rule import Steps
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.lazy.forward import ModelCaller
 from hansa.learners.torch.loop.batches import open_batches
@@ -77,8 +77,9 @@ def fit_lazy(
             first_pass = _run_epochs(training, batches, work, duration)
 
     # The buffers follow the trained parameters in the flat buffer. Local ones get a delta of zero.
+    delta = array_of(cached.flat - origin)
     if config.buffers == "local" and not work.statistics:
-        cached.flat[cached.trained_size :] = origin[cached.trained_size :]
+        delta[cached.trained_size :] = 0
 
     # The length of a source that is already batched counts batches, not examples.
     counts_examples = getattr(batches, "batch_sampler", None) is not None
@@ -87,7 +88,7 @@ def fit_lazy(
         weight *= training.terms / training.labels  # the mean class weight, as for arrays
 
     scalars = {"loss": float(training.loss_sum) / max(training.examples, 1), "steps": float(training.steps)}
-    return Update(Tensor(array_of(cached.flat - origin)), weight, scalars)
+    return Update(Tensor(delta), weight, scalars)
 
 
 def _run_epochs(training: _Training, batches: Iterable[Any], work: LocalWork, duration: Duration) -> int:
@@ -167,13 +168,13 @@ class _Training:
         self._config = config
         self._cached = cached
         self._work = work
-        self._step = make_optimizer_step(config, cached, origin, work)
         self.caller = ModelCaller(cached, config.loss)
 
         objective = Objective(config, cached, self.caller, origin, work)
         self.trainable = objective.trainable
         self.second_reader = _SecondReader(config, self.caller, data, work.full_batch)
-        self._gradients = StepGradients(objective, work.step_rule, self.second_reader.draw_batches, rng)
+        optimizer_step = make_optimizer_step(config, cached, origin, work)
+        self._steps = Steps(objective, optimizer_step, work.step_rule, self.second_reader.draw_batches, rng)
 
         self.steps = 0
         self.examples = 0
@@ -188,9 +189,7 @@ class _Training:
         for position, batches_of_step in enumerate(steps):
             self.second_reader.own_position = position
             rate = learning_rate(self._config.optimizer, self._work, epoch, self.steps)
-            result = self._gradients.compute(self.steps, batches_of_step, rate)
-            if self.trainable:
-                self._step(result.gradients, rate)
+            result = self._steps.take(self.steps, batches_of_step, rate)
 
             self.loss_sum = self.loss_sum + result.loss * result.examples
             self.steps += 1

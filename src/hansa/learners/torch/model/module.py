@@ -1,7 +1,8 @@
 """A cached instance of the user's module whose parameters are views of one flat buffer.
 
 Building a module costs more than training a small one, so each process keeps one per learner and thread and trains all
-parties in it. Loading a party's model is a single copy.
+parties in it. Loading a party's model is a single copy. On an accelerator and in mixed precision, kernels depend on each
+tensor's alignment and memory format, so there the tensors keep their own storage, and the flat buffer is gathered on demand.
 
 Frozen parameters (``requires_grad=False``) are outside that buffer and are never sent. They may have any dtype.
 Each party builds them itself, and verifies them against the fingerprint in ``Layout.frozen``. A *full model*, such as a
@@ -78,9 +79,9 @@ class CachedModule:
         device: the device that holds it.
         seed: the seed of its random values.
         isolated: whether to keep a snapshot for :meth:`restore`, which includes a copy of the frozen parameters.
+        has_views: False to leave each tensor in storage of its own.
 
     Attributes:
-        flat: the flat buffer, shape (layout.size,).
         layout: the names and shapes of its tensors.
         trained, trained_size: the trainable parameters, and their number of elements at the start of ``flat``.
         dtype: the dtype of the trainable parameters.
@@ -93,7 +94,9 @@ class CachedModule:
         steps: a cache of work buffers and trial results, which hold only for this instance.
     """
 
-    def __init__(self, module: nn.Module, device: torch.device, seed: int, *, isolated: bool = False) -> None:
+    def __init__(
+        self, module: nn.Module, device: torch.device, seed: int, *, isolated: bool = False, has_views: bool = True
+    ) -> None:
         if device.type == "mps" and any(t.dtype == torch.float64 for t in (*module.parameters(), *module.buffers())):
             raise ConfigError(f"model {name_of(module)} has float64 tensors, which device 'mps' lacks; use float32")
 
@@ -122,7 +125,9 @@ class CachedModule:
             buffers=frozenset(buffers),
             frozen=compute_fingerprint(module, seed),
         )
-        self.flat = _move_into_flat_buffer(list(exchanged.values()))
+        self.has_views = has_views
+        tensors = list(exchanged.values())
+        self._storages = [_move_into_flat_buffer(tensors)] if has_views else _detach_storages(module, tensors)
         self.received: Params | None = None
         self.positions: slice | Array = slice(None)
         self._unsent = UnsentBuffers(module, buffers)
@@ -156,18 +161,35 @@ class CachedModule:
         base = [p for _, p in self._frozen] if isinstance(module, Adapted) else []
         self._snapshot = Snapshot(module, [*exchanged.values(), *base]) if isolated else None
 
+    @property
+    def flat(self) -> torch.Tensor:
+        """The flat buffer, shape (layout.size,). Without :attr:`has_views` it is a copy, so use :meth:`write` to change it."""
+        if self.has_views:
+            return self._storages[0]
+        return torch.cat([storage.reshape(-1) for storage in self._storages])
+
+    def write(self, values: torch.Tensor) -> None:
+        """Overwrite the flat buffer, or only its trained parameters if ``values`` has only those."""
+        if self.has_views:
+            self._storages[0][: len(values)] = values
+            return
+
+        for storage, first in zip(self._storages, self.layout.offsets, strict=False):
+            if first < len(values):
+                storage.copy_(values[first : first + storage.numel()].view(storage.shape))
+
     def restore(self, flat: torch.Tensor, training: bool) -> None:
         """Load ``flat`` into an isolated module, and undo everything else that any forward pass did to it."""
         assert self._snapshot is not None
         self._snapshot.restore()
-        self.flat.copy_(flat)
+        self.write(flat)
         self.module.training = not training  # makes set_training reach submodules whose mode a forward pass changed
         self.set_training(training)
 
     def load(self, flat: torch.Tensor) -> None:
         """Load ``flat``, shape (layout.size,), and reset any other state that a forward pass may have changed."""
         self.reset()
-        self.flat.copy_(flat)
+        self.write(flat)
         for buffer, value in self._constants.values():
             buffer.copy_(value)
 
@@ -190,6 +212,7 @@ class CachedModule:
         tracked_ids = {id(parameter) for parameter in parameters}
         for parameter in self.trained:
             parameter.requires_grad_(id(parameter) in tracked_ids)
+            parameter.grad = None  # a forward pass may have tracked a parameter by itself
 
     def reset(self) -> None:
         """Restore the module's original attributes and tensor bindings."""
@@ -252,7 +275,7 @@ class CachedModule:
             yield
         finally:
             self.set_training(was_training)
-            self.flat.copy_(flat)
+            self.write(flat)
             for (buffer, _), value in zip(self._constants.values(), constants, strict=True):
                 buffer.data.copy_(value)
 
@@ -608,6 +631,17 @@ def _move_into_flat_buffer(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
         start = end
 
     return flat
+
+
+def _detach_storages(module: nn.Module, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Give each tensor new storage in its own memory format, since the user's arrays may share the old; return those."""
+    for tensor in tensors:
+        tensor.data = tensor.data.clone()
+    for layer in module.modules():
+        if isinstance(layer, nn.RNNBase):
+            layer.flatten_parameters()  # cuDNN wants a layer's weights packed
+
+    return [tensor.data for tensor in tensors]
 
 
 def _runs_user_code(module: nn.Module) -> bool:

@@ -32,7 +32,7 @@ from hansa.learners.torch.accelerators.errors import NotBatchableError
 from hansa.learners.torch.accelerators.probe import ModelProbe, Trace
 from hansa.learners.torch.engines.client_batch import ClientBatch
 from hansa.learners.torch.engines.config import TrainConfig
-from hansa.learners.torch.engines.step.autograd import Gradients, differentiate_loss
+from hansa.learners.torch.engines.step.autograd import Gradients, differentiate
 from hansa.learners.torch.engines.step.optimizer import FlatOptimizerStep, is_plain_sgd, make_optimizer_step
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.losses.logit_offsets import LogitOffsets
@@ -262,7 +262,7 @@ class _Training:
             loss = compute_loss(party.add_offsets(outputs), target)
             party.loss_sum += len(inputs) * loss.item()
             if self.trainable:
-                take_step(differentiate_loss(loss, tuple(self.trainable)), party.rates[step])
+                take_step(differentiate(loss, self.trainable), party.rates[step])
 
         party.generator.set_state(torch.get_rng_state())
         self._weights[party.row] = cached.flat

@@ -93,7 +93,7 @@ class ForwardPasses:
         torch.clear_autocast_cache()
         try:
             with cached.preserve_state(), torch.no_grad(), forked(cached.device, cached.runs_user_code):
-                cached.flat.copy_(values)
+                cached.write(values)
                 cached.set_training(False)
                 return self.run(batch)
         finally:

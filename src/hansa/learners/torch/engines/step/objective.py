@@ -14,7 +14,7 @@ from hansa.core.learner import LocalWork
 from hansa.core.local_step import LossTerm
 from hansa.errors import ConfigError
 from hansa.learners.torch.engines.config import TrainConfig
-from hansa.learners.torch.engines.step.autograd import GradientAccumulator, Gradients, compute_gradients
+from hansa.learners.torch.engines.step.autograd import Backpropagation, GradientAccumulator, Gradients
 from hansa.learners.torch.engines.step.batch import Batch, Caller, Prediction
 from hansa.learners.torch.engines.step.forward_passes import ForwardPasses, LossTermBatch, ModelResults
 from hansa.learners.torch.global_rng import RNGState
@@ -53,6 +53,7 @@ class Objective:
 
     Attributes:
         passes: runs the module for the algorithm.
+        backpropagation: runs its backward passes.
         trainable: the parameters that the work trains.
     """
 
@@ -62,6 +63,7 @@ class Objective:
         self.config = config
         self.cached = cached
         self.passes = ForwardPasses(config, cached, caller, origin)
+        self.backpropagation = Backpropagation(config, cached)
         self.trainable = cached.select_trainable(work.trainable)
 
         self._caller = caller
@@ -84,7 +86,7 @@ class Objective:
 
         Args:
             batches: a list, or an iterator that reads them on demand.
-            before_pass: is called before each forward pass, of which loss scaling may need several for one batch.
+            before_pass: is called before each forward pass.
         """
         if isinstance(batches, list) and len(batches) == 1:
             (batch,) = batches
@@ -124,7 +126,7 @@ class Objective:
         self, batch: Batch, before_pass: Callable[[Batch], None] | None, *, separates_term: bool
     ) -> tuple[Prediction, list[Gradients]]:
         """Return a batch's prediction, and the gradients of its objective: as a whole, or of the loss and of the term."""
-        predictions: list[Prediction] = []  # of the latest forward pass
+        predictions: list[Prediction] = []
 
         def compute_values() -> list[torch.Tensor]:
             if before_pass is not None:
@@ -137,10 +139,10 @@ class Objective:
                 prediction, term = self._run_with_term(batch, self._loss_term)
                 values = [prediction.loss, term] if separates_term else [prediction.loss + term]
 
-            predictions[:] = [prediction]
+            predictions.append(prediction)
             return values
 
-        results = compute_gradients(self.config, self.cached, self.trainable, compute_values)
+        results = self.backpropagation.compute_gradients(self.trainable, compute_values)
         return predictions[0], results
 
     def _run_with_term(self, batch: Batch, loss_term: LossTerm) -> tuple[Prediction, torch.Tensor]:

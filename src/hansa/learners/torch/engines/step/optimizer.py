@@ -1,12 +1,15 @@
 """The optimizer's step on a cached module, for the sequential engine, the loop over lazy data and DP-SGD.
 
-Plain SGD uses one ``foreach`` call. Other optimizers work on a flat gradient.
+These are the fast paths for a module whose parameters are views of a flat buffer. Plain SGD uses one ``foreach`` call, and
+other optimizers work on a flat gradient. Any other module is stepped by ``torch.optim``.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from functools import cache
+from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -15,9 +18,13 @@ from hansa.client.torch_internals import foreach_add_, foreach_copy_, fused_adam
 from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
 from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.step.torch_optimizer import TorchOptimizerStep
 from hansa.learners.torch.model.module import CachedModule, tensor_of
 from hansa.learners.training.layer_rates import resolve_per_tensor
 from hansa.learners.training.optimizer_state import OptimizerState, get_optimizer_state
+
+OptimizerStep: TypeAlias = Callable[[tuple[torch.Tensor, ...], float], None]
+"""Takes a step, given the trainable parameters' gradients and the learning rate."""
 
 _CLIP_EPSILON = 1e-6
 """Added to the gradient's norm before dividing by it, as in ``torch.nn.utils.clip_grad_norm_``."""
@@ -227,8 +234,10 @@ class _PlainSGDStep:
 
 def make_optimizer_step(
     config: TrainConfig, cached: CachedModule, origin: torch.Tensor, work: LocalWork
-) -> FlatOptimizerStep | _PlainSGDStep:
-    """Return a function ``(gradients, learning_rate)`` that applies one optimizer step to the module."""
+) -> OptimizerStep:
+    """Return the function that applies one optimizer step to the module."""
+    if not cached.has_views:
+        return TorchOptimizerStep(config, cached, origin, work)
     if is_plain_sgd(config, work):
         return _PlainSGDStep(cached, origin, work)
     return FlatOptimizerStep(config, cached, origin, work)

@@ -20,10 +20,12 @@ from hansa.core.local_step import StepRule
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
-from hansa.learners.torch.engines.step.autograd import Gradients, compute_gradients
+from hansa.learners.torch.engines.step.autograd import Gradients
 from hansa.learners.torch.engines.step.batch import Batch, compute_example_shares
 from hansa.learners.torch.engines.step.forward_passes import ModelResults
 from hansa.learners.torch.engines.step.objective import Objective, StepResult
+from hansa.learners.torch.engines.step.optimizer import OptimizerStep
+from hansa.learners.torch.engines.step.torch_optimizer import TorchOptimizerStep
 from hansa.learners.torch.global_rng import RNGState, forked, seed_from
 from hansa.learners.torch.model.module import array_of, tensor_of
 
@@ -33,27 +35,40 @@ DrawBatches: TypeAlias = Callable[[int, int], list[Batch]]
 
 @final
 @dataclass(frozen=True)
-class StepGradients:
-    """Computes the gradient of each step of a local training.
+class Steps:
+    """Computes the gradient of each step of a local training, and has the optimizer apply it.
 
     Args:
         objective: what is differentiated.
+        optimizer_step: applies a gradient.
         rule: the algorithm's step rule; None for the objective's own gradient.
         draw_batches: the source of the rule's new batches.
         rng: the training's key.
     """
 
     objective: Objective
+    optimizer_step: OptimizerStep
     rule: StepRule | None
     draw_batches: DrawBatches
     rng: Key
 
-    def compute(self, step: int, batches: Iterable[Batch], learning_rate: float) -> StepResult:
-        """Return the gradient of the step with the index ``step``."""
+    def take(self, step: int, batches: Iterable[Batch], learning_rate: float) -> StepResult:
+        """Take the step with the index ``step``, unless its gradient overflows float16."""
+        objective = self.objective
         if self.rule is None:
-            return self.objective.differentiate(batches)
+            result = objective.differentiate(batches)
+        else:
+            result = _Step(objective, batches, learning_rate, self._iter_new_batches(step)).run(self.rule)
 
-        return _Step(self.objective, batches, learning_rate, self._iter_new_batches(step)).run(self.rule)
+        reached = objective.backpropagation.finish_step()
+        if reached is None or not objective.trainable:
+            return result
+
+        if self.rule is None and isinstance(self.optimizer_step, TorchOptimizerStep):
+            self.optimizer_step(result.gradients, learning_rate, reached)
+        else:
+            self.optimizer_step(result.gradients, learning_rate)
+        return result
 
     def _iter_new_batches(self, step: int) -> Iterator[_RepeatableBatches]:
         """Yield a step's new batches. Each is shuffled, augmented and given dropout masks under a seed of its own."""
@@ -211,7 +226,7 @@ class _Step:
 
             for batch, factor in zip(batches, cotangents, strict=True):
                 product = partial(compute_product, batch, factor)
-                (gradients,) = compute_gradients(objective.config, self._cached, objective.trainable, product)
+                (gradients,) = objective.backpropagation.compute_gradients(objective.trainable, product)
                 total += self._flatten(gradients)
 
         return total
@@ -243,13 +258,12 @@ class _Step:
             return
 
         size = self._cached.trained_size
-        weights = self._cached.flat[:size]
-        before = weights.clone()
-        weights.copy_(self._passes.to_tensor(at, "the point of a gradient")[:size])
+        before = self._cached.flat[:size].clone()
+        self._cached.write(self._passes.to_tensor(at, "the point of a gradient")[:size])
         try:
             yield
         finally:
-            weights.copy_(before)
+            self._cached.write(before)
 
     def _flatten(self, gradients: Gradients) -> Array:
         """Return gradients as a vector of the model's size, with zeros for all that is not trained."""
