@@ -132,7 +132,7 @@ class FlowerServer(DriverProtocol):
             evaluations=self.rounds + 1,
             sums_train_metrics=self.visibility == "sums",
         )
-        handlers = {
+        handlers: dict[str, coordinator.Handler] = {
             "train": partial(_train, learner),
             "evaluate": partial(_evaluate, learner),
             "sum_metrics": _sum_metrics,
