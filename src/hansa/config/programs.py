@@ -44,7 +44,7 @@ class Program:
         cancel: a command that stops a job outside the process tree, such as ``["scancel", "--name", "{job}"]``.
         environment: additional environment variables.
         timeout: seconds for one task, not counting the time before the script first calls Hansa. With 0, a node uses
-            the plan's deadline, and a simulation has no limit.
+            the plan's deadline if the plan sets one, and otherwise there is no limit.
         start_timeout: seconds until the script first calls Hansa, including any queue; 0 for no limit.
         retries: how often to launch the script again, from the committed state, if it dies before it answers a task.
         max_size: the limit in bytes on an answer, on the state that is committed with it, and on the output. With 0, it is 8 GB plus ten

@@ -11,6 +11,7 @@ from pkgutil import resolve_name
 from typing import Any, Final, Protocol, final
 
 from hansa.artifacts.records import RoundRecord
+from hansa.config import schema
 from hansa.config.built_in_entries import OFFLINE_NODE
 from hansa.core.disclosure import OutputChecker
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
@@ -18,6 +19,7 @@ from hansa.core.platforms import require_posix
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, PolicyRefused, join_names
 from hansa.plan import Plan
+from hansa.plan.deadlines import find_deadline, has_default_deadline
 from hansa.plan.editions import LATEST
 from hansa.plan.queries import only_queries
 from hansa.presentation.answer_view import AnswerView, format_path
@@ -110,6 +112,7 @@ class Rehearsal:
         losses: the result of :func:`list_losses`.
         has_failed: whether the run failed.
         parameters: the size of the run's model; 0 if it has none.
+        longest_call: the seconds of one party's longest computation.
     """
 
     plan: Plan
@@ -119,6 +122,7 @@ class Rehearsal:
     losses: Sequence[str]
     has_failed: bool
     parameters: int = 0
+    longest_call: float = 0.0
 
     def __call__(self) -> tuple[str, ...]:
         """Return the lines with which the run's summary ends."""
@@ -131,10 +135,10 @@ class Rehearsal:
         if not self.has_failed:
             remarks += list_estimates(self.plan, self.role_data, self.parameters, published_only=node.published_only)
         if not (obstacles or remarks or self.follows_rules):
-            return ()
+            return self._compare_with_deadline(only_risks=True)
 
         details = [f"refused: {obstacle}" for obstacle in obstacles]
-        details += [*self.losses, *remarks]
+        details += [*self.losses, *remarks, *self._compare_with_deadline(only_risks=False)]
         details += [f"note: {note}" for data in self.role_data.values() for note in data.origin.notes]
 
         nodes = "new nodes" if self.node is None else "nodes with these settings"
@@ -156,7 +160,29 @@ class Rehearsal:
         is_cross_silo = not is_research and sum(map(len, self.role_data.values())) <= MAX_SITES
         if self.follows_rules or (self.plan.preparation and is_cross_silo):
             return self
-        return (_HINT,) if all(map(has_site_tables, self.role_data.values())) else ()
+
+        hints = (_HINT,) if all(map(has_site_tables, self.role_data.values())) else ()
+        return (*self._compare_with_deadline(only_risks=True), *hints)
+
+    def _compare_with_deadline(self, *, only_risks: bool) -> tuple[str, ...]:
+        """Return a line on whether nodes would meet the plan's deadline. On the virtual clock, computing takes no time."""
+        protocol = self.plan.protocol
+        deadline = find_deadline(schema.write(protocol, defaults=True)) if self.longest_call else None
+        if deadline is None:
+            return ()
+
+        measured = f"deadline: a party computed for up to {self.longest_call:.1f} s in a round"
+        if has_default_deadline(protocol):
+            remark = f"{measured}; nodes wait that long only if the plan has no deadline setting"
+            return (remark,) if self.longest_call > deadline / 2 else ()
+
+        remedy = "raise it, or remove it to wait for every site that is still training"
+        if self.longest_call > deadline:
+            return (f"{measured}, so nodes would miss the deadline of {deadline:g} s; {remedy}",)
+        # Sending the model takes time too, and secure aggregation keeps up to half of a round for itself.
+        if self.longest_call > deadline / 2:
+            return (f"{measured}, so nodes may miss the deadline of {deadline:g} s; {remedy}",)
+        return () if only_risks else (f"{measured}, well within the deadline of {deadline:g} s",)
 
 
 def list_losses(history: Sequence[RoundRecord], answer: AnswerView | None, failures: Sequence[Failure]) -> list[str]:

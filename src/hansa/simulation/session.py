@@ -38,6 +38,7 @@ from hansa.artifacts.records import (
     build_round_record,
 )
 from hansa.artifacts.round_timing import RoundClock, RoundTiming
+from hansa.config import schema
 from hansa.config.schema import write
 from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples
@@ -65,6 +66,7 @@ from hansa.learners.metrics import list_declared_directions
 from hansa.learners.training.error_hints import remedy
 from hansa.monitoring.run_folder import RunFolder
 from hansa.plan import Plan
+from hansa.plan.deadlines import find_deadline
 from hansa.privacy.lineage import Ancestor
 from hansa.reporting.answer_files import write_answer_files
 from hansa.simulation.adversaries.effect import RunControl, assess_attacks, warn_of_effect
@@ -163,6 +165,7 @@ class Session:
         self.failures: list[Failure] = []
         self.round_started = self.started
         self.phase_seconds: dict[str, float] = {}  # the current round's compute time, by method or function name
+        self.longest_call = 0.0  # the seconds of one party's longest computation
         self.pooled_report = PooledProgress(0, {})  # the latest report with the parties' pooled counts
 
     def check(self) -> Manifest:
@@ -260,7 +263,8 @@ class Session:
         has_forked_workers = pool is not None and not self.settings.backend
         placement = Placement() if has_forked_workers else None
 
-        on_batch = self._on_batch if self.trackers else None
+        is_timed = self.trackers or find_deadline(schema.write(self.plan.protocol)) is not None
+        on_batch = self._on_batch if is_timed else None
         return Batching(learner, pool, detach_updates, on_batch, placement=placement)
 
     def _build_scheduler(
@@ -445,7 +449,9 @@ class Session:
             losses = list_losses(self.history, result_table.read_answer({"answer": answer}), self.failures)
         parameters = 0 if final is None else final.size
         has_failed = status == "failed"
-        rehearsal = Rehearsal(self.plan, self.role_data, self.node, follows_rules, losses, has_failed, parameters)
+        rehearsal = Rehearsal(
+            self.plan, self.role_data, self.node, follows_rules, losses, has_failed, parameters, self.longest_call
+        )
 
         run = Run(
             plan=self.plan,
@@ -576,6 +582,7 @@ class Session:
     def _on_batch(self, name: str, parties: int, start: int, end: int) -> None:
         """Add a batch's run time to the current round's. ``start`` and ``end`` are in nanoseconds."""
         self.phase_seconds[name] = self.phase_seconds.get(name, 0.0) + (end - start) / 1e9
+        self.longest_call = max(self.longest_call, (end - start) / 1e9 / max(1, parties))
         for tracker in self.batch_trackers:
             tracker.batch(name, parties, start, end)
 

@@ -27,7 +27,7 @@ from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import Mailbox, NodeRunTable
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.transport.direct_links import DirectLinks
-from hansa.deployment.wire import packets, translation
+from hansa.deployment.wire import packets, translation, versions
 from hansa.deployment.wire.packets import (
     MAX_PROGRESS,
     Answer,
@@ -125,7 +125,15 @@ class NodeEgress:
         self._recovered_entries: dict[tuple[str, str], list[bytes]] | None = None
 
     def send_to_hub(
-        self, message: Answer | Report | Trouble | Finished | ReadHead | Cosignature | packets.PlanRequirements
+        self,
+        message: Answer
+        | Report
+        | Trouble
+        | Finished
+        | ReadHead
+        | Cosignature
+        | packets.PlanRequirements
+        | packets.StillComputing,
     ) -> None:
         """Send a control message to the hub, in the form that the hub's release decodes."""
         outgoing = translation.downgrade(message, self._runs.hub_protocol())
@@ -221,6 +229,11 @@ class NodeEgress:
 
         record_result(self._audit, spec.run, party, compute_digest(result), result.size)
         self.send_to_hub(Finished(spec.run, spec.attempt, party))
+
+    def computing(self, spec: RunSpec, party: str, seconds: float) -> None:
+        """Tell the hub that a party is still computing, unless its release does not know that message."""
+        if not versions.Peer("", self._runs.hub_protocol()).predates_0_5:
+            self.send_to_hub(packets.StillComputing(spec.run, spec.attempt, party, seconds))
 
     def trouble(self, spec: RunSpec, party: str, failed: Failed, fatal: bool) -> None:
         """Report a failure to the hub; its traceback, and a message that may quote data, stay in this node's log.

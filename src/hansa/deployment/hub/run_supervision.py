@@ -34,6 +34,7 @@ from hansa.deployment.hub import data_lineage
 from hansa.deployment.hub.lifecycle import causes
 from hansa.deployment.hub.lifecycle.absences import Absentees
 from hansa.deployment.hub.lifecycle.failures import Failures
+from hansa.deployment.hub.lifecycle.slow_parties import SlowParties
 from hansa.deployment.hub.round_records import RoundRecords
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of, shape_of
 from hansa.deployment.identity.names import HUB
@@ -44,7 +45,7 @@ from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import ACTIVE, LEFT, Mailbox, Record, Seat
 from hansa.deployment.store.tables.runs import FAILED, SUCCEEDED
 from hansa.deployment.wire import events, translation
-from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, Report, Trouble
+from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, PauseClocks, Report, StillComputing, Trouble
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.versions import Peer
@@ -105,6 +106,7 @@ class _RunState:
         failed: those, and the parties whose programs have failed permanently.
         round_clock: times the parties' replies; None if cohorts are secret, because the times would reveal them.
         message_names: the name of each message class, by tag.
+        slow_parties: decides whether the run waits for a party that is still computing.
         metric_names: the metrics that were reported so far.
     """
 
@@ -115,6 +117,7 @@ class _RunState:
     failed: set[str]
     round_clock: RoundClock | None
     message_names: dict[str, str]
+    slow_parties: SlowParties
     metric_names: set[str] = field(default_factory=set)
 
 
@@ -187,6 +190,7 @@ class Running:
             failed={party for party, seat in seats.items() if seat.finished in (FAILED, LEFT)},
             round_clock=None if plan.summary.secret else RoundClock(now),
             message_names={disclosure.tag: disclosure.message for disclosure in disclosures},
+            slow_parties=SlowParties(record),
         )
         self._states[run] = state
         for party, used in self._table.sent_since(run, record.started or 0.0).items():
@@ -465,12 +469,16 @@ class Running:
 
     # Messages from programs on nodes.
 
-    def receive(self, record: Record, message: Report | Trouble | Finished) -> None:
+    def receive(self, record: Record, message: Report | Trouble | Finished | StillComputing) -> None:
         """Apply a control message from a party on a node.
 
         Raises:
             MessageRefused: the party may not send this message, or has exceeded its quota.
         """
+        if isinstance(message, StillComputing):  # it stores almost nothing, and so has no quota
+            self._wait_for_party(message.run, message.party, message.seconds)
+            return
+
         if not isinstance(message, Trouble) and not self._is_self_starting(message.run, message.party):
             raise MessageRefused(f"'{message.party}' is not a self-starting party and may not send this message")
 
@@ -481,6 +489,23 @@ class Running:
             self._apply_trouble(message)
         else:
             self._finish(record.run, message.party, SUCCEEDED)
+
+    def _wait_for_party(self, run: str, party: str, seconds: float) -> None:
+        """Stop the clocks of a run with a default deadline, because a party is still computing."""
+        state = self._states[run]
+        nodes = {seat.host for seat in state.seats.values()} - {HUB}
+        if any(node in self._peers and self._peers[node].predates_0_5 for node in nodes):
+            return  # its clock would keep running, and it would give up on a secure sum
+
+        record = self._run_events.get(run)
+        if record.described.owns_data(party) and state.slow_parties.should_announce(party, seconds, record.round):
+            self._run_events.record(run, events.AwaitingSlowParty(party, seconds), party=party)
+
+        if state.slow_parties.should_pause(seconds):
+            assert self.supervisor is not None
+            self.supervisor.pause_briefly(run)
+            for node in filter(self._connected, nodes):
+                self._run_events.send(node, PauseClocks(run, record.attempt))
 
     def refused(self, run: str, node: str, reason: str) -> None:
         """Record that a node rejected a message. Rejections are subject to the same quota as its programs' messages."""
@@ -591,6 +616,11 @@ class Running:
             self._table.keep_result(spec.run, result)
             self._rounds.write_result(spec.run, party, result)
             self._finish(spec.run, party, SUCCEEDED)
+
+    def computing(self, spec: RunSpec, party: str, seconds: float) -> None:
+        """Let the other parties wait for one of the hub's own programs."""
+        if spec.run in self._states:
+            self._wait_for_party(spec.run, party, seconds)
 
     def trouble(self, spec: RunSpec, party: str, failed: Failed, fatal: bool) -> None:
         """Handle a failure of one of the hub's own programs."""

@@ -490,7 +490,7 @@ class Runs:
 
     # Messages from nodes.
 
-    def receive(self, node: str, message: Answer | Report | Trouble | Finished) -> None:
+    def receive(self, node: str, message: Answer | Report | Trouble | Finished | packets.StillComputing) -> None:
         """Apply a node's message to its run.
 
         Raises:

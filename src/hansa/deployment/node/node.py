@@ -838,6 +838,9 @@ class Node:
             self.offers.stand_by(message)
         elif isinstance(message, Absences):
             self.active_runs.note_absences(message)
+        elif isinstance(message, packets.PauseClocks):
+            if self.runs.attempt(message.run) == message.attempt:
+                self.supervisor.pause_briefly(message.run)
         elif isinstance(message, Recall):
             for name in message.names:
                 self.active_runs.recall(name)

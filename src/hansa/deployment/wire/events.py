@@ -224,6 +224,17 @@ class NodeOffline(EventCode, frozen=True, tag="node-offline"):
 
 
 @final
+class AwaitingSlowParty(EventCode, frozen=True, tag="awaiting-slow-party"):
+    """A party has been computing for `seconds`, longer than the default deadline, and the run waits for it."""
+
+    party: str
+    seconds: float
+
+    def __str__(self) -> str:
+        return f"{self.party} is still computing after {self.seconds:g} s; the run waits, because its plan sets no deadline"
+
+
+@final
 class CoordinatorOffline(EventCode, frozen=True, tag="coordinator-offline"):
     """The node that runs the driver is offline, so the run is paused."""
 
@@ -413,6 +424,7 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     StartedWithout,
     PartiesChanged,
     NodeOffline,
+    AwaitingSlowParty,
     CoordinatorOffline,
     NodeSkipped,
     NodeReconnected,

@@ -516,6 +516,41 @@ class Absences(Message, frozen=True):
     round: Count
 
 
+COMPUTING_INTERVAL = 30.0
+"""Seconds between two :class:`StillComputing` of a party. A :class:`PauseClocks` lasts for three times as long."""
+
+
+class StillComputing(Message, frozen=True):
+    """Notification that a party has been computing for some time without waiting for a message; from protocol 4 on.
+
+    Args:
+        run, attempt, party: identify the program.
+        seconds: a lower bound on that time.
+    """
+
+    tag = "hansa.control.still-computing/1"
+    discloses = "that a party's program is still computing, and roughly for how long"
+
+    run: RunName
+    attempt: Count
+    party: Name
+    seconds: float
+
+
+class PauseClocks(Message, frozen=True):
+    """Request to let no timeout of a run advance for 90 seconds, because a party is still computing; from protocol 4 on.
+
+    Args:
+        run, attempt: as in the offer.
+    """
+
+    tag = "hansa.control.pause-clocks/1"
+    discloses = "that some party of the run is still computing"
+
+    run: RunName
+    attempt: Count
+
+
 class Report(Message, frozen=True):
     """A program's progress report to the run's owner.
 
@@ -701,11 +736,12 @@ TO_HUB: Final[tuple[type[Message], ...]] = (
     Catalogue,
     PlanRequirements,
     QuorumRequirements,
+    StillComputing,
 )
 """The control messages that a hub accepts from a node."""
 OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)
 STARTS: Final[tuple[type[Message], ...]] = (Start, StartWithSchema, StartOfCurrentRun)
-TO_NODE: Final[tuple[type[Message], ...]] = (*OFFERS, *STARTS, End, Standby, Absences, Recall, LogHead)
+TO_NODE: Final[tuple[type[Message], ...]] = (*OFFERS, *STARTS, End, Standby, Absences, PauseClocks, Recall, LogHead)
 """The control messages that a node accepts from its hub."""
 IN_RUN: Final[tuple[type[Message], ...]] = (Committed,)
 """The messages on a run's lane that are for the hub itself, and not for a party."""

@@ -131,6 +131,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.control.start-with-schema/2", {"run": RUN, "attempt": 2, "roles": {"client": ["hospital-a"]}, "addresses": {},
                                                "shape": None, "epochs": {}, "others": {}, "schema": SCHEMA}),
         ("hansa.control.absences/1", {"run": RUN, "attempt": 1, "offline": ["hospital-b"], "gone": [], "round": 3}),
+        ("hansa.control.pause-clocks/1", {"run": RUN, "attempt": 1}),
         ("hansa.control.recall/1", {"names": ["hospital-b"]}),
         ("hansa.control.log-head/1", {"old": 5, "checkpoint": "hansa/audit/1\n7\n", "proof": [b"\x01" * 32], "certificate": "-----"}),
     ],
@@ -152,6 +153,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.control.catalogue/1", {"publications": [{"dataset": DATASET, "submitters": ["ada"]}], "complete": True}),
         ("hansa.control.plan-requirements/1", {"published_only": True}),
         ("hansa.control.plan-requirements/2", {"published_only": True, "several_parties": True}),
+        ("hansa.control.still-computing/1", {"run": RUN, "attempt": 1, "party": "hospital-a", "seconds": 30.0}),
     ],
     "in-run": [
         ("hansa.run.committed/1", {"salt": b"\x07" * 32, "path": [b"\x01" * 32], "head": "hansa/updates/1/hospital-a\n"}),
