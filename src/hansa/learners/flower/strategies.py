@@ -19,7 +19,6 @@ from hansa.errors import ConfigError
 from hansa.learners.flower.observation import RUN_WHOLE, Component, Start
 from hansa.learners.flower.server_code import check_overrides, list_unused_attributes
 
-_DEFAULT_TIMEOUT: Final = 3600.0
 _MIN_AGGREGATE: Final = 2
 """The fewest updates in an aggregate that a node's default policy allows."""
 _SECAGG_CLIP_NORM: Final = 100.0
@@ -144,9 +143,6 @@ def _list_strategy_notes(start: Start, tables: Tables) -> list[str]:
             "accept_failures = False applies only to training: the evaluation metrics that arrive are averaged"
         )
 
-    if not start.timeout and (start.secagg is None or "timeout" not in start.secagg.settings):
-        notes.append(f"the app's rounds have no timeout, whereas the plan's deadline is {_DEFAULT_TIMEOUT:g} s")
-
     base = start.core.base
     if start.has_statistics and base not in _IGNORES_ROLES:
         notes.append(f"Flower's {base} treats running statistics as weights; Hansa aggregates them separately")
@@ -216,7 +212,7 @@ def _map_rounds(start: Start, cohort: PartyShare) -> dict[str, Any]:
         "name": "fedavg",
         "rounds": start.rounds,
         "cohort": cohort.to_plain(),
-        "deadline": float(start.timeout or _DEFAULT_TIMEOUT),
+        **({"deadline": float(start.timeout)} if start.timeout else {}),
         "evaluation": evaluation,
     }
 
@@ -447,7 +443,8 @@ def _map_secagg(workflow: Component, tables: Tables) -> None:
         tables.stages = [{"name": "secure_sum"} if stage["name"] == "mean" else stage for stage in tables.stages]
 
     tables.learner["skip_secagg_mod"] = True
-    tables.protocol["deadline"] = float(workflow.get("timeout", default=tables.protocol["deadline"]))
+    if timeout := workflow.get("timeout", default=0):
+        tables.protocol["deadline"] = float(timeout)
     _map_threshold(workflow, tables)
 
     ranges = [f"{name} = {workflow.get(name)}" for name in ("clipping_range", "quantization_range", "modulus_range")]
