@@ -19,7 +19,7 @@ from hansa.privacy.statement import Statement
 _NUMBER: Final = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?")
 _WORD: Final = re.compile(r"[A-Za-z][\w-]*", re.ASCII)
 _OPTION: Final = re.compile(r"[-+]*(\w[\w.-]*)", re.ASCII)
-_PASSED_ON: Final = re.compile(r"(learner\.(config|run_config|args)|protocol\.config)\..+")
+_PASSED_ON: Final = re.compile(r"(learner|protocol)\.(args|(run_|train_|evaluate_)?config)\..+")
 _HYPERPARAMETER: Final = re.compile(
     r"seed|protocol\.deadline|(protocol|learner)\.(.+\.)?"
     r"((\w+_)?(learning_rate|lr|momentum|weight_decay)|beta[s12]|mu|warmup\w*|(optimizer|schedule)\.(?!name)\w+)"
@@ -35,9 +35,7 @@ def list_settings(statement: Statement) -> dict[str, Any]:
     settings = to_standard(statement.settings)
     for part in ("protocol", "learner"):
         settings.update(_flatten(part, settings.pop(part, {})))
-
-    if "learner.args" in settings:
-        settings.update(_split_arguments(settings["learner.args"]))
+        settings.update(_split_arguments(f"{part}.args", settings.get(f"{part}.args", ())))
     return settings
 
 
@@ -51,14 +49,13 @@ def _flatten(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield from _flatten(f"{name}.{key if _WORD.fullmatch(key) else json.dumps(key)}", item)
 
 
-def _split_arguments(arguments: Sequence[str]) -> dict[str, Any]:
-    """Return each plain value of a command line as a setting, and the rest of the line as ``learner.args``.
+def _split_arguments(setting: str, arguments: Sequence[str]) -> dict[str, Any]:
+    """Return each plain value of a command line as a setting, and the rest of the line as ``setting``.
 
     A value is named after its option, or else after its position.
 
-    >>> _split_arguments(["0.5", "--lr", "1e-3", "opt.decay=0", "a/b"])
-    {'learner.args.1': '0.5', 'learner.args.lr': '1e-3', 'learner.args.opt.decay': '0', \
-'learner.args': [('', None), '--lr', ('', None), ('opt.decay=', None), 'a/b']}
+    >>> _split_arguments("args", ["0.5", "--lr", "1e-3", "opt.decay=0", "a/b"])
+    {'args.1': '0.5', 'args.lr': '1e-3', 'args.opt.decay': '0', 'args': [('',), '--lr', ('',), ('opt.decay=',), 'a/b']}
     """
     values: dict[str, Any] = {}
     line: list[object] = []
@@ -74,13 +71,13 @@ def _split_arguments(arguments: Sequence[str]) -> dict[str, Any]:
             continue
 
         label = _OPTION.fullmatch(option)
-        name = f"learner.args.{label[1] if label else position}"
+        name = f"{setting}.{label[1] if label else position}"
         while name in values:
             name += f".{position}"
         values[name] = value
-        line.append((argument.removesuffix(value), None))
+        line.append((argument.removesuffix(value),))  # a tuple, which no argument can equal
 
-    return values | {"learner.args": line}
+    return values | {setting: line}
 
 
 def describe_kind(value: Any) -> str:
