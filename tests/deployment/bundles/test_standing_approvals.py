@@ -1,12 +1,14 @@
 """One approval for several runs of a bundle, on nodes that otherwise ask about every run."""
 
 import asyncio
+import json
 import re
 import time
 from dataclasses import replace
 
 import pytest
 
+from hansa.cli.app import application
 from hansa.console.member import Member
 from hansa.deployment.bundles.review import ShowBundle
 from hansa.deployment.guard.standing.owner_messages import ApproveStanding, RevokeStanding
@@ -223,5 +225,28 @@ def test_console_grants_and_revokes(tmp_path, project):
                 field, token = re.findall(r'type="hidden" name="(\w+)" value="([^"]+)"', page)[0]
                 assert (await ask("/bundles/revoke", "POST", f"run={run}&{field}={token}".encode()))[0] == 303
                 assert node.offers.standing.list_current() == []
+
+    drive(scenario())
+
+
+def test_terminal_grants_lists_and_revokes(tmp_path, project, capfd):
+    async def scenario():
+        async with start(tmp_path, policy=MANUAL) as fed:
+            run = await submit(fed, project)
+            await wait_for_owners(fed, run)
+            home = fed.folder / "node-0"
+
+            async def hansa(*words):
+                capfd.readouterr()
+                await asyncio.to_thread(application(), [*words, "--home", str(home)], standalone_mode=False)
+                return capfd.readouterr().out
+
+            async with owner_socket.listening(home, fed.nodes["node-0"], Log("node")):
+                await hansa("approve", run[:6], "--runs", "3", "--vary", "lr,rate", "--vary", "seed")
+                assert "learner.args.lr, learner.config.rate, seed" in await hansa("approvals")
+                assert json.loads(await hansa("definitions", "--json")) == []
+
+                await hansa("approvals", "revoke", run[:6])
+                assert json.loads(await hansa("approvals", "--json")) == []
 
     drive(scenario())

@@ -9,10 +9,11 @@ import time
 import pytest
 
 from hansa.deployment.hub.lifecycle.slow_parties import SlowParties
-from hansa.deployment.wire import packets
+from hansa.deployment.wire import api, packets
 from hansa.deployment.worker import inline, party
 from hansa.deployment.worker.clock import PartyClock
 from tests.deployment.federation import drive, federation
+from tests.deployment.hub.lifecycle.test_failures import CASES, deploy
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +34,7 @@ PLANS = {
 class Stage:
     """Holds the computations of the slow party, and controls the time of all parties."""
 
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, slow=SLOW):
         self.may_finish = asyncio.Event()
         self.parties = []
         self.reports = 0
@@ -43,7 +44,7 @@ class Stage:
         should_pause = SlowParties.should_pause
 
         async def work(function, *arguments):
-            if asyncio.current_task().get_name() == f"worker {SLOW}":
+            if asyncio.current_task().get_name() == f"worker {slow}":
                 await self.may_finish.wait()
             return function(*arguments)
 
@@ -99,6 +100,24 @@ def test_default_deadline_waits_for_a_computing_party(tmp_path, monkeypatch, nam
             if name not in ("cross_site", "secure_sum"):  # one has no model, and the other rounds at random
                 assert fed.models(run).keys() == fed.models(prompt).keys()
                 assert all(model.equals(fed.models(prompt)[owner]) for owner, model in fed.models(run).items())
+
+    drive(scenario())
+
+
+@pytest.mark.parametrize(("case", "slow"), [("edge", SLOW), ("second server", SLOW), ("dealer", "guest")])
+def test_roles_on_nodes_wait_too(tmp_path, monkeypatch, case, slow):
+    plan, roles, _, _ = CASES[case]
+    placement = {role: api.RolePlacement(nodes) for role, nodes in roles.items()}
+
+    async def scenario():
+        stage = Stage(monkeypatch, slow)
+        async with deploy(tmp_path, vertical="guest" in roles) as fed:
+            run = await fed.submit(plan.replace("rounds = 50", "rounds = 1"), roles=placement)
+            await stage.skip_hours(when=lambda: stage.reports and all(stage.list_paused()))
+            stage.may_finish.set()
+
+            view = await fed.end(run)
+            assert view.status == "completed", view.cause
 
     drive(scenario())
 
