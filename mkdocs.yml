@@ -91,6 +91,7 @@ nav:
           - how-to/use-opacus.md
           - how-to/migrate.md
           - how-to/run-a-flower-app.md
+          - how-to/run-a-flower-script.md
           - how-to/convert-a-flower-app.md
           - how-to/move-an-nvflare-job.md
           - how-to/write-a-driver.md

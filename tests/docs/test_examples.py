@@ -21,7 +21,7 @@ FOLLOWED_ELSEWHERE = {
     "set-up-a-federation.md",
 }
 # flwr conflicts with Hansa's dependencies, so it is not part of every environment.
-NEED_FLOWER = {"convert-a-flower-app.md", "run-a-flower-app.md"}
+NEED_FLOWER = {"convert-a-flower-app.md", "run-a-flower-app.md", "run-a-flower-script.md"}
 
 
 def has_examples(page):

@@ -79,7 +79,8 @@ def test_windows_imports_every_module_outside_the_federation(tmp_path):
     federation += ("cli.demo.horizontal", "cli.demo.review", "remote.", "console.oidc", "console.runs.hub_rows")
     federation += ("fleet.gateway", "fleet.intake", "fleet.virtual_devices", "fleet.diagnostics")
     heavy = ("learners.torch", "learners.sklearn", "learners.xgboost", "learners.lightgbm", "simulation.workers.ray")
-    needs_flower = ("client.driver.flower.",)  # these run in an app's environment, and no extra installs flwr
+    # These run in an app's environment, and no extra installs flwr.
+    needs_flower = ("client.driver.flower.", "client.flower_api", "client.flower_script.party")
     for path in root.rglob("*.py"):
         name = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix("__init__").rstrip(".")
         if name and not name.startswith(federation + heavy + needs_flower):
