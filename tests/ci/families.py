@@ -69,6 +69,12 @@ FAMILIES = {
         "tests/driver/flower/test_apps.py::test_client_that_misses_the_apps_timeout_is_dropped",
         "tests/driver/flower/test_apps.py::test_crashed_app_is_replayed_to_the_same_result",
     ],
+    "a Flower script off its usual path": [
+        "tests/driver/flower/test_scripts.py::test_clients_see_the_variables_that_the_server_changes",
+        "tests/driver/flower/test_scripts.py::test_hydra_module_gets_its_overrides_and_leaves_one_output_folder",
+        "tests/driver/flower/test_scripts.py::test_later_simulations_see_earlier_histories_and_keep_the_servers_files",
+        "tests/driver/flower/test_scripts.py::test_script_that_cannot_run_fails_with_the_cause",
+    ],
     "a script with a patched trainer": [
         "tests/learners/script/test_torch_scripts.py::test_patch_adds_the_proximal_term_once_per_step",
         "tests/learners/script/test_torch_scripts.py::test_patched_hugging_face_trainer_under_torchrun",

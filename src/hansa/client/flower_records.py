@@ -23,11 +23,16 @@ _COUNTER: Final = "counter/"
 _LENGTH_BYTES: Final = 8
 """A safetensors file starts with the length of its JSON header."""
 _TENSORS: Final = {
-    "torch": Extension(
+    "tensor": Extension(
         matches=lambda value: hasattr(value, "detach"),
-        to_plain=lambda tensor: tensor.detach().cpu().numpy(),
-        from_plain=lambda array: importlib.import_module("torch").tensor(array),
-    )
+        to_plain=lambda tensor: (tensor.detach().cpu().numpy(), tensor.requires_grad),
+        from_plain=lambda plain: importlib.import_module("torch").tensor(plain[0], requires_grad=plain[1]),
+    ),
+    "parameters": Extension(
+        matches=lambda value: type(value).__name__ == "ParameterList",
+        to_plain=list,
+        from_plain=lambda tensors: importlib.import_module("torch").nn.ParameterList(tensors),
+    ),
 }
 
 

@@ -149,7 +149,11 @@ from .common import *
 
 @hydra.main(config_path="conf", config_name="base", version_base=None)
 def main(cfg):
-    history = fl.simulation.start_simulation(client_fn=lambda cid: Site(cfg.target), num_clients=cfg.clients)
+    initial = fl.common.ndarrays_to_parameters([np.zeros(1)])
+    strategy = hydra.utils.instantiate({"_target_": "flwr.server.strategy.FedAvg"}, initial_parameters=initial)
+    history = fl.simulation.start_simulation(
+        client_fn=lambda cid: Site(cfg.target), num_clients=cfg.clients, strategy=strategy
+    )
     save(history.losses_distributed, HydraConfig.get().runtime.output_dir + "/result.json")
 
 main()

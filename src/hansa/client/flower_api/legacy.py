@@ -74,7 +74,7 @@ def pack_parameters(parameters: Any) -> Any:
     Raises:
         TypeError: the value is none. On Ray, some programs pass Python objects in its place.
     """
-    if not isinstance(parameters, common.Parameters):
+    if not hasattr(parameters, "tensors"):  # Hydra turns a dataclass into a DictConfig with the same fields
         raise TypeError(f"the parameters are a {type(parameters).__name__}; serialize them into a Parameters object")
 
     tensors = {str(index): tensor for index, tensor in enumerate(parameters.tensors)}
