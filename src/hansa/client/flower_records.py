@@ -31,7 +31,7 @@ _TENSORS: Final = {
     "parameters": Extension(
         matches=lambda value: type(value).__name__ == "ParameterList",
         to_plain=list,
-        from_plain=lambda tensors: importlib.import_module("torch").nn.ParameterList(tensors),
+        from_plain=lambda tensors: importlib.import_module("torch").nn.ParameterList(tensors),  # noqa: PLW0108
     ),
 }
 

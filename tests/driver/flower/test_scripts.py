@@ -177,7 +177,7 @@ def project(tmp_path):
 def write_project(folder):
     folder.mkdir()
     files = {"common": COMMON, "main": SIMULATION, "sweep": SWEEP, "apps": APPS, "server": SERVER, "client": CLIENT}
-    for name, source in files.items():
+    for name, source in (files | {"steered": STEERED}).items():
         (folder / f"{name}.py").write_text(source)
     (folder / "pyproject.toml").write_text(
         '[tool.flwr.app.components]\nserverapp = "apps:server"\nclientapp = "apps:client"'
@@ -253,7 +253,6 @@ def test_later_simulations_see_earlier_histories_and_keep_the_servers_files(proj
 
 
 def test_clients_see_the_variables_that_the_server_changes(project):
-    (project / "steered.py").write_text(STEERED)
     run(project, "steered.py", "--parties", "2")
     assert read(project) == [[1, 4.0], [2, 2.0]]
 
@@ -303,9 +302,10 @@ def test_hydra_module_gets_its_overrides_and_leaves_one_output_folder(project):
         (("common.py",), "ended before it called start_simulation"),
         (("server.py",), "--client 'client.py ARGS'"),
         (("server.py", "--client", "client.py", "--parties", "3"), "IndexError"),
+        (("server.py", "--parties", "3"), "--client is for the script that calls start_client"),
         (("forks.py",), "in a child process"),
         (("ambiguous.py", "--rounds", "3"), "an option of both"),
-        ((".", "lr=0.1"), "is for a script"),
+        ((".", "lr=0.1"), "only a script takes arguments"),
     ],
     ids=str,
 )

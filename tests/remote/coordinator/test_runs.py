@@ -219,6 +219,17 @@ def test_flower_script_gives_the_result_of_its_simulation(home, tmp_path, monkey
 
 
 @pytest.mark.extended
+def test_flower_script_cannot_change_its_clients_variables_on_nodes(home, tmp_path, monkeypatch):
+    if find_spec("flwr") is None:
+        pytest.skip("needs flwr")
+    monkeypatch.setenv("HANSA_HOME", str(home))
+
+    project = test_scripts.write_project(tmp_path / "project")
+    output = test_scripts.run(project, "steered.py", "--submit", "--data", "own", "--rounds", "4", status=1)
+    assert "which nodes do not accept" in output
+
+
+@pytest.mark.extended
 def test_job_resumes_after_its_driver_has_failed_and_feeds_the_next_run(home, tmp_path, monkeypatch, capfd):
     plan = copy_project(tmp_path / "project", "replies") / "plan.toml"
     plan.write_text(SOFTMAX_PLAN)

@@ -74,7 +74,7 @@ def run(
         typer.Option(metavar="PAIRS", help="A simulated node's config. Give it once for all nodes, or once for each."),
     ] = None,
     secure_aggregation: Annotated[
-        bool, typer.Option("--secure-aggregation", help="Let the ServerApp see only the mean of the replies.")
+        bool, typer.Option("--secure-aggregation", help="Let the server see only the mean of the replies.")
     ] = False,
     epsilon: Annotated[
         float | None, typer.Option(metavar="E", help="Add secure aggregation and client-level DP with this budget.")
@@ -90,7 +90,7 @@ def run(
         str | None, typer.Option(metavar="NAME", help="With --submit, the dataset name that the nodes bind.")
     ] = None,
     server: Annotated[
-        str | None, typer.Option(metavar="NAME", help="With --submit, a node to run the ServerApp in your place.")
+        str | None, typer.Option(metavar="NAME", help="With --submit, a node to run the server in your place.")
     ] = None,
     overrides: Overrides = None,
     home: Home = None,
@@ -109,8 +109,9 @@ def run(
     is_script = folder.suffix == ".py" and not folder.is_dir()
     if is_script:
         project = _read_script(folder, client, run_config)
-    elif args or client:
-        raise ConfigError(f"{args[0] if args else '--client'} is for a script, but {folder} is a project's folder")
+    elif args or client or str(folder).startswith("-"):
+        word = folder if str(folder).startswith("-") else (args or ["--client"])[0]
+        raise ConfigError(f"{word} is not an option for a project, and only a script takes arguments; see --help")
     else:
         project = read_pyproject(folder, parse_run_config(run_config or ()))
 
@@ -191,6 +192,7 @@ def _read_script(script: Path, client: str | None, run_config: list[str] | None)
 
 def _observe_script(python: str, script: str, args: list[str], client: str | None) -> FirstCall:
     """Return a script's first call of Flower, after checking that ``--client`` fits it."""
+    hint(f"running {script} until it starts Flower, to count its clients and rounds")
     call = observe_script(python, script, args)
     if call.name in CLIENTS:
         raise ConfigError(f"{script} is a client; run the server's script, and add --client {script}")

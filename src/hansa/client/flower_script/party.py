@@ -80,6 +80,13 @@ class _PartyRun:
 
     def _serve_call(self, call: calls.Call) -> Any:
         """Answer the tasks that belong to this call, and return what it has returned to the server's run."""
+        server_name = self._first_call["name"]
+        if call.name not in (calls.CLIENTS if server_name == "start_server" else (server_name,)):
+            raise RuntimeError(
+                f"the server calls {server_name}, but the nodes' script calls {call.name}; --client is for the script"
+                " that calls start_client, if the server calls start_server"
+            )
+
         app = _make_app(call)
         self._protection.close()
         _assign_one_core()
@@ -92,7 +99,8 @@ class _PartyRun:
                 self._protect_files()
                 return _restore_history(server_call["histories"][self._finished_calls - 1])
 
-            apply_changes(call.get("client_fn"), server_call["variables"])
+            if request.seed is not None:  # on a node, the server must not change what the owner has approved
+                apply_changes(call.get("client_fn"), server_call["variables"])
             _discard_earlier_state(task, self._finished_calls)
             answer_task(app, task, request, arrays)
 
@@ -135,8 +143,6 @@ def _substitute(argument: str, node_config: Mapping[str, Any]) -> str:
 
 def _make_app(call: calls.Call) -> Any:
     """Return the ``ClientApp`` that answers for the clients of a call."""
-    if call.name == "start_server":
-        raise RuntimeError("the nodes' script calls start_server; name the one that calls start_client with --client")
     if call.name == "run_simulation":
         return call.get("client_app")
     if call.get("client") is not None:

@@ -1,4 +1,4 @@
-"""Carries the server's changes to the variables of a ``client_fn`` to the parties.
+"""Carries the server's changes to the variables of a ``client_fn`` to the parties of a simulation.
 
 Flower pickles a ``client_fn`` for each message. A script can therefore steer its clients by changing a variable that the
 function refers to, such as a list of their model sizes. Only small values made of numbers and strings are followed here.

@@ -22,8 +22,9 @@ class ScriptChannel(Channel):
         variables: the variables of that call's ``client_fn``.
     """
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: Channel, is_simulated: bool) -> None:
         self._channel = channel
+        self._is_simulated = is_simulated
         self.description: dict[str, Any] = {}
         self.variables = VariableWatcher(None)
 
@@ -37,7 +38,13 @@ class ScriptChannel(Channel):
         return self._channel.call(method, **arguments)
 
     def _describe_call(self) -> str:
-        return json.dumps({**self.description, "variables": self.variables.encode_changes()})
+        changes = self.variables.encode_changes()
+        if changes and not self._is_simulated:
+            raise RuntimeError(
+                f"the server has changed the variables {list(changes)} of the client_fn, which nodes do not accept, because"
+                " their owners have approved the script as it is; send the values in each message's config"
+            )
+        return json.dumps({**self.description, "variables": changes})
 
 
 class ServerRun:

@@ -36,7 +36,7 @@ def _run_app(reference: str, channel: Channel, start: Mapping[str, Any]) -> dict
     parties = {derive_node_id(name): name for name in start["parties"]}
 
     if is_script(reference):
-        channel = ScriptChannel(channel)
+        channel = ScriptChannel(channel, start["is_simulated"])
     watcher = ResultWatcher(channel)
     is_relayed = start["visibility"] == "replies"
     exchange = RelayExchange(channel, parties) if is_relayed else AggregateExchange(channel, parties, start)
