@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import importlib
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -22,7 +22,7 @@ Arrays = dict[str, npt.NDArray[Any]]
 _COUNTER: Final = "counter/"
 _LENGTH_BYTES: Final = 8
 """A safetensors file starts with the length of its JSON header."""
-_TENSORS: Final = {
+_EXTENSIONS: Final = {
     "tensor": Extension(
         matches=lambda value: hasattr(value, "detach"),
         to_plain=lambda tensor: (tensor.detach().cpu().numpy(), tensor.requires_grad),
@@ -33,6 +33,7 @@ _TENSORS: Final = {
         to_plain=list,
         from_plain=lambda tensors: importlib.import_module("torch").nn.ParameterList(tensors),  # noqa: PLW0108
     ),
+    "sequence": Extension(lambda value: isinstance(value, Sequence), list, list),  # such as a list in Hydra's config
 }
 
 
@@ -108,7 +109,7 @@ def _encode_value(value: Any, tensors: Arrays) -> Any:
         return {"array": [value.dtype, list(value.shape), value.stype, _encode_value(value.data, tensors)]}
 
     # Before flwr 1.8, a simulation pickled its messages, so their configs and metrics may hold arrays and containers.
-    return {"value": _encode_value(encode_value(value, _TENSORS), tensors)}
+    return {"value": _encode_value(encode_value(value, _EXTENSIONS), tensors)}
 
 
 def _decode_value(node: Any, tensors: Arrays) -> Any:
@@ -117,7 +118,7 @@ def _decode_value(node: Any, tensors: Arrays) -> Any:
     if not isinstance(node, dict):
         return node
     if "value" in node:
-        return decode_value(_decode_value(node["value"], tensors), _TENSORS)
+        return decode_value(_decode_value(node["value"], tensors), _EXTENSIONS)
     if "array" not in node:
         # A tensor can be used only once, so that a small input cannot decode to a huge record.
         return tensors.pop(node["bytes"]).tobytes()
