@@ -75,6 +75,15 @@ def adapt_with_trained_embeddings():
     return model
 
 
+def adapt_with_buffers():
+    import torch
+    from peft import get_peft_model
+
+    base = make_base()
+    base.model.norm.register_buffer("order", torch.tensor([70_000, -3]))
+    return get_peft_model(base, make_config(modules_to_save=["model.norm"]))
+
+
 def find_transformer(model):
     return getattr(model, "policy", model)
 
@@ -160,6 +169,14 @@ def test_several_trained_adapters_have_the_folders_of_peft(tmp_path):
     model.save_pretrained(tmp_path / "saved")
     for subfolder in ("", "second"):
         assert_same_adapter(exported / subfolder, tmp_path / "saved" / subfolder)
+
+
+@pytest.mark.slow
+def test_saved_module_keeps_its_integer_buffer(tmp_path):
+    model = adapt_with_buffers()
+    run = simulate_script(lambda _: train_in_loop(model), ROUNDS, adapt_with_buffers, tmp_path).raise_if_failed()
+    model.save_pretrained(tmp_path / "saved")
+    assert_same_adapter(run.save_pretrained(tmp_path / "exported"), tmp_path / "saved")
 
 
 @pytest.mark.slow

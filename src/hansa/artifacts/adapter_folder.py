@@ -15,15 +15,13 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
-import numpy as np
 from safetensors import SafetensorError
 
 from hansa.artifacts import model_file
-from hansa.client.description import Description
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
-from hansa.learners.script.model import read_description
+from hansa.learners.script.model import complete_tensors, read_description
 
 _MAX_ADAPTERS: Final = 32
 _MAX_TIES: Final = 8
@@ -46,13 +44,13 @@ def write(folder: Path, params: Params) -> None:
         ConfigError: the model records no valid adapter, or the adapters are not all that was trained.
     """
     try:
-        _write_adapters(folder, params, read_description(params.layout.frozen))
+        _write_adapters(folder, params)
     except (msgspec.ValidationError, SafetensorError, ValueError, TypeError, RecursionError) as error:
         raise ConfigError(f"the model's record of its adapters is damaged: {error}") from None
 
 
-def _write_adapters(folder: Path, params: Params, description: Description) -> None:
-    recorded = msgspec.convert(description.adapters, dict[str, _Adapter])
+def _write_adapters(folder: Path, params: Params) -> None:
+    recorded = msgspec.convert(read_description(params.layout.frozen).adapters, dict[str, _Adapter])
 
     # This leaves out a frozen adapter, such as the reference of DPO.
     trained = set(params.layout.names) - params.layout.buffers
@@ -60,12 +58,12 @@ def _write_adapters(folder: Path, params: Params, description: Description) -> N
     _check_complete(adapters, params)
 
     contents = {}
-    arrays = params.tensors()
+    arrays = complete_tensors(params)
     for name, adapter in adapters.items():
         subfolder = "" if len(adapters) == 1 or name == "default" else name
         if subfolder and not _FOLDER_NAME.fullmatch(subfolder):
             raise ConfigError(f"the adapter {name[:100]!r} cannot name a folder; {_INSTEAD}")
-        contents[folder / subfolder] = _format_config(adapter.config), _collect_tensors(adapter, arrays, description)
+        contents[folder / subfolder] = _format_config(adapter.config), _collect_tensors(adapter, arrays)
 
     for path, (config, tensors) in contents.items():
         path.mkdir(parents=True, exist_ok=True)
@@ -83,8 +81,9 @@ def _check_complete(adapters: Mapping[str, _Adapter], params: Params) -> None:
     if len(adapters) > _MAX_ADAPTERS:
         raise ConfigError(f"the model has {len(adapters)} adapters, and the limit is {_MAX_ADAPTERS}; {_INSTEAD}")
 
+    # peft keeps the original of each module in modules_to_save, but no longer uses it.
     saved = {name for adapter in adapters.values() for name in adapter.tensors.values()}
-    lost = [name for name in params.layout.names if name not in saved]
+    lost = [name for name in params.layout.names if name not in saved and ".original_module." not in name]
     for name in lost:
         if name not in params.layout.buffers:
             raise ConfigError(
@@ -98,23 +97,17 @@ def _check_complete(adapters: Mapping[str, _Adapter], params: Params) -> None:
         )
 
 
-def _collect_tensors(adapter: _Adapter, arrays: Mapping[str, Array], description: Description) -> dict[str, Array]:
-    """Return an adapter's tensors under their saved names. The description holds those that are small and not trained."""
+def _collect_tensors(adapter: _Adapter, arrays: Mapping[str, Array]) -> dict[str, Array]:
+    """Return an adapter's tensors under their saved names."""
     # Only tied weights are saved more than once. Without a limit, a small model could fill the disk.
     if max(Counter(filter(None, adapter.tensors.values())).values()) > _MAX_TIES:
         raise ValueError("it repeats a tensor")
 
-    tensors = {}
     for saved_name, name in adapter.tensors.items():
-        unsent = description.unsent.get(name)
-        if name in arrays:
-            tensors[saved_name] = arrays[name]
-        elif unsent is not None and unsent.values is not None and not unsent.is_random:
-            tensors[saved_name] = np.asarray(unsent.read())
-        else:
+        if name not in arrays:
             raise ConfigError(f"the adapter needs {saved_name[:200]!r}, which the run's model lacks; {_INSTEAD}")
 
-    return tensors
+    return {saved_name: arrays[name] for saved_name, name in adapter.tensors.items()}
 
 
 def _format_config(config: Mapping[str, Any]) -> str:
