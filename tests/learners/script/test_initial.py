@@ -65,7 +65,7 @@ def build():
     assert launched.equals(
         Script(program="p", initial=namespace["build"], roles=roles).init(Key.root(3), LocalData.empty())
     )
-    assert launched.layout.names == ("net.body_norm", "net.head", "net.mean")
+    assert launched.layout.names == ("net.body_norm", "net.head", "net.mean", "steps")
     assert not launched.equals(learner.init(Key.root(4), LocalData.empty()))
 
 
