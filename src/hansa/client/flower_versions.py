@@ -9,7 +9,7 @@ from typing import Final, Literal, TypeAlias
 Use: TypeAlias = Literal["run a script", "run an app", "convert an app"]
 
 OLDEST: Final[dict[Use, tuple[int, int]]] = {"run a script": (1, 0), "run an app": (1, 11), "convert an app": (1, 21)}
-"""The oldest version for each use. All of these are tested."""
+"""The oldest version for each use."""
 
 
 def parse_version(version: str) -> tuple[int, ...]:
