@@ -159,7 +159,9 @@ def test_own_loop_starts_from_a_file_without_building_the_base(base, tmp_path, m
     with pytest.raises(ConfigError, match="frozen parameter mismatch"):
         replace(learner, model=Wrapper).fit(run.params, NEXT, LocalWork(), KEY)
     shutil.rmtree("base")
-    server = SimpleNamespace(name="server", inputs={"model": start}, max_message_bytes=0)
+    server = SimpleNamespace(
+        name="server", inputs={"model": start}, max_message_bytes=0, may_have_peers_before_0_5=False
+    )
     assert get_initial_model(server, learner, KEY, NEXT).equals(start.params)
 
 
