@@ -133,11 +133,15 @@ def steer(round):
     targets[:], shift = ([2.0, 6.0], 4.0) if round == 1 else ([0.0, 0.0], 0.0)
     return {}
 
+class EarlyServer(fl.server.Server):
+    def fit(self, num_rounds, timeout):
+        return super().fit(num_rounds, timeout)[0]
+
 history = fl.simulation.start_simulation(
     client_fn=lambda cid: Site(targets[int(cid)] + shift),
     num_clients=2,
     config=TWO_ROUNDS,
-    strategy=make_strategy(on_fit_config_fn=steer),
+    server=EarlyServer(client_manager=fl.server.SimpleClientManager(), strategy=make_strategy(on_fit_config_fn=steer)),
 )
 save(history.losses_distributed)
 """

@@ -8,6 +8,7 @@ functions for a round's clients are replaced by one that sends all messages as a
 from __future__ import annotations
 
 import importlib
+import time
 from collections.abc import Sequence
 from functools import partial, partialmethod
 from typing import Any
@@ -62,9 +63,19 @@ def run_server(
         cid = str(node_id) if client_ids is None else client_ids[index]
         server.client_manager().register(_NodeProxy(driver, cid, node_id, index))
 
+    if VERSION >= (1, 8):
+        server.fit = partial(_fit_with_duration, server.fit)
+
     module = importlib.import_module("flwr.server.server" if VERSION >= (1, 8) else "flwr.server.app")
     run_rounds = module.run_fl if hasattr(module, "run_fl") else module._fl
     return run_rounds(server=server, config=config or ServerConfig())
+
+
+def _fit_with_duration(fit: Any, *arguments: Any, **keywords: Any) -> Any:
+    """Call a server's ``fit``. A subclass from before flwr 1.8 returns only its ``History``, and gets its duration added."""
+    started = time.monotonic()
+    result = fit(*arguments, **keywords)
+    return result if isinstance(result, tuple) else (result, time.monotonic() - started)
 
 
 class _NodeProxy(ClientProxy):  # type: ignore[misc]
