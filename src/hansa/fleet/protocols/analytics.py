@@ -21,11 +21,11 @@ from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role
 from hansa.core.tensor import Array
 from hansa.device.statistics import Categories, Histogram, Mean, Statistic
 from hansa.device.task import Work
-from hansa.errors import ConfigError, QuorumNotReached
+from hansa.errors import ConfigError, QuorumNotReached, RunError
 from hansa.fleet.protocols.estimates import Estimate, estimate_statistics
 from hansa.fleet.protocols.messages import DEVICE
 from hansa.fleet.protocols.roles import make_roles
-from hansa.fleet.protocols.rounds import run_round
+from hansa.fleet.protocols.rounds import ALERT, run_round
 from hansa.fleet.protocols.settings import FleetProtocol, FleetTerms
 from hansa.fleet.protocols.simulated_devices import check_columns
 from hansa.privacy.budget import spent
@@ -199,6 +199,8 @@ async def _serve(protocol: FleetStatistics, terms: FleetTerms, me: Party) -> Fle
     work = protocol.work
     terms.check_size(work.size)
     outcome = await run_round(terms, me, round=1, previous_round=0, work=work, served=None)
+    if ALERT in outcome.notes:
+        raise RunError(outcome.notes[ALERT], party=me.name, round=1, remedy="submit the plan again")
     if outcome.total is None:
         raise QuorumNotReached(
             f"the round had {outcome.count} of the {protocol.min_reports} reports that the helper needs",

@@ -15,6 +15,7 @@ from hansa.core.patterns.phase import gather
 from hansa.core.protocol import Numbered
 from hansa.core.tensor import Array, Tensor
 from hansa.device.graph_files import GraphFiles
+from hansa.device.norm import compute_norm
 from hansa.device.report import decode_sum
 from hansa.device.task import HELPER, MODEL_LABEL, SERVER, TASK_LABEL, Model, Task, Work
 from hansa.errors import RunError
@@ -32,9 +33,12 @@ from hansa.fleet.protocols.messages import (
     TaskRequest,
 )
 from hansa.fleet.protocols.settings import FleetTerms
+from hansa.fleet.protocols.sum_check import bound_sum_norm
 
 M = TypeVar("M", bound=Numbered)
 
+ALERT: Final = "alert"
+"""The topic of the note on a round whose sum is discarded."""
 _MIN_GATEWAY_PATIENCE: Final = 60.0
 """The least number of seconds for which the server waits for a gateway's sum, before it does without those reports."""
 
@@ -51,7 +55,7 @@ class RoundSum(msgspec.Struct, frozen=True):
     """The outcome of a round.
 
     Args:
-        total: the noised sum of the devices' vectors; None if the batch was too small to be released.
+        total: the noised sum of the devices' vectors; None if the batch was too small, or the sum is discarded.
         count: the number of reports in the batch.
         metrics: the gateways' counters, and the round's duration.
         notes: what the run's owner should know, by topic.
@@ -69,7 +73,13 @@ def serialize_parameters(params: Params) -> bytes:
 
 
 async def run_round(
-    terms: FleetTerms, me: Party, round: int, previous_round: int, work: Work, served: ServedModel | None
+    terms: FleetTerms,
+    me: Party,
+    round: int,
+    previous_round: int,
+    work: Work,
+    served: ServedModel | None,
+    last_release: int = 0,
 ) -> RoundSum:
     """Run a round, and return the sum of its reports.
 
@@ -77,6 +87,7 @@ async def run_round(
         terms, me, round: the plan's terms, the server, and the round.
         previous_round: the last round that the helper has finished; 0 for none.
         work, served: what the devices compute, and its model.
+        last_release: the last round that had a usable sum; 0 for none.
 
     Raises:
         RunError: the helper has refused the round, or does not answer.
@@ -106,7 +117,17 @@ async def run_round(
     masks = release.masks.array
     if release.count != count or not _is_sum(masks, work.size):
         raise RunError(f"the helper's release does not fit the round's {count} reports", party=HELPER, round=round)
-    return RoundSum(decode_sum(sums.total - masks, terms.summands), count, metrics, sums.notes)
+
+    total = decode_sum(sums.total - masks, terms.summands)
+    norm = compute_norm(total)
+    max_norm = bound_sum_norm(terms, count, work.size, round, last_release)
+    if norm > max_norm:
+        alert = (
+            f"the round is discarded, because its sum has the norm {norm:.4g}, and {count} valid reports with their noise"
+            f" have at most {max_norm:.4g}. A client, a gateway or the helper is faulty"
+        )
+        return RoundSum(None, count, metrics | {"sum_discarded": 1.0}, sums.notes | {ALERT: alert})
+    return RoundSum(total, count, metrics, sums.notes)
 
 
 async def publish_final_model(me: Party, served: ServedModel) -> None:

@@ -34,13 +34,20 @@ from hansa.core.update import Mean
 from hansa.device import statistics
 from hansa.device.report import get_update_weight
 from hansa.device.task import HELPER, Blob, Model, Work
-from hansa.errors import ConfigError, QuorumNotReached
+from hansa.errors import ConfigError, QuorumNotReached, RunError
 from hansa.fleet.protocols.estimates import estimate_statistics
 from hansa.fleet.protocols.exported import ServerModel, inspect_model, prepare_model
 from hansa.fleet.protocols.local_training import check_learner, describe_training
 from hansa.fleet.protocols.messages import DEVICE
 from hansa.fleet.protocols.roles import make_roles
-from hansa.fleet.protocols.rounds import RoundSum, ServedModel, publish_final_model, run_round, serialize_parameters
+from hansa.fleet.protocols.rounds import (
+    ALERT,
+    RoundSum,
+    ServedModel,
+    publish_final_model,
+    run_round,
+    serialize_parameters,
+)
 from hansa.fleet.protocols.settings import FleetProtocol, FleetTerms
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import Evaluation, make_best_model_getter, report
@@ -188,7 +195,8 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
         round = state.round + 1
         served = _describe_model(protocol, model, state)
         work = _describe_work(protocol, terms.clip.clip_norm, served.model, is_classifier)
-        outcome = await run_round(terms, me, round, state.counted.get(_LAST_HELPER_ROUND, 0), work, served)
+        previous_round = state.counted.get(_LAST_HELPER_ROUND, 0)
+        outcome = await run_round(terms, me, round, previous_round, work, served, state.counted.get(_LAST_RELEASE, 0))
 
         state = replace(state, best=protocol.evaluation.holding(state.best, state.params))
         state = _advance(protocol, learner, me, state, work, outcome)
@@ -264,7 +272,9 @@ def _advance(
     round = state.round + 1
     counted = {**state.counted, _LAST_HELPER_ROUND: round}
     if outcome.total is None:
-        if protocol.missed_quorum == "stop":
+        if ALERT in outcome.notes and round == protocol.most_rounds and _LAST_RELEASE not in counted:
+            raise RunError(f"no round had a usable sum: {outcome.notes[ALERT]}", party=me.name, round=round)
+        if protocol.missed_quorum == "stop" and ALERT not in outcome.notes:
             raise _make_quorum_error(protocol, me, round, f"the round had {outcome.count} of")
         return replace(state, round=round, counted=counted)
 
@@ -327,7 +337,7 @@ async def _account(terms: FleetTerms, me: Party, round: int) -> dict[str, float]
 def _collect_notes(protocol: Fleet, round: int, outcome: RoundSum) -> dict[str, str]:
     """Return what the run's owner should know about a round, by topic."""
     notes = dict(outcome.notes)
-    if outcome.total is None:
+    if outcome.count < protocol.min_reports:
         notes["quorum"] = (
             f"{outcome.count} reports arrived, and the helper needs {protocol.min_reports}; the model stays"
         )
