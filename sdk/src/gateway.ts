@@ -11,6 +11,7 @@ import {
   checkInSchema,
   errorSchema,
   parseDocument,
+  PROTOCOL,
   type Receipt,
   receiptSchema,
 } from "./protocol/documents.js";
@@ -57,7 +58,7 @@ export class Gateway {
       method: "POST",
       path: `${this.populationPath}/check-in`,
       headers: { ...(await this.authorize()), "Content-Type": "application/json" },
-      body: JSON.stringify({ sdk: SDK_NAME, eligible_from: eligibleFrom }),
+      body: JSON.stringify({ sdk: SDK_NAME, protocol: PROTOCOL, eligible_from: eligibleFrom }),
     };
     return parseAnswer(checkInSchema, await this.send(request, signal));
   }
@@ -66,7 +67,7 @@ export class Gateway {
   async fetchModel(signal: AbortSignal): Promise<Bytes | null> {
     try {
       return await this.send(
-        { method: "GET", path: `${this.populationPath}/model`, headers: await this.authorize() },
+        { method: "GET", path: `${this.populationPath}/model?protocol=${PROTOCOL}`, headers: await this.authorize() },
         signal,
       );
     } catch (error) {

@@ -16,6 +16,7 @@ function readEligibility(gateway: MockGateway): unknown {
 }
 
 const REFUSED: [RefusalCode, TaskChanges, DeviceOptions["policy"]?][] = [
+  ["unsupported_version", { protocol: 3 }],
   ["unsupported_version", { version: 2, work: { model: "of another format" } }],
   ["malformed", { summands: 0 }],
   ["wrong_population", { population: "others" }],

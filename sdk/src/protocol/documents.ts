@@ -5,6 +5,9 @@ import * as v from "valibot";
 import { type Bytes, fromBase64, toText } from "../bytes.js";
 import { describeError, Refusal } from "../errors.js";
 
+/** The highest protocol that this SDK carries out. A task or a model states the lowest one that a device needs for it. */
+export const PROTOCOL = 2;
+
 const real = v.pipe(v.number(), v.finite());
 const nonNegative = v.pipe(real, v.minValue(0));
 const count = v.pipe(v.number(), v.safeInteger(), v.minValue(0));
@@ -78,7 +81,7 @@ export const workSchema = v.object({
   statistics_share: v.pipe(nonNegative, v.maxValue(1)),
 });
 
-export const versionSchema = v.object({ version: v.number() });
+export const versionSchema = v.object({ version: v.optional(v.number(), 1), protocol: v.optional(v.number(), 1) });
 
 export const taskSchema = v.object({
   population: v.string(),

@@ -7,6 +7,7 @@ import {
   type ModelDocument,
   modelSchema,
   parseDocument,
+  PROTOCOL,
   type Task,
   taskSchema,
   versionSchema,
@@ -36,14 +37,7 @@ export async function openTask(envelope: Envelope, trust: Trust): Promise<Verifi
   const digest = await sha256(envelope.payload);
   await verify(envelope, trust, "server", TASK_LABEL, digest);
   await verify(envelope, trust, "helper", TASK_LABEL, digest);
-
-  const { version } = parseDocument(versionSchema, envelope.payload, "the task");
-  if (version !== TASK_VERSION) {
-    throw new Refusal(
-      "unsupported_version",
-      `the task has version ${version}, and this SDK reads ${TASK_VERSION}; update the SDK`,
-    );
-  }
+  checkVersion(envelope, "the task");
 
   const task = parseDocument(taskSchema, envelope.payload, "the task");
   checkPopulation(task.population, trust);
@@ -61,10 +55,21 @@ export async function openTask(envelope: Envelope, trust: Trust): Promise<Verifi
 /** Return the model in an envelope, or throw a {@link Refusal}. */
 export async function openModel(envelope: Envelope, trust: Trust): Promise<ModelDocument> {
   await verify(envelope, trust, "server", MODEL_LABEL, await sha256(envelope.payload));
+  checkVersion(envelope, "the model");
 
   const model = parseDocument(modelSchema, envelope.payload, "the model");
   checkPopulation(model.population, trust);
   return model;
+}
+
+function checkVersion(envelope: Envelope, what: string): void {
+  const { version, protocol } = parseDocument(versionSchema, envelope.payload, what);
+  if (version !== TASK_VERSION || protocol > PROTOCOL) {
+    throw new Refusal(
+      "unsupported_version",
+      `${what} has version ${version} and protocol ${protocol}, and this SDK reads ${TASK_VERSION} and ${PROTOCOL}; update the SDK`,
+    );
+  }
 }
 
 async function verify(

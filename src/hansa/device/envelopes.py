@@ -9,7 +9,7 @@ import msgspec
 from hansa.crypto.primitives.signed_statements import verify_statement
 from hansa.device.failures import Refusal
 from hansa.device.report import digest_task
-from hansa.device.task import HELPER, MODEL_LABEL, SERVER, TASK_LABEL, Envelope, Model, Task
+from hansa.device.task import HELPER, MODEL_LABEL, PROTOCOL, SERVER, TASK_LABEL, Envelope, Model, Task
 from hansa.errors import ConfigError, IdentityError
 
 D = TypeVar("D")
@@ -34,7 +34,8 @@ class VerifiedModel(NamedTuple):
 
 
 class _Versioned(msgspec.Struct):
-    version: int
+    version: int = 1
+    protocol: int = 1
 
 
 class Trust(NamedTuple):
@@ -61,10 +62,7 @@ class Trust(NamedTuple):
         """
         _verify(envelope, SERVER, self.federation_key, TASK_LABEL)
         _verify(envelope, HELPER, self.helper_key, TASK_LABEL)
-
-        version = parse_document(envelope.payload, _Versioned, "the task").version
-        if version != 1:
-            raise Refusal("unsupported_version", f"the task has version {version!r}, and this SDK reads 1; upgrade it")
+        _check_version(envelope, "the task")
 
         task = parse_document(envelope.payload, Task, "the task")
         self._check_population(task.population)
@@ -82,6 +80,7 @@ class Trust(NamedTuple):
             Refusal: the server has not signed it, or it is not a valid model for this population.
         """
         _verify(envelope, SERVER, self.federation_key, MODEL_LABEL)
+        _check_version(envelope, "the model")
 
         model = parse_document(envelope.payload, Model, "the model")
         self._check_model(model)
@@ -113,6 +112,13 @@ def parse_document(content: bytes, kind: type[D], name: str) -> D:
         return msgspec.json.decode(content, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Refusal("malformed", f"{name} is malformed: {error}") from None
+
+
+def _check_version(envelope: Envelope, name: str) -> None:
+    stated = parse_document(envelope.payload, _Versioned, name)
+    if stated.version != 1 or stated.protocol > PROTOCOL:
+        needed = f"version {stated.version} and protocol {stated.protocol}"
+        raise Refusal("unsupported_version", f"{name} has {needed}, and this SDK reads 1 and {PROTOCOL}; upgrade it")
 
 
 def _verify(envelope: Envelope, party: str, key: bytes, label: str) -> None:

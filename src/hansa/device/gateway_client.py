@@ -18,7 +18,7 @@ import msgspec
 
 from hansa.device.backoff import Backoff
 from hansa.device.failures import RequestFailed
-from hansa.device.task import Blob, Envelope
+from hansa.device.task import PROTOCOL, Blob, Envelope
 from hansa.errors import ConfigError
 
 A = TypeVar("A")
@@ -80,14 +80,14 @@ class GatewayClient:
 
     def check_in(self, token: TokenSource, eligible_from: Mapping[str, int]) -> CheckInAnswer:
         """Ask for a task. A failure is not repeated here, because the caller's schedule decides when to return."""
-        body = msgspec.json.encode({"sdk": self._sdk_name, "eligible_from": eligible_from})
+        body = msgspec.json.encode({"sdk": self._sdk_name, "protocol": PROTOCOL, "eligible_from": eligible_from})
         request = self._make_request("POST", f"{self._population_path}/check-in", token, body, "application/json")
         return _parse_answer(self._send(request), CheckInAnswer)
 
     def fetch_model(self, token: TokenSource) -> Envelope | None:
         """Return the envelope of the newest model; None if none has been published."""
         try:
-            answer = self._send(self._make_request("GET", f"{self._population_path}/model", token))
+            answer = self._send(self._make_request("GET", f"{self._population_path}/model?protocol={PROTOCOL}", token))
         except RequestFailed as error:
             if error.code == "no_model":
                 return None

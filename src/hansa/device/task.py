@@ -22,6 +22,8 @@ HELPER: Final = "helper"
 TASK_LABEL: Final = "fleet/task/1"
 MODEL_LABEL: Final = "fleet/model/1"
 """The labels under which they sign."""
+PROTOCOL: Final = 2
+"""The highest protocol that this SDK carries out. A task or a model states the lowest one that a device needs for it."""
 NEVER: Final = 2**31 - 1
 """In a check-in, the round from which a device is eligible for a run that it will not join again."""
 
@@ -129,7 +131,7 @@ class LocalTraining(msgspec.Struct, frozen=True):
     rate_scales: tuple[RateScale, ...] = ()
 
 
-class Model(msgspec.Struct, frozen=True):
+class Model(msgspec.Struct, frozen=True, omit_defaults=True):
     """A global model, with what a device needs to run and to train it.
 
     Args:
@@ -138,6 +140,7 @@ class Model(msgspec.Struct, frozen=True):
         parameters: the trainable parameters, as little-endian float32.
         graphs: None only in a simulation, whose devices call the plan's learner.
         training: the settings for the next round, and for local fine-tuning.
+        protocol: the lowest protocol with which a device runs the model correctly.
     """
 
     population: str
@@ -145,6 +148,7 @@ class Model(msgspec.Struct, frozen=True):
     parameters: Blob
     graphs: Graphs | None
     training: LocalTraining
+    protocol: Positive = 1
 
     @property
     def size(self) -> int:
@@ -219,7 +223,7 @@ class Privacy(msgspec.Struct, frozen=True):
         return last_round + self.min_separation
 
 
-class Task(msgspec.Struct, frozen=True):
+class Task(msgspec.Struct, frozen=True, omit_defaults=True):
     """The invitation to one round.
 
     Args:
@@ -231,6 +235,7 @@ class Task(msgspec.Struct, frozen=True):
         summands: sets the fixed-point scale, floor((2^31 - 1) / summands), so that the noised sum cannot overflow.
         report_key: the helper's X25519 public key for this round alone.
         work: what the device computes.
+        protocol: the lowest protocol with which a device carries out the task correctly; at least that of its model.
     """
 
     version: Literal[1]
@@ -241,6 +246,7 @@ class Task(msgspec.Struct, frozen=True):
     summands: Positive
     report_key: Annotated[bytes, Meta(min_length=32, max_length=32)]
     work: Work
+    protocol: Positive = 1
 
 
 class Envelope(msgspec.Struct, frozen=True):

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from hansa.deployment.machine.gateway_settings import GatewaySettings
+from hansa.fleet.gateway.bodies import CheckIn
 from hansa.fleet.gateway.selection import Selector
 from hansa.fleet.intake.server_side import ServedRound
 
@@ -48,7 +49,9 @@ def time_rounds(separation, n_rounds):
         (round,) = view.open_rounds["stations"]
         round.last_call = now
 
-        selection = selector.select("stations", str(device), {"run": eligible_from.get(device, 0)}, now)
+        selection = selector.select(
+            "stations", str(device), CheckIn("test", {"run": eligible_from.get(device, 0)}), now
+        )
         heapq.heappush(returns, (now + selection.retry_after, device))
         if selection.outcome is round:
             eligible_from[device] = round.round + separation

@@ -13,6 +13,7 @@ import pytest
 from hansa.core.party.intake import Arrival
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.device.task import Envelope, Model
+from hansa.fleet.gateway.bodies import CheckIn
 from hansa.fleet.gateway.selection import Selector
 from hansa.fleet.intake import cleanup
 from hansa.fleet.intake.folder import LEASE_SECONDS, IntakeFolder
@@ -178,7 +179,7 @@ def test_tasks_are_refilled_and_stop_when_the_program_is_silent(machine: Machine
 
     def check_in(subject: str) -> object:
         machine.view.synchronize()
-        return selector.select(POPULATION, subject, {}, machine.now).outcome
+        return selector.select(POPULATION, subject, CheckIn("test"), machine.now).outcome
 
     assert [check_in("a"), check_in("b")] == [round, "full"]
     machine.sleep(10)
@@ -197,7 +198,7 @@ def test_resting_device_returns_before_its_round_is_due(machine: Machine) -> Non
         machine.sleep(seconds)
     machine.view.synchronize()
 
-    outcome, retry_after = selector.select(POPULATION, "a", {"run": 14}, machine.now)
+    outcome, retry_after = selector.select(POPULATION, "a", CheckIn("test", {"run": 14}), machine.now)
     assert outcome == "resting"
     assert 250 <= retry_after <= 750  # half of ten rounds of 100 seconds, with jitter
 

@@ -118,7 +118,7 @@ class DeviceApi:
             self._view.count(population, counters.CHECK_IN + outcome)
             raise
 
-        selection = self._selector.select(population, bearer.subject, check_in.eligible_from, time.time())
+        selection = self._selector.select(population, bearer.subject, check_in, time.time())
         outcome = selection.outcome if isinstance(selection.outcome, str) else "task"
         self._view.count(population, counters.CHECK_IN + outcome)
         return web.Response(body=_encode_selection(selection), headers=_JSON_HEADERS)
@@ -133,7 +133,10 @@ class DeviceApi:
         self._admit(request, population)
 
         model = self._view.models.get(population)
-        if model is None:
+        protocol = request.query.get("protocol", "1")
+        if not re.fullmatch(r"[1-9][0-9]{0,8}", protocol):
+            raise Rejection("malformed", "protocol must be a positive integer")
+        if model is None or model.protocol > int(protocol):
             raise Rejection("no_model", "no run has published a model for this population at this gateway")
 
         headers = {"ETag": f'"{model.digest}"', "Cache-Control": "private, no-cache"}

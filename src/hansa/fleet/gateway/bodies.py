@@ -8,7 +8,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from hansa.device.task import NEVER, Envelope
+from hansa.device.task import NEVER, Envelope, Positive
 
 MAX_CHECK_IN_BYTES: Final = 64 * 1024
 
@@ -33,7 +33,7 @@ STATUS_OF_ERROR: Final[Mapping[str, int]] = {
 }
 """The HTTP status of each error code."""
 
-WaitReason: TypeAlias = Literal["no_round", "full", "resting"]
+WaitReason: TypeAlias = Literal["no_round", "full", "resting", "unfit"]
 RetryAfter: TypeAlias = Annotated[float, Meta(ge=0, description="The seconds after which to check in again.")]
 
 
@@ -43,10 +43,12 @@ class CheckIn(msgspec.Struct, frozen=True, gc=False):
     Args:
         sdk: the SDK's name and version, such as ``typescript/0.5.0``.
         eligible_from: by run ID, the first round that the device may join; 2147483647 for never. Other runs are open to it.
+        protocol: the highest protocol that the device carries out. It gets no task of a higher one.
     """
 
     sdk: Annotated[str, Meta(max_length=100)]
     eligible_from: dict[str, Annotated[int, Meta(ge=0, le=NEVER)]] = {}
+    protocol: Positive = 1
 
 
 class TaskAnswer(msgspec.Struct, frozen=True, gc=False, tag_field="status", tag="task"):
@@ -60,7 +62,7 @@ class WaitAnswer(msgspec.Struct, frozen=True, gc=False, tag_field="status", tag=
     """The device gets no task now.
 
     Args:
-        reason: no round is open, the open round has enough devices, or the device may not join it.
+        reason: no round is open, the open round has enough devices, the device may not join it, or its task does not fit the app.
     """
 
     reason: WaitReason

@@ -82,7 +82,7 @@ def _describe_model() -> Json:
                 "content": _as_json(_refer(Envelope)),
             },
             "304": {"description": "The cached copy is the newest."},
-            **_describe_errors((*_TOKEN_ERRORS, "no_model")),
+            **_describe_errors((*_TOKEN_ERRORS, "malformed", "no_model")),
         },
     }
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple, final
 
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.device.task import NEVER
-from hansa.fleet.gateway.bodies import WaitReason
+from hansa.fleet.gateway.bodies import CheckIn, WaitReason
 from hansa.fleet.gateway.pace_steering import HEADROOM, Pacer
 from hansa.fleet.intake.server_side import IntakeView, ServedRound
 
@@ -71,8 +71,9 @@ class Selector:
         self._slots: dict[ServedRound, _Slots] = {}
         self._pacers: dict[str, Pacer] = {}
 
-    def select(self, population: str, subject: str, eligible_from: Mapping[str, int], now: float) -> Selection:
+    def select(self, population: str, subject: str, check_in: CheckIn, now: float) -> Selection:
         """Decide on the check-in of ``subject`` at the POSIX time ``now``."""
+        eligible_from = check_in.eligible_from
         population = self._view.resolve_population(population)
         pacer = self._pacers.get(population)
         if pacer is None:
@@ -83,6 +84,10 @@ class Selector:
         rounds = [round for round in self._view.open_rounds.get(population, ()) if round.has_lease(now)]
         if not rounds:
             return Selection("no_round", self._schedule_without_round(pacer, recent_rounds, now))
+
+        rounds = [round for round in rounds if round.protocol <= check_in.protocol]
+        if not rounds:
+            return Selection("unfit", pacer.schedule(now, _IDLE_RATE, useless_for=_MAX_IDLE_SECONDS))
 
         round_seconds = _estimate_round_seconds(recent_rounds, fallback=now - rounds[0].opened)
         target_rate = HEADROOM * sum(round.slots for round in rounds) / round_seconds

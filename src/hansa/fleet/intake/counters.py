@@ -15,7 +15,16 @@ UNKNOWN_POPULATION: Final = ""
 
 CHECK_IN: Final = "check_in:"
 """The prefix of a check-in's outcome."""
-CHECK_IN_OUTCOMES: Final = ("task", "no_round", "full", "resting", "invalid_token", "malformed", "rate_limited")
+CHECK_IN_OUTCOMES: Final = (
+    "task",
+    "no_round",
+    "full",
+    "resting",
+    "unfit",
+    "invalid_token",
+    "malformed",
+    "rate_limited",
+)
 
 REPORT: Final = "report:"
 """The prefix of a report's outcome: ``accepted``, ``duplicate``, ``late``, or the cause of its rejection."""
@@ -50,6 +59,8 @@ def summarize_round(before: Mapping[str, float], after: Mapping[str, float]) -> 
         "reports_late": events[REPORT + "late"],
     }
 
+    if events[CHECK_IN + "unfit"]:
+        summary["declined_unfit"] = events[CHECK_IN + "unfit"]
     for cause in ("duplicate", *REJECTION_CAUSES):
         if events[REPORT + cause]:
             summary[f"reports_rejected_{cause}"] = events[REPORT + cause]

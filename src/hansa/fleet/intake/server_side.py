@@ -13,7 +13,10 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple, final
 
+import msgspec
+
 from hansa.core.party.intake import Arrival, ReportVerdict
+from hansa.device.task import Envelope, Model, Task
 from hansa.fleet.intake import cleanup, counters
 from hansa.fleet.intake.folder import LEASE_SECONDS, IntakeFolder
 
@@ -32,6 +35,7 @@ class ServedRound:
         opened, closed: when the round began and ended; ``closed`` is None while it is open.
         last_call: when its program last showed that it is alive.
         n_pending: the number of spooled reports that wait for a verdict.
+        protocol: the protocol that a device needs for the task.
 
     :class:`~hansa.core.party.intake.OpenRound` describes the other fields.
     """
@@ -50,6 +54,7 @@ class ServedRound:
     last_call: float
     closed: float | None
     n_pending: int = 0
+    protocol: int = 1
 
     def has_lease(self, now: float) -> bool:
         """Return whether the round's program is still calling, so that a new report would get a verdict."""
@@ -61,6 +66,7 @@ class ServedModel(NamedTuple):
 
     envelope: bytes
     digest: str
+    protocol: int
 
 
 class SpooledReport(NamedTuple):
@@ -233,6 +239,7 @@ class IntakeView:
             round.closed = row["closed"]
             self.rounds[round.digest] = round
             if round.closed is None:
+                round.protocol = msgspec.json.decode(_read_payload(round.envelope), type=Task).protocol
                 self.open_rounds.setdefault(round.population, []).append(round)
             else:
                 round.envelope = b""
@@ -248,4 +255,11 @@ class IntakeView:
             "SELECT population, envelope FROM models"
             " WHERE id IN (SELECT max(id) FROM models WHERE is_served GROUP BY population)"
         )
-        self.models = {population: ServedModel(envelope, sha256(envelope).hexdigest()) for population, envelope in rows}
+        self.models = {}
+        for population, envelope in rows:
+            protocol = msgspec.json.decode(_read_payload(envelope), type=Model).protocol
+            self.models[population] = ServedModel(envelope, sha256(envelope).hexdigest(), protocol)
+
+
+def _read_payload(envelope: bytes) -> bytes:
+    return msgspec.json.decode(envelope, type=Envelope).payload

@@ -148,6 +148,7 @@ async def _run_round(terms: FleetTerms, me: Party, state: HelperState, round: in
         summands=terms.summands,
         report_key=key.public_key().public_bytes_raw(),
         work=work,
+        protocol=1 if work.model is None else work.model.protocol,
     )
     payload = msgspec.json.encode(task)
     await me.send(SERVER, SignedTask(round, payload, await me.sign(TASK_LABEL, payload)))
