@@ -223,12 +223,19 @@ def _measure(plan: Plan) -> _Measurements:
     return measured
 
 
-def explanation(plan: Plan) -> Explanation:
+def explanation(plan: Plan, *, daily_users: int | None = None) -> Explanation:
     """Return the disclosures and privacy guarantee of ``plan``, as declared by its protocol and stages.
+
+    Args:
+        plan: what to explain.
+        daily_users: for a fleet, the number of devices that check in on a day, from which the run's duration follows.
 
     Raises:
         ConfigError: the plan's data configuration invalidates the guarantee.
     """
+    if daily_users is not None and not plan.protocol.terms().has_devices:
+        raise ConfigError("--daily-users applies only to the protocols fleet and fleet_statistics; omit it")
+
     share_remarks = []
     if plan.shares:
         parties = count_parties(plan)
@@ -269,7 +276,7 @@ def explanation(plan: Plan) -> Explanation:
         digest=str(plan.digest),
         protocol=spellings.get_former_class_name(protocol_class),
         settings=settings,
-        waits=_describe_round(plan, plan.protocol.terms(), measured.population, measured.model_bytes),
+        waits=_describe_round(plan, plan.protocol.terms(), measured.population, measured.model_bytes, daily_users),
         disclosures=list(privacy.disclosures),
         protections=list(privacy.protections),
         threat_models=list(privacy.threats),
@@ -337,14 +344,20 @@ def _get_settings(protocol: Any) -> dict[str, Any]:
     }
 
 
-def _describe_round(plan: Plan, terms: Terms, population: int | None, model_bytes: int | None) -> list[str]:
+def _describe_round(
+    plan: Plan, terms: Terms, population: int | None, model_bytes: int | None, daily_users: int | None
+) -> list[str]:
     """Describe a round: the protocol's forecast, the timeout, the quorum and the total size of the updates."""
     lines = []
     if population is not None:
         forecast = plan.protocol.forecast(population)
         if forecast:
             lines.append(forecast)
-    if terms.timeout is not None:
+    if terms.has_devices:
+        from hansa.fleet.protocols.duration import describe_rounds  # it imports the fleet's cryptography
+
+        lines += describe_rounds(plan.protocol, daily_users)
+    elif terms.timeout is not None:
         lines.append(f"timeout: {terms.timeout:g} s")
 
     # Without a cohort size or a list of named parties, every party takes part.
@@ -355,7 +368,8 @@ def _describe_round(plan: Plan, terms: Terms, population: int | None, model_byte
     if "aggregation" not in plan.protocol.uses or cohort_size is None:
         return lines
 
-    lines.append(_describe_quorum(terms, cohort_size))
+    if not terms.has_devices:
+        lines.append(_describe_quorum(terms, cohort_size))
     return lines + _describe_traffic(plan, cohort_size, model_bytes)
 
 
@@ -366,8 +380,7 @@ def _describe_quorum(terms: Terms, cohort_size: int) -> str:
     if not has_one_aggregate_per_round:
         return f"cohort {cohort_size} and quorum {quorum} per aggregate; an aggregate below the quorum is dropped"
 
-    failure = "the run fails" if terms.has_devices else "the run fails and names the missing parties"
-    fallback = "the round is skipped" if terms.skips else failure
+    fallback = "the round is skipped" if terms.skips else "the run fails and names the missing parties"
     return f"cohort {cohort_size}, quorum {quorum}; below the quorum {fallback}"
 
 

@@ -230,7 +230,7 @@ class Task(msgspec.Struct, frozen=True, omit_defaults=True):
         version: the version of this format and of the report's.
         population: the name of the devices that are invited.
         round: the round, from 1.
-        seconds: how long the round stays open at most.
+        seconds: the round's deadline, after which it ends as soon as it has the minimum batch.
         privacy: the run's terms.
         summands: sets the fixed-point scale, floor((2^31 - 1) / summands), so that the noised sum cannot overflow.
         report_key: the helper's X25519 public key for this round alone.

@@ -68,6 +68,11 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
             source = _fetch_input_models(credentials, source, Path(scratch), notify)
 
         text, files = pack(source, Path(scratch), build_model, notify)
+        if source.population and source.plan is not None:
+            from hansa.fleet.protocols.duration import describe_time_limit  # it imports the fleet's cryptography
+
+            notify(describe_time_limit(source.plan.protocol))
+
         request = _build_request(source, text, nodes=[])
         if source.is_coordinated_here:
             return coordinated_runs.submit(credentials, request, files, notify)

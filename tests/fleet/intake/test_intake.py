@@ -256,6 +256,19 @@ def test_unsynced_reports_are_not_trusted_after_a_reboot(machine: Machine, boot:
     assert machine.get_model_round() == 0
 
 
+def test_open_round_outlasts_a_reboot_only_after_a_shutdown(machine: Machine) -> None:
+    machine.program.open_round(make_round(1))
+    machine.upload(1)
+    machine.accept(1, 1)
+
+    cleanup.settle(machine.home)
+    assert not cleanup.recover(machine.home, "boot-2", machine.now)
+    assert machine.program.is_open(1) and len(machine.list_vectors()) == 1
+
+    assert cleanup.recover(machine.home, "boot-3", machine.now)
+    assert not machine.program.is_open(1)
+
+
 def test_truncated_vector_is_left_out_of_the_count(machine: Machine) -> None:
     machine.program.open_round(make_round(1))
     machine.upload(1)

@@ -78,6 +78,40 @@ def test_a_report_counts_once_at_whichever_gateway():
     np.testing.assert_allclose(round.unmask(3), [1.5, 0, 0, 0], atol=1e-6)
 
 
+class SlowHelper(FakeParty):
+    """A helper at which each message arrives a whole deadline after the previous one."""
+
+    elapsed = 0.0
+
+    def now(self):
+        return self.elapsed
+
+    async def recv(self, kind, **options):
+        received = await super().recv(kind, **options)
+        self.elapsed += FLEET.deadline
+        return received
+
+
+@pytest.mark.parametrize(
+    ("script", "n_accepted"),
+    [
+        ("east 0 1 2 3", 3),
+        ("0 1 2 3", 1),  # a gateway of 0.4.0 does not hold the round open
+        ("east 0 east 1 2", 1),  # it has lost the round
+        ("west 0 west 1 2", 1),
+    ],
+)
+def test_a_round_stays_open_for_its_minimum_batch_while_a_gateway_holds_it(script, n_accepted):
+    def deliver(arrivals):
+        return [("east", [arrivals[int(step)]]) if step.isdigit() else (step, []) for step in script.split()]
+
+    round = Round(deliver)
+    round.helper = SlowHelper("helper", received=[("server", make_request())], answer=round.answer, roster=ROSTER)
+
+    assert round.run().verdicts == ["accepted"] * n_accepted
+    assert bool(round.helper.saved.release.masks.array.size) == (n_accepted == 3)
+
+
 def test_a_seed_opens_under_no_other_id():
     def deliver(arrivals):
         copies = [Arrival(bytes([i] * 16), arrivals[0].sealed_seed, bytes([i] * 16)) for i in range(3)]

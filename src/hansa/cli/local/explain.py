@@ -24,6 +24,9 @@ from hansa.simulation.sites import set_launcher
 def explain(
     file: Annotated[Path, typer.Argument(metavar="PLAN", help="The plan file (TOML).")],
     json: Json = False,
+    daily_users: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="For a fleet: estimate the duration with N devices a day.")
+    ] = None,
 ) -> None:
     """Show a plan's data flows, threat model and privacy guarantee."""
     plan = load_plan(file, TABLES)
@@ -31,7 +34,7 @@ def explain(
         with suppress(ConfigError):  # a plan is also explained if its launcher is invalid
             set_launcher(plan, build_settings(load(file, TABLES)[1]), None)
 
-    summary = explanation(plan)
+    summary = explanation(plan, daily_users=daily_users)
     attacks = _explain_attacks(file)
     if json:
         emit(summary.data() | {"attacks": attacks})

@@ -86,6 +86,10 @@ class DeviceIntake(Protocol):
         """Begin to hand out a task, and close the run's earlier rounds. A round that was closed stays closed."""
         ...
 
+    def is_open(self, round: int) -> bool:
+        """Return whether a round still takes reports. A power failure closes it, and discards them."""
+        ...
+
     def wait_for_reports(self, round: int, seconds: float, limit: int) -> list[Arrival]:
         """Return at most ``limit`` reports that have no verdict yet, after waiting at most ``seconds`` for the first."""
         ...

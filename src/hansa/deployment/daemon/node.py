@@ -187,20 +187,24 @@ async def _serve_node(
                 notifier.run(),
             )
 
+    after_workers = contextlib.ExitStack()
     try:
         with contextlib.suppress(OSError):
             UntrustedFolder(home / EXCHANGE_FOLDER).delete()  # left by a power failure
         table_cache.clear()  # left by a crash, and unreadable without the key of that process
         if is_gateway:
             from hansa.fleet.gateway.supervision import prepare_gateway
+            from hansa.fleet.intake.cleanup import settle
 
             prepare_gateway(home, settings.gateway, log)
+            after_workers.callback(settle, home)
         notifier = Notifier(node, home)
         await node.start()
         workers.warm()
         return await run_until_signal(lambda: work(notifier), node.drain, within=SHUTDOWN_TIMEOUT, log=log)
     finally:
         await node.close()
+        after_workers.close()
         table_cache.clear()
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from hansa.core.platforms import fsync
+from hansa.errors import StoreError
 from hansa.fleet.intake import counters
 from hansa.fleet.intake.folder import DATABASE, FOLDER, IntakeFolder, find_damage
 
@@ -18,7 +21,9 @@ KEPT_MODELS: Final = 3
 """The number of a population's models whose blobs are served, since a download may outlast its round."""
 _ROUNDS_WITH_RESULTS: Final = 2
 """The number of a run's closed rounds that keep their sum and verdicts, for a recovering program and a retrying device."""
-_ABANDONED_SECONDS: Final = 3600.0
+_SETTLED: Final = "settled"
+"""Stands in the place of the boot ID while a stopped gateway's files are all on disk."""
+_ABANDONED_SECONDS: Final = 12 * 3600.0
 """How long after its deadline a silent program may still recover. Then its round is closed and its results are deleted."""
 
 
@@ -99,12 +104,26 @@ def delete_old_models(folder: IntakeFolder) -> None:
                 path.unlink(missing_ok=True)
 
 
+def settle(home: Path) -> None:
+    """Write the intake to disk once no process uses it, so that its open rounds outlast a reboot."""
+    # After a failure the mark is missing, so a reboot discards the rounds.
+    with contextlib.suppress(OSError, StoreError), contextlib.closing(IntakeFolder(home)) as folder:
+        for path in (*folder.rounds.rglob("*"), folder.rounds):
+            descriptor = os.open(path, os.O_RDONLY)
+            try:
+                fsync(descriptor)
+            finally:
+                os.close(descriptor)
+
+        folder.execute("UPDATE boot SET id = ?", _SETTLED)
+
+
 def recover(home: Path, boot: str, now: float) -> str:
     """Make the intake usable when the gateway starts, before any other process opens it.
 
     Everything in the folder is either in flight or is published again in the next round, so a damaged database is replaced.
     After a reboot, an unsynced vector may hold other bytes than were received, and would turn its round's sum into noise.
-    The spooled rounds are therefore given up, and the server does without this gateway's share of them.
+    Without :func:`settle`, the spooled rounds are therefore given up, and the server does without this gateway's share.
 
     Args:
         home: the node's home.
@@ -121,8 +140,8 @@ def recover(home: Path, boot: str, now: float) -> str:
 
     with contextlib.closing(IntakeFolder(home)) as folder:
         with folder.transaction():
-            is_same_boot = bool(boot and folder.execute("SELECT 1 FROM boot WHERE id = ?", boot))
-            if not is_same_boot:
+            is_intact = bool(folder.execute("SELECT 1 FROM boot WHERE id IN (?, ?) AND id != ''", boot, _SETTLED))
+            if not is_intact:
                 open_ids = [row["id"] for row in folder.execute("SELECT id FROM rounds WHERE closed IS NULL")]
                 if open_ids:
                     loss = "the machine has restarted, so the reports of its open rounds are discarded"
@@ -130,8 +149,12 @@ def recover(home: Path, boot: str, now: float) -> str:
                 close_rounds(folder, open_ids, now)
                 for row in folder.execute("SELECT id FROM rounds"):
                     _forget_results(folder, row["id"])
-                folder.execute("DELETE FROM boot")
-                folder.execute("INSERT INTO boot VALUES (?)", boot)
+
+            folder.execute("DELETE FROM boot")
+            folder.execute("INSERT INTO boot VALUES (?)", boot)
+
+        # A power failure must not bring the mark of the last shutdown back.
+        folder.execute("PRAGMA wal_checkpoint(FULL)")
 
         delete_old_rounds(folder, now)
         delete_old_models(folder)

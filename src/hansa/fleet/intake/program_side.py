@@ -132,6 +132,11 @@ class DiskIntake:
 
         cleanup.delete_old_rounds(folder, now)
 
+    def is_open(self, round: int) -> bool:
+        """Return whether a round still takes reports."""
+        row = self._find_round(round)
+        return row is not None and row["closed"] is None
+
     def wait_for_reports(self, round: int, seconds: float, limit: int) -> list[Arrival]:
         """Return the oldest reports without a verdict. The wait renews the round's lease."""
         row = self._find_round(round)

@@ -10,13 +10,13 @@ import msgspec
 
 from hansa.core.party import Party
 from hansa.core.party.intake import DeviceIntake, OpenRound, ReportVerdict
+from hansa.core.protocol import Withdraw
 from hansa.core.tensor import Tensor
 from hansa.core.terms import share_of
 from hansa.device.task import HELPER, SERVER, Task
 from hansa.errors import DeadlineExpired
 from hansa.fleet.protocols.messages import (
     GATEWAY,
-    RECOVERY_SECONDS,
     Arrivals,
     Closing,
     MaskedSum,
@@ -33,6 +33,8 @@ _MAX_ARRIVALS: Final = 256
 _MIN_WAIT_SECONDS: Final = 0.05
 _MAX_WAIT_SECONDS: Final = 5.0
 """The range of an idle gateway's wait for reports, after which it looks for the end of the round."""
+_OVERDUE_WAIT_SECONDS: Final = 60.0
+"""The longest wait of a sole gateway after the deadline. Only its own next report can then end the round."""
 _REFILLS_PER_ROUND: Final = 20
 
 
@@ -47,8 +49,8 @@ class Devices(Protocol):
         """Hand out the publication's task."""
         ...
 
-    async def wait_for_reports(self, round: int, seconds: float, limit: int) -> Arrivals:
-        """Return reports that have no verdict yet."""
+    async def wait_for_reports(self, round: int, seconds: float, limit: int) -> Arrivals | Withdraw:
+        """Return reports that have no verdict yet, or a withdrawal if the round's reports are lost."""
         ...
 
     async def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:
@@ -80,7 +82,7 @@ async def run_gateway(protocol: FleetProtocol, me: Party) -> None:
 
         opened = _describe_round(protocol, publication, n_gateways=len(me.roster[GATEWAY]))
         await devices.open_round(publication, opened)
-        next_publication = await _relay_reports(me, devices, opened)
+        next_publication = await _relay_reports(me, devices, opened, protocol.get_closing_timeout(me))
 
         await me.send(SERVER, await devices.close_round(opened.round))
         publication = next_publication
@@ -103,24 +105,35 @@ def _describe_round(protocol: FleetProtocol, publication: Publication, n_gateway
     )
 
 
-async def _relay_reports(me: Party, devices: Devices, opened: OpenRound) -> Publication | None:
+async def _relay_reports(me: Party, devices: Devices, opened: OpenRound, seconds: float) -> Publication | None:
     """Have the helper decide on the reports until the round ends. Return the next publication if that is what ends it."""
     round = opened.round
     start = me.now()
-    deadline = start + opened.seconds + RECOVERY_SECONDS
-    awaits_verdicts = False
+    deadline = start + seconds
+    last_verdicts = start
+    awaits_helper = False
+
+    holds_round = seconds == math.inf
+    if holds_round:
+        await me.send(HELPER, Arrivals(round, []))
 
     while me.now() < deadline:
-        if not awaits_verdicts:
-            # Every wait is a step in the journal, so the waits grow with the round's duration.
-            wait = min(max((me.now() - start) / 10, _MIN_WAIT_SECONDS), _MAX_WAIT_SECONDS)
-            arrivals = await devices.wait_for_reports(round, wait, _MAX_ARRIVALS)
-            if arrivals.reports:
-                await me.send(HELPER, arrivals)
-                awaits_verdicts = True
+        if not awaits_helper:
+            # Every wait is a step in the journal, so the waits grow while nothing happens. They are short after verdicts,
+            # since the round may have ended with those, and devices would train for it in vain.
+            is_overdue = me.now() > start + opened.seconds + _MAX_WAIT_SECONDS and len(me.roster[GATEWAY]) == 1
+            longest = _OVERDUE_WAIT_SECONDS if is_overdue else _MAX_WAIT_SECONDS
+            wait = min(max((me.now() - last_verdicts) / 2, _MIN_WAIT_SECONDS), longest)
+
+            found = await devices.wait_for_reports(round, wait, _MAX_ARRIVALS)
+            awaits_helper = isinstance(found, Withdraw) or bool(found.reports)
+            if isinstance(found, Arrivals) and found.reports:
+                await me.send(HELPER, found)
+            elif isinstance(found, Withdraw) and holds_round:
+                await me.send(HELPER, Arrivals(round, []))
 
         try:
-            patience = deadline - me.now() if awaits_verdicts else 0.0
+            patience = deadline - me.now() if awaits_helper else 0.0
             _, message = await me.recv((Verdicts, Closing, Publication), within=patience)
         except DeadlineExpired:
             continue
@@ -130,9 +143,10 @@ async def _relay_reports(me: Party, devices: Devices, opened: OpenRound) -> Publ
         if isinstance(message, Closing) and message.round == round:
             await devices.record_verdicts(round, dict.fromkeys(message.accepted, "accepted"))
             return None
-        if isinstance(message, Verdicts) and message.round == round:
+        if isinstance(message, Verdicts) and message.round == round and message.verdicts:
             await devices.record_verdicts(round, dict(zip(message.report_ids, message.verdicts, strict=True)))
-            awaits_verdicts = False
+            last_verdicts = me.now()
+            awaits_helper = False
 
     return None
 
@@ -158,8 +172,10 @@ class _RealDevices:
     async def open_round(self, publication: Publication, opened: OpenRound) -> None:
         await self._me.compute(self._intake.open_round, opened)
 
-    async def wait_for_reports(self, round: int, seconds: float, limit: int) -> Arrivals:
-        def wait() -> Arrivals:
+    async def wait_for_reports(self, round: int, seconds: float, limit: int) -> Arrivals | Withdraw:
+        def wait() -> Arrivals | Withdraw:
+            if not self._intake.is_open(round):
+                return Withdraw(round, "its intake has lost the round")
             return Arrivals(round, self._intake.wait_for_reports(round, seconds, limit))
 
         return await self._me.compute(wait)

@@ -6,6 +6,7 @@ time, with other reports or other noise.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Final, final
@@ -154,7 +155,7 @@ async def _run_round(terms: FleetTerms, me: Party, state: HelperState, round: in
     await me.send(SERVER, SignedTask(round, payload, await me.sign(TASK_LABEL, payload)))
 
     batch = _Batch(key, digest_task(payload), capacity=terms.protocol.cohort)
-    await _take_reports(me, round, batch, deadline=me.now() + task.seconds)
+    await _take_reports(me, round, batch, me.now() + task.seconds, terms.protocol.min_reports)
 
     accepted = {gateway: batch.list_ids(gateway) for gateway in me.roster[GATEWAY]}
     for gateway, report_ids in accepted.items():
@@ -172,16 +173,30 @@ async def _run_round(terms: FleetTerms, me: Party, state: HelperState, round: in
     return HelperState(me.agreement, work.size, _digest_graphs(work), noise_state, release)
 
 
-async def _take_reports(me: Party, round: int, batch: _Batch, deadline: float) -> None:
-    """Decide on the gateways' reports until the batch is full or the deadline has passed."""
-    while not batch.is_full and me.now() < deadline:
+async def _take_reports(me: Party, round: int, batch: _Batch, deadline: float, min_reports: int) -> None:
+    """Decide on the gateways' reports until the batch is full or the deadline has passed.
+
+    A smaller batch than ``min_reports`` would be discarded, so it stays open for as long as any gateway holds the round open.
+    """
+    holding: set[str] = set()
+    counted = set(me.roster[GATEWAY])
+    while not batch.is_full:
+        is_short = bool(holding) and len(batch.list_seeds(counted)) < min_reports
+        if not is_short and me.now() >= deadline:
+            return
+
         try:
-            gateway, arrivals = await me.recv(Arrivals, within=deadline - me.now())
+            gateway, arrivals = await me.recv(Arrivals, within=math.inf if is_short else deadline - me.now())
         except DeadlineExpired:
             return
 
         if arrivals.round != round:  # the gateway was offline when its round ended
             await me.send(gateway, Closing(arrivals.round, []))
+            continue
+        if not arrivals.reports:
+            if gateway in holding:  # it has lost the round
+                counted.discard(gateway)
+            holding = (holding | {gateway}) & counted
             continue
 
         report_ids = [arrival.report_id for arrival in arrivals.reports]

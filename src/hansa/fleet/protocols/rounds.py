@@ -100,7 +100,7 @@ async def run_round(
     signatures = {HELPER: signed.signature, SERVER: await me.sign(TASK_LABEL, signed.task)}
     await _publish(me, round, served, signed.task, signatures)
 
-    tally = await _receive_from_helper(me, Tally, round, terms.protocol.deadline + RECOVERY_SECONDS)
+    tally = await _receive_from_helper(me, Tally, round, terms.protocol.get_closing_timeout(me))
     patience = min(max(terms.protocol.deadline, _MIN_GATEWAY_PATIENCE), RECOVERY_SECONDS)
     sums = await _add_gateways(me, tally, work.size, until=me.now() + patience)
 

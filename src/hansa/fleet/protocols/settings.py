@@ -20,6 +20,7 @@ from hansa.aggregation.weighted_mean import WeightedMean
 from hansa.config import schema, validation
 from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
+from hansa.core.party import Party
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.allowance import Allowance
@@ -29,6 +30,7 @@ from hansa.core.terms import Terms, share_of
 from hansa.device.report import get_rounding_margin
 from hansa.device.task import Privacy, Work
 from hansa.errors import ConfigError
+from hansa.fleet.protocols.messages import DEVICE, RECOVERY_SECONDS
 from hansa.privacy.accountant import account
 from hansa.privacy.budget import PrivacyBudget
 
@@ -53,7 +55,7 @@ class FleetProtocol(Protocol):
         cohort: the number of reports at which a round ends.
         over_selection: the gateways hand the task to this multiple of ``cohort``, since some devices never report. They hand
             out more while the round does not fill.
-        deadline: the seconds after which a round ends with the reports that it has.
+        deadline: the seconds after which a round ends with the minimum batch. With fewer reports, it stays open.
         quorum: the minimum batch size, as a fraction of the cohort. The helper releases no smaller sum.
         differential_privacy: whether a plan without ``[privacy]`` and without a noise stage gets the budget ε = 8, δ = 1e-8.
             Devices join a run without DP only if their app allows it.
@@ -116,6 +118,20 @@ class FleetProtocol(Protocol):
     def skips_rounds(self) -> bool:
         """Whether the run goes on after a round with too few reports."""
         return False
+
+    @property
+    def waits_for_quorum(self) -> bool:
+        """Whether a round stays open past its deadline until it has the minimum batch.
+
+        A device spends its budget when it reports, so discarding a small batch would waste that.
+        """
+        return True
+
+    def get_closing_timeout(self, me: Party) -> float:
+        """Return the seconds for which the server and the gateways wait for the helper to close a round."""
+        # A simulation invites its devices only once, and so has nobody to wait for.
+        waits = self.waits_for_quorum and DEVICE not in me.roster
+        return math.inf if waits else self.deadline + RECOVERY_SECONDS
 
     def terms(self) -> Terms:
         return Terms(

@@ -98,8 +98,8 @@ class Fleet(FleetProtocol):
             device has received. The noise on the update grows by 1 / sqrt(1 - ``metrics_share``). With 0, devices measure
             nothing.
         max_loss: a device's loss is clamped to at most this. The noise on the reported loss grows with it.
-        missed_quorum: whether a round with too few reports is skipped, or stops the run. A skipped round still counts
-            against ``rounds`` and the budget.
+        missed_quorum: with ``"stop"``, a round with too few reports at its deadline stops the run. With ``"skip"`` it stays
+            open, and is skipped only if a gateway loses its reports, or in a simulation. It still counts against ``rounds``.
         evaluate_every: the interval, in rounds, at which the server evaluates the model on its own test set; 0 for never.
 
     The other arguments are those of :class:`~hansa.fleet.protocols.settings.FleetProtocol`.
@@ -131,6 +131,10 @@ class Fleet(FleetProtocol):
     def skips_rounds(self) -> bool:
         """Whether the run goes on after a round with too few reports."""
         return self.missed_quorum == "skip"
+
+    @property
+    def waits_for_quorum(self) -> bool:
+        return self.skips_rounds
 
     @property
     def planned_rounds(self) -> int:
