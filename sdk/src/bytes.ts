@@ -1,5 +1,7 @@
 /** Conversions of byte strings, and their digests. */
 
+import { cryptography } from "./cryptography.js";
+
 export type Bytes = Uint8Array<ArrayBuffer>;
 
 export function fromText(text: string): Bytes {
@@ -40,9 +42,9 @@ export function concatenate(parts: readonly Uint8Array[]): Bytes {
 }
 
 export function randomBytes(length: number): Bytes {
-  return crypto.getRandomValues(new Uint8Array(length));
+  return cryptography.randomBytes(length);
 }
 
-export async function sha256(bytes: Bytes): Promise<Bytes> {
-  return new Uint8Array(await crypto.subtle.digest("SHA-256", bytes));
+export function sha256(bytes: Bytes): Promise<Bytes> {
+  return cryptography.sha256(bytes);
 }

@@ -2,6 +2,7 @@
 
 import { computeBackoff, type RetrySettings, sleep } from "./backoff.js";
 import { toFloats } from "./bytes.js";
+import { type Cryptography, useCryptography } from "./cryptography.js";
 import { Downloads } from "./downloads.js";
 import { type ErrorCode, GatewayError, HansaError, Refusal } from "./errors.js";
 import type { Outcome, Result } from "./events.js";
@@ -38,7 +39,7 @@ export interface Cancellable {
   signal?: AbortSignal;
 }
 
-/** The part of a device that is the same in browsers and in Node.js. */
+/** The part of a device that is the same on every platform, which supplies its storage, runtime and cryptography. */
 export class BaseDevice {
   private readonly trust: Trust;
   private readonly policy: Policy;
@@ -57,7 +58,9 @@ export class BaseDevice {
     private readonly app: CommonOptions,
     private readonly storage: Storage,
     workerHost: WorkerHost,
+    cryptography: Cryptography,
   ) {
+    useCryptography(cryptography);
     checkCallbacks(app);
     this.trust = readTrust(app);
     this.policy = completePolicy(app.policy);

@@ -8,6 +8,7 @@ import { Aes128Gcm, CipherSuite, DhkemX25519HkdfSha256, HkdfSha256 } from "@hpke
 import * as v from "valibot";
 
 import { fromHex, toHex } from "../src/bytes.js";
+import { useCryptography } from "../src/cryptography.js";
 import { Refusal } from "../src/errors.js";
 import { findNextRound, Ledger } from "../src/ledger.js";
 import { FolderStorage } from "../src/node/folder.js";
@@ -25,7 +26,10 @@ import { openModel, openTask } from "../src/protocol/signatures.js";
 import { encodeStatistic, type Measurements } from "../src/protocol/statistics.js";
 import { iterateMinibatches, permute } from "../src/training/minibatches.js";
 import { Optimizer } from "../src/training/optimizer.js";
+import { webCryptography } from "../src/web-cryptography.js";
 import { makeFolder } from "./setup.js";
+
+useCryptography(webCryptography);
 
 const name = v.string();
 const number = v.number();

@@ -5,6 +5,7 @@ import { HansaError } from "../errors.js";
 import type { CommonOptions } from "../options.js";
 import type { WorkerHost } from "../training/engine.js";
 import type { Reply } from "../training/jobs.js";
+import { webCryptography } from "../web-cryptography.js";
 import { DatabaseStorage } from "./database.js";
 
 export * from "../api.js";
@@ -30,6 +31,7 @@ export class Device extends BaseDevice {
       options,
       new DatabaseStorage(options.storage ?? "hansa", options.population),
       makeWorkerHost(options.assetsUrl),
+      webCryptography,
     );
   }
 }

@@ -6,6 +6,7 @@ import { BaseDevice } from "../device.js";
 import { describeError, HansaError } from "../errors.js";
 import type { CommonOptions } from "../options.js";
 import type { WorkerHost } from "../training/engine.js";
+import { webCryptography } from "../web-cryptography.js";
 import { FolderStorage } from "./folder.js";
 
 export * from "../api.js";
@@ -53,6 +54,6 @@ export class Device extends BaseDevice {
         "storage must name the folder in which the device keeps its participation records",
       );
     }
-    super(options, new FolderStorage(options.storage, options.population), workerHost);
+    super(options, new FolderStorage(options.storage, options.population), workerHost, webCryptography);
   }
 }

@@ -11,9 +11,8 @@
  * The seed is sealed with HPKE in base mode (RFC 9180). `hansa.device.report` is the reference implementation.
  */
 
-import { Aes128Gcm, CipherSuite, DhkemX25519HkdfSha256, HkdfSha256 } from "@hpke/core";
-
 import { type Bytes, concatenate, fromText, randomBytes } from "../bytes.js";
+import { cryptography } from "../cryptography.js";
 import { computeNorm, isFiniteVector, scaleInPlace, type Vector } from "../vectors.js";
 import type { Work } from "./documents.js";
 import type { VerifiedTask } from "./signatures.js";
@@ -102,20 +101,15 @@ export async function makeReport(
     masked[index] += codes[index]; // a Uint32Array wraps modulo 2^32
   }
 
-  const suite = new CipherSuite({ kem: new DhkemX25519HkdfSha256(), kdf: new HkdfSha256(), aead: new Aes128Gcm() });
-  const recipientPublicKey = await suite.kem.deserializePublicKey(task.report_key);
   const info = concatenate([fromText(INFO_PREFIX), digest, secrets.id]);
-  const sealed = await suite.seal({ recipientPublicKey, info }, secrets.maskSeed);
-
-  const parts = [sealed.enc, sealed.ct, masked.buffer].map((buffer) => new Uint8Array(buffer));
-  return { id: secrets.id, body: concatenate(parts) };
+  const sealed = await cryptography.seal(task.report_key, info, secrets.maskSeed);
+  return { id: secrets.id, body: concatenate([sealed, new Uint8Array(masked.buffer)]) };
 }
 
 /** Return the first `size` words of the AES-256-CTR keystream of a seed. */
 export async function expandSeed(seed: Bytes, size: number): Promise<Uint32Array<ArrayBuffer>> {
-  const key = await crypto.subtle.importKey("raw", seed, "AES-CTR", false, ["encrypt"]);
-  const algorithm = { name: "AES-CTR", counter: new Uint8Array(16), length: 64 };
-  return new Uint32Array(await crypto.subtle.encrypt(algorithm, key, new Uint8Array(4 * size)));
+  const keystream = await cryptography.aesCtr(seed, new Uint8Array(16), 4 * size);
+  return new Uint32Array(keystream.buffer);
 }
 
 function drawSecrets(): ReportSecrets {

@@ -1,6 +1,7 @@
 /** The verification of tasks and models. Nothing in a payload is parsed before its signatures hold. */
 
 import { type Bytes, concatenate, fromText, sha256 } from "../bytes.js";
+import { cryptography } from "../cryptography.js";
 import { Refusal } from "../errors.js";
 import {
   type Envelope,
@@ -82,9 +83,8 @@ async function verify(
   const fields = [envelope.run, party, label].map(withLength);
   const message = concatenate([fromText("hansa statement v1\0"), ...fields, digest]);
 
-  const key = await crypto.subtle.importKey("raw", trust[party], "Ed25519", false, ["verify"]);
   const signature = envelope.signatures[party] as Bytes | undefined;
-  if (signature === undefined || !(await crypto.subtle.verify("Ed25519", key, signature, message))) {
+  if (signature === undefined || !(await cryptography.verifyEd25519(trust[party], signature, message))) {
     const option = party === "server" ? "federationKey" : "helperKey";
     throw new Refusal(
       "bad_signature",
